@@ -43,36 +43,29 @@ impl Admission {
     ) -> Result<JoinToken, CertificateError> {
         let record = &self.identity.record;
         let is_director = record.role == Role::Director;
-        let (mut addresses, mut keys) = (Vec::new(), Vec::new());
+        let mut addresses = Vec::new();
+        let mut keys = Vec::new();
+
         // This node is listed first, because it is known to be running.
         if is_director {
             let config = self.config.borrow().clone();
-            addresses.extend(
-                config
-                    .node
-                    .address
-                    .links()
-                    .iter()
-                    .map(|link| self.mesh.address_of(link)),
-            );
+            let links = config.node.address.links();
+            addresses.extend(links.iter().map(|link| self.mesh.address_of(link)));
             keys.push(self.identity.credentials().key.hash());
         }
+
         for (node, member) in &self.state().members {
             // With a key from the state, a witness could make the joining node send the secret to
             // it.
             if let Some((Role::Director, key)) = self.mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
-                addresses.extend(
-                    member
-                        .address
-                        .links()
-                        .iter()
-                        .map(|link| self.mesh.address_of(link)),
-                );
+                let links = member.address.links();
+                addresses.extend(links.iter().map(|link| self.mesh.address_of(link)));
                 keys.push(key);
             }
         }
+
         let mut token = JoinToken::generate(role, record.cluster, addresses, keys)?;
         if role == Role::Director {
             token.secret = self
@@ -80,10 +73,12 @@ impl Admission {
                 .authority()?
                 .director_secret(token.invitation, expires_at);
         }
+
         // A witness must not vouch for a configuration, because the file can name scripts that run
         // as root.
         let text = self.cluster_toml();
         token.config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
+
         if token.director_keys.is_empty() {
             Err(CertificateError::NoDirector)
         } else {
@@ -121,26 +116,19 @@ impl Registrar for Admission {
         at: WallTime,
     ) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
         Box::pin(async move {
-            let outcome = self
-                .proposer
-                .propose(
-                    Command::Join {
-                        invitation,
-                        member,
-                        at,
-                    },
-                    QUORUM_TIMEOUT,
-                )
-                .await?;
+            let command = Command::Join {
+                invitation,
+                member,
+                at,
+            };
+            let outcome = self.proposer.propose(command, QUORUM_TIMEOUT).await?;
             let Outcome::Joined(node) = outcome else {
                 return Err(RpcError::UnexpectedMessage.into());
             };
+
             let mut view = self.raft.view();
-            timeout(
-                QUORUM_TIMEOUT,
-                view.wait_for(|view| view.state.members.contains_key(&node)),
-            )
-            .await??;
+            let applied = view.wait_for(|view| view.state.members.contains_key(&node));
+            timeout(QUORUM_TIMEOUT, applied).await??;
             Ok(node)
         })
     }

@@ -24,12 +24,13 @@ pub enum CaRotationError {
     #[error("cannot rotate the CA: {0}")]
     Certificate(#[from] CertificateError),
     #[error(
-        "cannot rotate the CA without {0}. Nothing was changed. Start or remove each such node, and run the command again"
+        "cannot rotate the CA without {0}. Nothing was changed. Start or remove each such \
+         node, and run the command again"
     )]
     NotStarted(String),
     #[error(
-        "the CA rotation is incomplete, and waits for {0}. All nodes keep working. Start or remove each such node, and \
-         run the command again"
+        "the CA rotation is incomplete, and waits for {0}. All nodes keep working. Start or \
+         remove each such node, and run the command again"
     )]
     Incomplete(String),
 }
@@ -37,11 +38,13 @@ pub enum CaRotationError {
 /// Replaces the CA and the certificates of all members.
 pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> {
     use CaRotationError::{Incomplete, NotStarted};
+
     certificates.ensure_director()?;
+
     let now = wall_now();
     let authority = Authority::create(certificates.identity.record.cluster, now)
         .map_err(CertificateError::from)?;
-    let mut members = BTreeSet::from_iter(certificates.state().members.keys().copied());
+    let mut members: BTreeSet<_> = certificates.state().members.keys().copied().collect();
     members.insert(certificates.identity.record.id);
     let rotation = Rotation {
         certificates,
@@ -61,6 +64,7 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
         .broadcast(|_| Ok(RotationStep::Confirm))
         .await
         .map_err(Incomplete)?;
+
     let install = |node| {
         let role = certificates.certified_role(node)?;
         let certificate = authority
@@ -71,11 +75,13 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
             ca_key: authority.export_key(role),
         })
     };
+
     rotation.broadcast(install).await.map_err(Incomplete)?;
     rotation
         .broadcast(|_| Ok(RotationStep::Retire))
         .await
         .map_err(Incomplete)?;
+
     Ok(())
 }
 
@@ -84,7 +90,8 @@ pub(super) async fn handle_step(
     certificates: &Certificates,
     CaRotationRequest { ca, members, step }: CaRotationRequest,
 ) -> Result<Vec<u8>, CertificateError> {
-    let (state, cluster) = (certificates.state(), certificates.identity.record.cluster);
+    let state = certificates.state();
+    let cluster = certificates.identity.record.cluster;
     if let Some((_, member)) = state
         .members
         .iter()
@@ -92,6 +99,7 @@ pub(super) async fn handle_step(
     {
         return Err(CertificateError::MemberOmitted(member.name.clone()));
     }
+
     certificates
         .update(move |credentials| Ok(step.apply(cluster, &ca.into(), credentials)?))
         .await?;
@@ -111,22 +119,26 @@ impl Rotation<'_> {
         &self,
         step_for: impl Fn(NodeId) -> Result<RotationStep, CertificateError>,
     ) -> Result<BTreeMap<NodeId, Vec<u8>>, String> {
-        let results = join_all(
-            self.members
-                .iter()
-                .map(|node| self.send_with_retries(*node, step_for(*node))),
-        )
-        .await;
-        let (mut replies, mut failures) = (BTreeMap::new(), Vec::new());
+        let requests = self
+            .members
+            .iter()
+            .map(|node| self.send_with_retries(*node, step_for(*node)));
+        let results = join_all(requests).await;
+
+        let mut replies = BTreeMap::new();
+        let mut failures = Vec::new();
         for (&node, result) in self.members.iter().zip(results) {
             match result {
-                Ok(reply) => _ = replies.insert(node, reply),
-                Err(error) => failures.push(format!(
-                    "{} ({error})",
-                    self.certificates.state().node_name(node)
-                )),
+                Ok(reply) => {
+                    replies.insert(node, reply);
+                }
+                Err(error) => {
+                    let name = self.certificates.state().node_name(node);
+                    failures.push(format!("{name} ({error})"));
+                }
             }
         }
+
         if failures.is_empty() {
             Ok(replies)
         } else {
@@ -144,6 +156,7 @@ impl Rotation<'_> {
             members: self.members.clone(),
             step: step?,
         };
+
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             match self.send(node, request.clone()).await {
@@ -161,6 +174,7 @@ impl Rotation<'_> {
         if node == self.certificates.identity.record.id {
             return handle_step(self.certificates, request).await;
         }
+
         let reply = self
             .certificates
             .rpc

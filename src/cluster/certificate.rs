@@ -44,7 +44,8 @@ pub enum CertificateError {
     #[error("{0} is a member, but is not part of the rotation")]
     MemberOmitted(String),
     #[error(
-        "the new certificate expires no later than the current one; check the clocks of the directors"
+        "the new certificate expires no later than the current one; check the clocks of the \
+         directors"
     )]
     NotExtended,
     #[error(transparent)]
@@ -66,7 +67,8 @@ pub enum KeyRotationError {
     #[error("cannot rotate the key: {0}")]
     Certificate(#[from] CertificateError),
     #[error(
-        "this node uses a new key, but the old one may still be accepted: {0}. Run the command again"
+        "this node uses a new key, but the old one may still be accepted: {0}. Run the \
+         command again"
     )]
     NotRegistered(ProposalError),
 }
@@ -100,6 +102,7 @@ impl Certificates {
         if credentials.is_rotating_ca() {
             return Err(CertificateError::RotatingCa);
         }
+
         credentials
             .authority
             .clone()
@@ -119,6 +122,7 @@ impl Certificates {
         if node == self.identity.record.id {
             return Ok(self.identity.record.role);
         }
+
         let role = self.rpc.mesh.certified(node).map(|(role, _)| role);
         role.ok_or_else(|| CertificateError::NotConnected(self.state().node_name(node)))
     }
@@ -143,8 +147,9 @@ impl Certificates {
             {
                 tracing::warn!(%error, "cannot renew the node certificate; retrying");
             }
-            sleep(time_until_renewal(&self.identity).clamp(RENEWAL_RETRY_INTERVAL, CHECK_INTERVAL))
-                .await;
+
+            let delay = time_until_renewal(&self.identity);
+            sleep(delay.clamp(RENEWAL_RETRY_INTERVAL, CHECK_INTERVAL)).await;
         }
     }
 
@@ -154,6 +159,7 @@ impl Certificates {
         if expires_at(&certificate)? <= expires_at(&current.certificate)? {
             return Err(CertificateError::NotExtended);
         }
+
         self.update(move |credentials| Ok(credentials.renew(certificate)?))
             .await?;
         tracing::info!("node certificate renewed");
@@ -168,12 +174,11 @@ impl Certificates {
     pub async fn rotate_key(&self, proposer: &Proposer) -> Result<WallTime, KeyRotationError> {
         let _rotating = self.rotating_key.lock().await;
         let register = || {
-            let (node, key) = (
-                self.identity.record.id,
-                self.identity.credentials().key.hash(),
-            );
+            let node = self.identity.record.id;
+            let key = self.identity.credentials().key.hash();
             proposer.propose(Command::ReplaceKey { node, key }, QUORUM_TIMEOUT)
         };
+
         // Completes an interrupted rotation. Repeated failures would otherwise discard the
         // registered key's endorsement.
         register().await.map_err(KeyRotationError::NoQuorum)?;
@@ -186,6 +191,7 @@ impl Certificates {
         let key = Arc::new(PrivateKey::generate()?);
         let certificate = self.obtain_certificate(&key).await?;
         let expiry = expires_at(&certificate)?;
+
         self.update(move |credentials| Ok(credentials.replace_key(key, certificate)?))
             .await?;
         Ok(expiry)
@@ -199,19 +205,22 @@ impl Certificates {
         if self.identity.credentials().authority.is_some() {
             return self.sign(self.identity.record.id, &request);
         }
-        let (request, state) = (Request::Certificate(request), self.state());
+
+        let request = Request::Certificate(request);
+        let state = self.state();
         let mut last_error = CertificateError::NoDirector;
-        for &director in state
-            .members
-            .keys()
-            .filter(|node| self.rpc.mesh.is_director(**node))
-        {
+        for &director in state.members.keys() {
+            if !self.rpc.mesh.is_director(director) {
+                continue;
+            }
+
             match self.rpc.request(director, &request, SIGNING_TIMEOUT).await {
                 Ok(Reply::Certificate(certificate)) => return Ok(certificate.into()),
                 Ok(_) => last_error = RpcError::UnexpectedMessage.into(),
                 Err(error) => last_error = error.into(),
             }
         }
+
         Err(last_error)
     }
 
@@ -220,7 +229,8 @@ impl Certificates {
         &self,
         change: impl FnOnce(&mut Credentials) -> Result<(), CertificateError> + Send + 'static,
     ) -> Result<(), CertificateError> {
-        let (identity, data_dir) = (self.identity.clone(), self.data_dir.clone());
+        let identity = self.identity.clone();
+        let data_dir = self.data_dir.clone();
         spawn_blocking(move || identity.update(&data_dir, change)).await?
     }
 
@@ -231,19 +241,20 @@ impl Certificates {
 
 /// Lets a director reconnect even if its certificate expired while it was stopped.
 pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
-    let (record, credentials) = (&identity.record, identity.credentials());
-    let Some(authority) = credentials
-        .authority
-        .as_ref()
-        .filter(|_| time_until_renewal(identity).is_zero())
-    else {
+    let record = &identity.record;
+    let credentials = identity.credentials();
+    let Some(authority) = &credentials.authority else {
         return;
     };
-    let certificate = authority.sign_own(&credentials.key, record.id, record.role, wall_now());
-    match certificate
+    if !time_until_renewal(identity).is_zero() {
+        return;
+    }
+
+    let renewed = authority
+        .sign_own(&credentials.key, record.id, record.role, wall_now())
         .map_err(IdentityError::from)
-        .and_then(|certificate| identity.renew(data_dir, certificate))
-    {
+        .and_then(|certificate| identity.renew(data_dir, certificate));
+    match renewed {
         Ok(()) => tracing::info!("node certificate renewed"),
         Err(error) => tracing::error!(%error, "cannot renew the node certificate"),
     }

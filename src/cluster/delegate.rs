@@ -48,6 +48,7 @@ impl<Request: Send + 'static, Reply: Send + 'static> Delegate<Request, Reply> {
                 handler(context, from, request).await
             })
         });
+
         self.spawner.get_or_init(|| spawner);
     }
 
@@ -59,6 +60,7 @@ impl<Request: Send + 'static, Reply: Send + 'static> Delegate<Request, Reply> {
             .clone()
             .try_acquire_owned()
             .map_err(|_| "the node has too many pending requests")?;
+
         spawn(from, request, slot).await?
     }
 }

@@ -30,7 +30,7 @@ pub type NodesByValue = BTreeMap<String, Vec<NodeId>>;
 
 /// Publishes the members that do not follow the Raft log, for [`lagging_members`].
 pub fn publish_lagging(gossip: &Gossip, members: &BTreeSet<NodeId>) {
-    let ids = Vec::from_iter(members.iter().map(|member| member.0));
+    let ids: Vec<_> = members.iter().map(|member| member.0).collect();
     gossip.set_fact(LAGGING_KEY, serde_json::json!(ids).to_string());
 }
 
@@ -46,14 +46,14 @@ pub fn lagging_members(facts: &NodeFacts) -> BTreeSet<NodeId> {
 /// Publishes `config` for [`config_drift`], and deletes the sections that only `previous` had.
 pub fn publish_config(gossip: &Gossip, config: &Config, previous: Option<&Config>) {
     let facts = encode_config(config);
-    for key in previous
-        .map(encode_config)
-        .unwrap_or_default()
-        .into_keys()
-        .filter(|key| !facts.contains_key(key))
-    {
-        gossip.remove_fact(key);
+    let previous = previous.map(encode_config).unwrap_or_default();
+
+    for key in previous.into_keys() {
+        if !facts.contains_key(&key) {
+            gossip.remove_fact(key);
+        }
     }
+
     for (key, value) in facts {
         gossip.set_fact(key, value);
     }
@@ -67,18 +67,15 @@ pub fn config_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<String, Nod
             let Some(section) = key.strip_prefix(CONFIG_PREFIX) else {
                 continue;
             };
-            for (name, value) in
-                serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default()
-            {
-                settings
-                    .entry(format!("{section}.{name}"))
-                    .or_default()
-                    .entry(value)
-                    .or_default()
-                    .push(*node);
+
+            let values: BTreeMap<String, String> = serde_json::from_str(json).unwrap_or_default();
+            for (name, value) in values {
+                let nodes_by_value = settings.entry(format!("{section}.{name}")).or_default();
+                nodes_by_value.entry(value).or_default().push(*node);
             }
         }
     }
+
     settings.retain(|_, values| values.len() > 1);
     settings
 }
@@ -113,20 +110,20 @@ pub fn publish_digests(gossip: &Gossip, config: &Config) {
 pub fn file_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> (Vec<Vec<NodeId>>, BTreeSet<String>) {
     let mut variants = BTreeMap::<&str, Vec<NodeId>>::new();
     for (node, facts) in facts.iter().filter(|(_, facts)| facts.alive) {
-        facts
-            .values
-            .get(DIGESTS_KEY)
-            .into_iter()
-            .for_each(|json| variants.entry(json).or_default().push(*node));
+        if let Some(json) = facts.values.get(DIGESTS_KEY) {
+            variants.entry(json).or_default().push(*node);
+        }
     }
+
     let parse =
         |json: &&str| serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default();
-    let digests = Vec::from_iter(variants.keys().map(parse));
+    let digests: Vec<_> = variants.keys().map(parse).collect();
     let differing = digests
         .iter()
         .flatten()
         .filter(|(name, own)| digests.iter().any(|other| other.get(*name) != Some(*own)));
-    let mut groups = Vec::from_iter(variants.into_values());
+
+    let mut groups: Vec<_> = variants.into_values().collect();
     groups.sort();
     (groups, differing.map(|(name, _)| name.clone()).collect())
 }
@@ -144,12 +141,16 @@ fn encode_config(config: &Config) -> BTreeMap<String, String> {
         if !instance.uses_vrrp() {
             settings.insert("mode", instance.mode.to_string());
         }
-        settings.extend(instance.sync_group.clone().map(|group| ("sync", group)));
+        if let Some(group) = &instance.sync_group {
+            settings.insert("sync", group.clone());
+        }
         if !instance.excluded.is_empty() {
             settings.insert("excluded_addresses", encode_addresses(&instance.excluded));
         }
+
         (format!("vip.{name}"), settings)
     });
+
     let sections = instances.chain([("lease".to_owned(), lease)]);
     sections
         .map(|(name, values)| {
@@ -162,10 +163,12 @@ fn encode_config(config: &Config) -> BTreeMap<String, String> {
 }
 
 fn encode_addresses(addresses: &[IpNet]) -> String {
-    let text = Vec::from_iter(addresses.iter().map(IpNet::to_string)).join(" ");
+    let words: Vec<_> = addresses.iter().map(IpNet::to_string).collect();
+    let text = words.join(" ");
     if addresses.len() <= MAX_LISTED_ADDRESSES {
         return text;
     }
+
     let [a, b, c, d, ..] = sha256(text.as_bytes());
     format!(
         "{} addresses (digest {:08x})",

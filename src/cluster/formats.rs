@@ -44,18 +44,21 @@ pub fn check_raise(
     supported: &SupportedLevels,
     level: FormatLevel,
 ) -> Result<(), RaiseError> {
-    state.members.iter().try_for_each(|(id, member)| {
+    for (id, member) in &state.members {
         let node = member.name.clone();
-        match supported.get(id) {
-            None => Err(RaiseError::Unreachable { level, node }),
-            Some(&supported) if !supported.contains(level) => Err(RaiseError::Unsupported {
+        let Some(&supported) = supported.get(id) else {
+            return Err(RaiseError::Unreachable { level, node });
+        };
+        if !supported.contains(level) {
+            return Err(RaiseError::Unsupported {
                 level,
                 node,
                 supported,
-            }),
-            Some(_) => Ok(()),
+            });
         }
-    })
+    }
+
+    Ok(())
 }
 
 #[cfg(test)]

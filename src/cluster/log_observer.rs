@@ -27,7 +27,7 @@ impl LogObserver for VoterObserver {
                     self.notify(Event::Appended(entry.index, command));
                 }
                 EntryPayload::Membership(membership) => {
-                    self.notify(Event::MembershipAppended(membership.clone()))
+                    self.notify(Event::MembershipAppended(membership.clone()));
                 }
                 EntryPayload::Blank => {}
             }

@@ -90,19 +90,21 @@ impl Proposer {
         let mut redirect = None;
         // Callers that make a single attempt at a time must not always try the same member.
         let mut cursor = usize::from(fastrand::u8(..));
+
         loop {
             // A rejoining node receives no heartbeats, so its last known leader may be long gone.
-            let leader = self
-                .raft
-                .status()
-                .borrow()
-                .leader
-                .filter(|_| self.rpc.mesh.log().fault.is_none());
-            if let Some(target) = redirect
+            let leader = self.raft.status().borrow().leader;
+            let leader = if self.rpc.mesh.log().fault.is_none() {
+                leader
+            } else {
+                None
+            };
+
+            let target = redirect
                 .take()
                 .or(leader)
-                .or_else(|| self.next_voter(&mut cursor))
-            {
+                .or_else(|| self.next_voter(&mut cursor));
+            if let Some(target) = target {
                 match self.send(target, command.clone()).await {
                     Ok(
                         Reply::Refused(reason)
@@ -123,8 +125,12 @@ impl Proposer {
                     }
                     Err(error) => last_error = error,
                 }
-                redirect = redirect.filter(|next| *next != target);
+
+                if redirect == Some(target) {
+                    redirect = None;
+                }
             }
+
             if Instant::now() >= deadline {
                 return Err(last_error);
             }
@@ -154,6 +160,7 @@ impl Proposer {
             )
             .await
         };
+
         if let Err(error) = result.unwrap_or(Err(ProposalError::Timeout)) {
             tracing::debug!(?command, %error, "proposal failed");
         }
@@ -167,20 +174,24 @@ impl Proposer {
         let state = self.raft.view().borrow().state.clone();
         let owner = |sid: &SessionId| state.session_owner(*sid);
         let list = |grants: &[(GroupName, SessionId)]| {
-            Vec::from_iter(
-                grants
-                    .iter()
-                    .map(|(group, sid)| format!("{group}:{}", owner(sid))),
-            )
-            .join(",")
+            let pairs: Vec<_> = grants
+                .iter()
+                .map(|(group, sid)| format!("{group}:{}", owner(sid)))
+                .collect();
+            pairs.join(",")
         };
+
         match command {
             Command::Fence { sid } => tracing::info!(node = %owner(sid), "fencing session"),
             Command::Expire { sid, grants, .. } => {
                 tracing::info!(node = %owner(sid), successors = %list(grants), "expiring session");
             }
             Command::PrepareTransfer { sid, successors } => {
-                tracing::info!(node = %owner(sid), successors = %list(successors), "preparing transfer");
+                tracing::info!(
+                    node = %owner(sid),
+                    successors = %list(successors),
+                    "preparing transfer"
+                );
             }
             Command::Grant { grants } => tracing::info!(holders = %list(grants), "granting leases"),
             _ => tracing::debug!(?command, "proposing as leader"),
@@ -195,6 +206,7 @@ impl Proposer {
             voters = PeerConnectivity::connected_peers(&self.rpc.mesh.connectivity().borrow());
         }
         voters.remove(&self.node);
+
         *cursor += 1;
         voters
             .iter()
@@ -206,6 +218,7 @@ impl Proposer {
         if target == self.node {
             return self.propose_as_leader(self.node, command).await;
         }
+
         Ok(self
             .rpc
             .request(target, &Request::Propose(command), self.attempt_timeout())
@@ -229,6 +242,7 @@ impl Proposer {
         command: Command,
     ) -> Result<Reply, ProposalError> {
         let reply = self.propose_as_leader(origin, command.clone()).await?;
+
         // The leader accepts forwarded proposals only from voters.
         let is_voter = self.raft.view().borrow().membership.is_voter(self.node);
         if let Reply::NotLeader(Some(leader)) = reply
@@ -245,6 +259,7 @@ impl Proposer {
                 forwarded => Ok(forwarded.unwrap_or(reply)),
             };
         }
+
         Ok(reply)
     }
 
@@ -261,6 +276,7 @@ impl Proposer {
                 status.leader.filter(|leader| *leader != self.node),
             ));
         };
+
         let view = self.raft.view().borrow().clone();
         let state = view.state.clone();
         if !self.is_authorised(&state, origin, &command) {
@@ -269,40 +285,13 @@ impl Proposer {
         if self.evicts_connected_member(&state, &command) {
             return Err(ProposalError::StillConnected(state.node_name(origin)));
         }
-        // A stopping follower may remove itself. The state refuses that while the node has a
-        // session.
-        let is_leaving =
-            origin != self.node && matches!(command, Command::Remove { node } if node == origin);
-        if let Command::Remove { node } = command
-            && let Some(member) = state.members.get(&node)
-            && self.is_running(node)
-            && !is_leaving
-        {
-            return Ok(Reply::Refused(format!(
-                "{} is running; drain and stop it before removing it",
-                member.name
-            )));
+        if let Some(reason) = self.find_refusal(&state, origin, &command) {
+            return Ok(Reply::Refused(reason));
         }
-        if let Command::Join { member, .. } = &command
-            && let Some(previous) = state.member_named(&member.name)
-            && state.members[&previous].key != member.key
-            && self.is_running(previous)
-        {
-            return Ok(Reply::Refused(format!("{} is still running", member.name)));
-        }
-        if let Command::RaiseFormatLevel(level) = command {
-            let supported = supported_levels(self.node, &self.rpc.mesh.connectivity().borrow());
-            if let Err(error) = check_raise(&state, &supported, level) {
-                return Ok(Reply::Refused(error.to_string()));
-            }
-        }
+
         let command = lock(&self.grantor).assign_successors(command);
-        match timeout(
-            self.attempt_timeout(),
-            self.raft.propose_under(leadership, command),
-        )
-        .await
-        {
+        let proposal = self.raft.propose_under(leadership, command);
+        match timeout(self.attempt_timeout(), proposal).await {
             // Only an entry that follows the demotion allows the node to discard its log.
             Ok(Ok(Applied {
                 outcome: Outcome::Rejoining(..),
@@ -323,6 +312,41 @@ impl Proposer {
         }
     }
 
+    /// Returns the reason to refuse `command`, if it conflicts with the members that are running.
+    fn find_refusal(&self, state: &State, origin: NodeId, command: &Command) -> Option<String> {
+        // A stopping follower may remove itself. The state refuses that while the node has a
+        // session.
+        let is_leaving =
+            origin != self.node && matches!(*command, Command::Remove { node } if node == origin);
+        if let Command::Remove { node } = *command
+            && let Some(member) = state.members.get(&node)
+            && self.is_running(node)
+            && !is_leaving
+        {
+            return Some(format!(
+                "{} is running; drain and stop it before removing it",
+                member.name
+            ));
+        }
+
+        if let Command::Join { member, .. } = command
+            && let Some(previous) = state.member_named(&member.name)
+            && state.members[&previous].key != member.key
+            && self.is_running(previous)
+        {
+            return Some(format!("{} is still running", member.name));
+        }
+
+        if let Command::RaiseFormatLevel(level) = *command {
+            let supported = supported_levels(self.node, &self.rpc.mesh.connectivity().borrow());
+            if let Err(error) = check_raise(state, &supported, level) {
+                return Some(error.to_string());
+            }
+        }
+
+        None
+    }
+
     /// A member may change only its own registration, sessions and leases.
     fn is_authorised(&self, state: &State, origin: NodeId, command: &Command) -> bool {
         let owns = |sid: &SessionId| {
@@ -331,6 +355,7 @@ impl Proposer {
                 .get(sid)
                 .is_none_or(|session| session.node == origin)
         };
+
         match command {
             Command::Register { node, .. }
             | Command::Rejoin { node, .. }
@@ -441,13 +466,17 @@ async fn submit_without_duplicates<F: Future<Output = ()> + Send + 'static>(
     mut queue: mpsc::UnboundedReceiver<QueuedProposal>,
     submit: impl Fn(QueuedProposal) -> F,
 ) {
-    let (mut in_flight, mut tasks) = (BTreeSet::new(), JoinSet::new());
+    let mut in_flight = BTreeSet::new();
+    let mut tasks = JoinSet::new();
+
     while let Some(proposal) = queue.recv().await {
         while let Some(Ok(finished)) = tasks.try_join_next() {
             in_flight.remove(&finished);
         }
+
         let key = WIRE.encode(LEVELS.newest, &proposal);
-        if in_flight.insert(key.clone()) {
+        let is_new = in_flight.insert(key.clone());
+        if is_new {
             let submission = submit(proposal);
             tasks.spawn(async move {
                 submission.await;
@@ -455,6 +484,7 @@ async fn submit_without_duplicates<F: Future<Output = ()> + Send + 'static>(
             });
         }
     }
+
     tasks.detach_all();
 }
 

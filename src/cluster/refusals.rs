@@ -115,6 +115,7 @@ impl RefusalJudge {
             .values()
             .copied()
             .reduce(ClusterEpoch::later)?;
+
         (local.log.supporters > 0 && latest.supersedes(local.log.epoch))
             .then_some(Verdict::Overrule(latest))
     }
@@ -160,6 +161,7 @@ impl RefusalJudge {
         if self.discredited.contains(&peer) {
             return None;
         }
+
         Some(if local.log.supporters > 0 {
             Verdict::Renumber { known }
         } else {
@@ -207,6 +209,7 @@ fn judge_other_log(
     if listing == Listing::Member {
         return is_superseded.then_some(Verdict::Follow(other));
     }
+
     // A peer without a quorum may have an outdated member list.
     let has_lost = other.supporters > 0 && (is_superseded || has_quorum);
     has_lost.then(|| Verdict::Stop(refusal.clone()))

@@ -30,6 +30,7 @@ pub async fn bootstrap(
     if let Err(BootstrapError::Stopped(error)) = raft.bootstrap().await {
         return Err(error.into());
     }
+
     let record = &identity.record;
     let command = Command::Bootstrap {
         cluster: record.cluster,
@@ -43,6 +44,7 @@ pub async fn bootstrap(
             key: identity.credentials().key.hash(),
         },
     };
+
     // The level comes first, because it determines which fields the other entries keep.
     propose_until(raft, Command::RaiseFormatLevel(LEVELS.newest), |state| {
         state.format_level() >= LEVELS.newest
@@ -64,6 +66,7 @@ async fn propose_until(
             Ok(Err(error)) => return Err(error),
         }
     }
+
     Ok(())
 }
 
@@ -90,22 +93,22 @@ pub async fn register(
             .get(&node)
             .is_some_and(|member| member.incarnation == incarnation)
     };
+
     let mut view = raft.view();
     while !is_registered(&view.borrow()) {
         match proposer.propose(command.clone(), PROPOSAL_TIMEOUT).await {
             Ok(_) => break,
             Err(error @ ProposalError::Refused(_)) => {
                 // A retry is also refused if an earlier attempt succeeded and its reply was lost.
-                if !matches!(
-                    timeout(APPLY_TIMEOUT, view.wait_for(is_registered)).await,
-                    Ok(Ok(_))
-                ) {
+                let registered = timeout(APPLY_TIMEOUT, view.wait_for(is_registered)).await;
+                if !matches!(registered, Ok(Ok(_))) {
                     tracing::warn!(%error, "registration refused; retrying");
                 }
             }
             Err(error) => tracing::debug!(%error, "registration failed; retrying"),
         }
     }
+
     tracing::info!("registered with the cluster");
 }
 
@@ -122,6 +125,7 @@ pub async fn request_demotion(
         incarnation,
         address: address.clone(),
     };
+
     loop {
         match proposer.propose(command.clone(), Duration::ZERO).await {
             Ok(Outcome::Rejoining(index, leadership)) => {
@@ -159,6 +163,7 @@ pub async fn deregister(
             "this node is the only voter".to_owned(),
         ));
     }
+
     let deadline = Instant::now() + APPLY_TIMEOUT;
     let propose = async {
         loop {
@@ -172,6 +177,7 @@ pub async fn deregister(
             }
         }
     };
+
     tokio::select! {
         result = propose => result,
         // The leader disconnects a removed node, often before its reply is sent.
@@ -196,12 +202,14 @@ pub fn last_known_members(
             members: saved,
         };
     }
+
     if state.members.contains_key(&node) {
         return MemberList {
             applied: 0,
             members: peers(state),
         };
     }
+
     if store.status().fault().is_some() {
         forget_incarnations(&mut saved);
     }
@@ -226,25 +234,26 @@ pub fn replay_membership(store: &Store) -> State {
         AdvanceEpoch, Bootstrap, Invite, Join, Register, Rejoin, Remove, ReplaceKey,
         RevokeInvitation,
     };
+
     let (snapshot, entries) = store.history();
     // Skips the lease entries, which would delay a daemon that resumes its lease.
-    snapshot.replayed(
-        entries
-            .iter()
-            .filter_map(LogEntry::command)
-            .filter(|(_, _, command)| {
-                matches!(
-                    command,
-                    Bootstrap { .. }
-                        | Invite { .. }
-                        | RevokeInvitation { .. }
-                        | Join { .. }
-                        | Register { .. }
-                        | Rejoin { .. }
-                        | AdvanceEpoch { .. }
-                        | ReplaceKey { .. }
-                        | Remove { .. }
-                )
-            }),
-    )
+    let commands = entries
+        .iter()
+        .filter_map(LogEntry::command)
+        .filter(|(_, _, command)| {
+            matches!(
+                command,
+                Bootstrap { .. }
+                    | Invite { .. }
+                    | RevokeInvitation { .. }
+                    | Join { .. }
+                    | Register { .. }
+                    | Rejoin { .. }
+                    | AdvanceEpoch { .. }
+                    | ReplaceKey { .. }
+                    | Remove { .. }
+            )
+        });
+
+    snapshot.replayed(commands)
 }

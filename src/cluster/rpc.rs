@@ -122,6 +122,7 @@ impl RpcClient {
             .mesh
             .call(to, MessageKind::Request, body, timeout)
             .await?;
+
         let reply = WIRE.decode(&bytes, MAX_MESSAGE_BYTES)?;
         if let Reply::Failed(reason) = reply {
             Err(RpcError::Remote(reason))

@@ -73,10 +73,8 @@ impl MeshHandler for RpcServer {
                 MessageKind::Request => {
                     let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
                     let reply = handlers.handle_request(from, request).await;
-                    Ok(WIRE.encode(
-                        level,
-                        &reply.unwrap_or_else(|error| Reply::Failed(error.to_string())),
-                    ))
+                    let reply = reply.unwrap_or_else(|error| Reply::Failed(error.to_string()));
+                    Ok(WIRE.encode(level, &reply))
                 }
                 MessageKind::Gossip => Err(RpcError::UnexpectedMessage.into()),
             }
@@ -132,12 +130,10 @@ impl RpcHandlers {
             Request::History(body) => {
                 Reply::History(self.delegates.history.call(from, body).await?)
             }
-            Request::Heartbeat => Reply::Heartbeat(
-                self.power
-                    .answer_heartbeat()
-                    .await
-                    .ok_or("the node is taking over")?,
-            ),
+            Request::Heartbeat => {
+                let answer = self.power.answer_heartbeat().await;
+                Reply::Heartbeat(answer.ok_or("the node is taking over")?)
+            }
             Request::Relocate(address) => {
                 self.relocations.insert(from, address);
                 Reply::Relocations(self.relocations.list())

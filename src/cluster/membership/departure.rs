@@ -52,12 +52,12 @@ impl Departure {
     /// leader.
     pub fn next_step(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> DepartureStep {
         let is_needed = is_needed(cluster);
-        let deadline = self.started_at
-            + if is_needed {
-                HANDOVER_TIMEOUT
-            } else {
-                ANNOUNCEMENT_TIMEOUT
-            };
+        let timeout = if is_needed {
+            HANDOVER_TIMEOUT
+        } else {
+            ANNOUNCEMENT_TIMEOUT
+        };
+        let deadline = self.started_at + timeout;
         if now.reached(deadline) || !cluster.view.effective.is_quorum(&cluster.connected()) {
             return DepartureStep::Done;
         }
@@ -77,9 +77,11 @@ impl Departure {
                 DepartureStep::Done
             };
         }
+
         if !now.reached(self.announce_at) {
             return DepartureStep::Wait(deadline.earlier(self.announce_at));
         }
+
         self.announce_at = now + ANNOUNCEMENT_RETRY_INTERVAL;
         DepartureStep::Announce
     }
@@ -91,6 +93,7 @@ fn is_needed(cluster: &ClusterSnapshot) -> bool {
     if !membership.is_voter(cluster.node) {
         return false;
     }
+
     let is_changing = membership.voter_sets.len() > 1 || membership.voters().len() == 2;
 
     let mut others = cluster.staying();
@@ -98,6 +101,7 @@ fn is_needed(cluster: &ClusterSnapshot) -> bool {
     let has_successor = others
         .iter()
         .any(|node| voters::may_succeed(&cluster.view.state, *node, cluster.node));
+
     is_changing || (has_successor && !membership.is_quorum(&others))
 }
 
@@ -117,24 +121,23 @@ pub fn successor_deadline(
 
     let ready = cluster.ready_to_vote();
     let mut timeout = None;
-    for (&node, member) in state
-        .members
-        .iter()
-        .filter(|(node, _)| **node != cluster.node)
-    {
-        if !voters::may_succeed(state, node, cluster.node) {
+    for (&node, member) in &state.members {
+        if node == cluster.node || !voters::may_succeed(state, node, cluster.node) {
             continue;
         }
         if ready.contains(&node) && state.has_live_session(node) {
             return None;
         }
+
         let is_starting = cluster.mesh_peers.contains(&node) && !member.stopping;
-        timeout = timeout.max(Some(if is_starting {
+        let limit = if is_starting {
             SUCCESSOR_START_TIMEOUT
         } else {
             SUCCESSOR_CONNECT_TIMEOUT
-        }));
+        };
+        timeout = timeout.max(Some(limit));
     }
+
     let deadline = stop_requested + timeout?;
     (!now.reached(deadline)).then_some(deadline)
 }

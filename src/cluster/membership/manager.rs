@@ -37,7 +37,10 @@ impl MembershipManager {
         mesh: &Mesh,
         lease_peers: watch::Receiver<BTreeSet<NodeId>>,
     ) -> Self {
-        let (view, status, replication) = (raft.view(), raft.status(), raft.replication());
+        let view = raft.view();
+        let status = raft.status();
+        let replication = raft.replication();
+
         Self {
             node,
             raft,
@@ -92,6 +95,7 @@ impl MembershipManager {
         let Some(member) = cluster.view.state.members.get(&self.node) else {
             return;
         };
+
         let command = Command::AnnounceStop {
             node: self.node,
             incarnation: member.incarnation,
@@ -113,6 +117,7 @@ impl MembershipManager {
         // applied.
         let is_leader = self.status.borrow_and_update().leading.is_some();
         let view = self.view.borrow_and_update().clone();
+
         let ReplicationStatus {
             last_log_index,
             matched: mut reachable,
@@ -120,12 +125,14 @@ impl MembershipManager {
             ..
         } = self.replication.borrow_and_update().clone();
         reachable.retain(|node, _| self.raft.responded_within(*node, REACHABLE_WINDOW));
+
         let lease_peers = self.lease_peers.borrow_and_update().clone();
         let connectivity = self.connectivity.borrow_and_update();
         let connected = connectivity
             .iter()
             .filter(|(_, peer)| peer.incoming.is_some() || peer.outgoing.is_some());
         let mesh_peers = connected.map(|(node, _)| *node).collect();
+
         ClusterSnapshot {
             node: self.node,
             view,
@@ -139,13 +146,16 @@ impl MembershipManager {
     }
 
     async fn wait_for_change(&mut self, deadline: Option<LeaseInstant>) {
+        let delay = deadline.map_or(Duration::MAX, |deadline| {
+            LeaseInstant::now().until(deadline)
+        });
         tokio::select! {
             Ok(()) = self.view.changed() => {}
             Ok(()) = self.status.changed() => {}
             Ok(()) = self.replication.changed() => {}
             Ok(()) = self.connectivity.changed() => {}
             Ok(()) = self.lease_peers.changed() => {}
-            () = sleep(deadline.map_or(Duration::MAX, |deadline| LeaseInstant::now().until(deadline))) => {}
+            () = sleep(delay) => {}
         }
     }
 
@@ -161,12 +171,13 @@ impl MembershipManager {
         let (change, nodes) = match action {
             Action::AddLearner(node) => ("add-learner", name(node)),
             Action::RemoveLearner(node) => ("remove-learner", name(node)),
-            Action::ChangeVoters(voters) => (
-                "set-voters",
-                Vec::from_iter(voters.iter().map(name)).join(","),
-            ),
+            Action::ChangeVoters(voters) => {
+                let names: Vec<_> = voters.iter().map(name).collect();
+                ("set-voters", names.join(","))
+            }
             Action::TransferLeadership(node) => ("transfer-leadership", name(node)),
         };
+
         tracing::info!(%change, %nodes, "changing Raft membership");
         if let Err(error) = self.try_execute(action, cluster).await {
             let error = if error.is::<Elapsed>() {
@@ -183,7 +194,9 @@ impl MembershipManager {
         action: &Action,
         cluster: &ClusterSnapshot,
     ) -> Result<(), Box<dyn Error>> {
-        let (raft, expected) = (&self.raft, &cluster.view.effective);
+        let raft = &self.raft;
+        let expected = &cluster.view.effective;
+
         match action {
             Action::AddLearner(node) => {
                 timeout(CHANGE_TIMEOUT, raft.add_learner(*node)).await??;
@@ -196,14 +209,13 @@ impl MembershipManager {
             }
             Action::TransferLeadership(node) => {
                 timeout(LEADERSHIP_TRANSFER_TIMEOUT, raft.transfer_leadership(*node)).await??;
+
                 let mut status = raft.status();
-                timeout(
-                    LEADERSHIP_TRANSFER_TIMEOUT,
-                    status.wait_for(|status| status.leading.is_none()),
-                )
-                .await??;
+                let resigned = status.wait_for(|status| status.leading.is_none());
+                timeout(LEADERSHIP_TRANSFER_TIMEOUT, resigned).await??;
             }
         }
+
         Ok(())
     }
 }
@@ -218,9 +230,11 @@ fn warn_if_quorum_ends(cluster: &ClusterSnapshot) {
         .copied()
         .filter(|node| *node != cluster.node)
         .collect();
+
     if effective.is_voter(cluster.node) && !others.is_empty() && !effective.is_quorum(&others) {
         tracing::warn!(
-            "cannot transfer the only vote: no other director is ready. Start this node first next time"
+            "cannot transfer the only vote: no other director is ready. Start this node first \
+             next time"
         );
     }
 }

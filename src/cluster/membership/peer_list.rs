@@ -37,14 +37,17 @@ pub async fn maintain(
     relocations: Relocations,
     mut received: MemberList,
 ) {
-    let (mut views, mut refusals) = (raft.view(), rpc.mesh.refused());
+    let mut views = raft.view();
+    let mut refusals = rpc.mesh.refused();
     let (unsaved, lists) = watch::channel(BTreeMap::new());
     tokio::spawn(save_lists(data_dir, lists));
     let mut relocated = relocations.subscribe();
+
     let mut registered = BTreeMap::new();
     let mut installed = BTreeMap::new();
     let mut reported = BTreeSet::new();
     let mut next_request = Instant::now();
+
     loop {
         let view = views.borrow_and_update().clone();
         let refused = refusals.borrow_and_update().clone();
@@ -59,10 +62,8 @@ pub async fn maintain(
             }
         };
 
-        let previous = std::mem::replace(
-            &mut registered,
-            newer_list(node, &local, &received).members.clone(),
-        );
+        let newest = newer_list(node, &local, &received).members.clone();
+        let previous = std::mem::replace(&mut registered, newest);
         let members = &relocations.apply(&previous, &registered);
         if *members != installed && !members.is_empty() {
             rpc.mesh.set_members(members.clone());
@@ -72,20 +73,24 @@ pub async fn maintain(
         }
 
         let mut has_unknown_peer = false;
-        for (
-            peer,
-            RefusedPeer {
+        for (peer, refusal) in &refused {
+            let RefusedPeer {
                 address, reason, ..
-            },
-        ) in &refused
-        {
+            } = refusal;
             if *reason != HandshakeRefusal::Unknown || installed.contains_key(peer) {
                 continue;
             }
             if !view.state.was_removed(*peer) {
                 has_unknown_peer = true;
-            } else if reported.insert(*peer) {
-                tracing::warn!(%address, "refused a connection from a removed node; stop hamesh there");
+                continue;
+            }
+
+            let is_first_refusal = reported.insert(*peer);
+            if is_first_refusal {
+                tracing::warn!(
+                    %address,
+                    "refused a connection from a removed node; stop hamesh there"
+                );
             }
         }
 
@@ -115,16 +120,14 @@ fn add_later_directors(
     if list.applied > 0 {
         return;
     }
-    for (
-        &node,
-        &RefusedPeer {
+
+    for (&node, refusal) in refused {
+        let RefusedPeer {
             address,
             role,
             key,
             ref reason,
-        },
-    ) in refused
-    {
+        } = *refusal;
         if node > last_node && role == Role::Director && *reason == HandshakeRefusal::Unknown {
             let peer = Peer {
                 name: format!("node {node}"),
@@ -184,6 +187,7 @@ async fn request_list(rpc: &RpcClient, newer_than: u64) -> Option<MemberList> {
             return Some(list);
         }
     }
+
     None
 }
 
@@ -240,7 +244,11 @@ mod tests {
         {
             add_later_directors(&mut members, &refused, NodeId(2));
             assert_eq!(
-                Vec::from_iter(members.members.keys().map(|node| node.0)),
+                members
+                    .members
+                    .keys()
+                    .map(|node| node.0)
+                    .collect::<Vec<_>>(),
                 expected
             );
         }

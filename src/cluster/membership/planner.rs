@@ -90,6 +90,7 @@ impl ClusterSnapshot {
             .iter()
             .chain(self.reachable.keys())
             .find(|node| voters.contains(node))?;
+
         self.is_leader
             .then_some(Action::TransferLeadership(*successor))
     }
@@ -129,6 +130,7 @@ impl ClusterSnapshot {
         let change_to = |voters| {
             (state.may_change_voters() && voters != current).then_some(Action::ChangeVoters(voters))
         };
+
         if target.contains(&self.node) {
             return change_to(target);
         }
@@ -140,6 +142,7 @@ impl ClusterSnapshot {
         if current == interim || (target.len() > 1 && current.contains(&successor)) {
             return Some(Action::TransferLeadership(successor));
         }
+
         change_to(interim)
     }
 
@@ -175,6 +178,7 @@ impl ClusterSnapshot {
         let is_ready = |node: &NodeId| {
             *node == self.node || (self.is_caught_up(*node) && has_membership(*node))
         };
+
         self.staying()
             .into_iter()
             .filter(is_ready)
@@ -216,14 +220,15 @@ impl ClusterSnapshot {
             let is_drained = member.is_some_and(|member| member.drained);
             let is_witness = member.is_some_and(|member| member.role == Role::Witness);
             let is_stopping = member.is_some_and(|member| member.stopping);
-            (
-                node == self.node && own_port_blocked,
+            LeadershipCost {
+                is_port_blocked: node == self.node && own_port_blocked,
                 is_stopping,
                 is_drained,
-                !is_witness,
-                state.count_held_groups(node),
-            )
+                is_director: !is_witness,
+                held_groups: state.count_held_groups(node),
+            }
         };
+
         self.other_members()
             .filter(|node| self.view.membership.is_voter(*node) && self.is_caught_up(*node))
             .filter(|node| {
@@ -233,6 +238,16 @@ impl ClusterSnapshot {
             .min_by_key(|node| cost(*node))
             .filter(|best| cost(*best) < cost(self.node))
     }
+}
+
+/// The drawbacks of a node as the leader. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LeadershipCost {
+    is_port_blocked: bool,
+    is_stopping: bool,
+    is_drained: bool,
+    is_director: bool,
+    held_groups: usize,
 }
 
 /// Plans the leader's changes to the membership, one at a time.
@@ -256,34 +271,18 @@ impl Planner {
             *self = Self::default();
             return None;
         }
+
         let leading_since = *self.leading_since.get_or_insert(now);
-        self.unavailable_since = cluster
-            .other_members()
-            .filter(|node| {
-                !cluster.reachable.contains_key(node) || !cluster.lease_peers.contains(node)
-            })
-            .map(|node| {
-                (
-                    node,
-                    self.unavailable_since.get(&node).copied().unwrap_or(now),
-                )
-            })
-            .collect();
-        if cluster
-            .rejoining()
-            .iter()
-            .any(|node| cluster.view.effective.is_voter(*node))
-        {
-            self.demoted_at = Some(now);
-        }
-        self.demoted_at
-            .take_if(|demoted_at| now.since(*demoted_at) >= REJOIN_TIMEOUT);
+        self.track_unavailable(now, cluster);
+        self.track_demotion(now, cluster);
+
         let min_leadership = if cluster.lease_peers.is_empty() {
             MIN_BLOCKED_LEADERSHIP
         } else {
             MIN_LEADERSHIP
         };
         let may_yield = now.since(leading_since) >= min_leadership;
+
         // No event announces that an unresponsive follower has left the reachable window.
         let all_responsive = cluster
             .other_members()
@@ -296,23 +295,52 @@ impl Planner {
 
         let previous = self.pending.take();
         let action = self.choose_action(now, cluster, may_yield)?;
+
         let is_urgent = cluster.is_stop_blocked() || cluster.view.effective.voters().len() == 2;
         let delay = if is_urgent {
             URGENT_ACTION_DELAY
         } else {
             ACTION_DELAY
         };
-        let due = previous
-            .filter(|(pending, _)| *pending == action)
-            .map_or(now + delay, |(_, due)| due);
+        let due = match previous {
+            Some((pending, due)) if pending == action => due,
+            _ => now + delay,
+        };
         if !now.reached(due) {
             self.pending = Some((action, due));
             return None;
         }
+
         if matches!(action, Action::TransferLeadership(_)) {
             self.leading_since = Some(now);
         }
         Some(action)
+    }
+
+    fn track_unavailable(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) {
+        let is_unavailable = |node: &NodeId| {
+            !cluster.reachable.contains_key(node) || !cluster.lease_peers.contains(node)
+        };
+        let since = |node| self.unavailable_since.get(&node).copied().unwrap_or(now);
+
+        self.unavailable_since = cluster
+            .other_members()
+            .filter(is_unavailable)
+            .map(|node| (node, since(node)))
+            .collect();
+    }
+
+    fn track_demotion(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) {
+        let is_voter = |node: &NodeId| cluster.view.effective.is_voter(*node);
+        if cluster.rejoining().iter().any(is_voter) {
+            self.demoted_at = Some(now);
+        }
+
+        if let Some(demoted_at) = self.demoted_at
+            && now.since(demoted_at) >= REJOIN_TIMEOUT
+        {
+            self.demoted_at = None;
+        }
     }
 
     /// When to call [`Self::poll_action`] if nothing changes. A stable cluster has no deadline.
@@ -334,6 +362,7 @@ impl Planner {
         } = &cluster.view;
         let replicas = effective.members();
         let rejoining = cluster.rejoining();
+
         if let Some(joined) = state
             .members
             .keys()
@@ -341,16 +370,19 @@ impl Planner {
         {
             return Some(Action::AddLearner(*joined));
         }
+
         if let [_, target] = effective.voter_sets.as_slice() {
             // Completes a change that an earlier leader started.
             return Some(Action::ChangeVoters(target.clone()));
         }
+
         let current = effective.voters();
         if !current.is_disjoint(&rejoining) {
             return state
                 .may_change_voters()
                 .then(|| Action::ChangeVoters(&current - &rejoining));
         }
+
         // The removal also makes the leader forget which entries the node had.
         if let Some(demoted) = effective.learners.intersection(&rejoining).next() {
             return Some(Action::RemoveLearner(*demoted));
@@ -359,6 +391,7 @@ impl Planner {
         if let Some(target) = self.choose_voters(now, cluster) {
             return cluster.approach(target);
         }
+
         if let Some(removed) = effective
             .learners
             .iter()
@@ -366,10 +399,11 @@ impl Planner {
         {
             return Some(Action::RemoveLearner(*removed));
         }
-        cluster
-            .better_leader()
-            .filter(|_| may_yield)
-            .map(Action::TransferLeadership)
+
+        if !may_yield {
+            return None;
+        }
+        cluster.better_leader().map(Action::TransferLeadership)
     }
 
     fn choose_voters(
@@ -394,6 +428,7 @@ impl Planner {
         if cluster.is_stop_blocked() {
             return voters::without_stopping(&cluster.view.state, &current, &nodes, cluster.node);
         }
+
         let next = voters::next(&cluster.view.state, &current, &nodes, cluster.node)?;
         let awaits_return = self.demoted_at.is_some();
         (next.len() >= current.len() || !awaits_return).then_some(next)
@@ -423,7 +458,8 @@ pub(super) mod tests {
             let member = json!({
                 "name": node.to_string(), "role": "director", "rack": "a",
                 "address": [{ "listen": "10.0.0.1:7112", "advertise": "10.0.0.1:7112" }],
-                "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false, "rejoining": false,
+                "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false,
+                "rejoining": false,
                 "stopping": false,
             });
             let (ttl, gate) = (Duration::from_secs(1), GateId(1));

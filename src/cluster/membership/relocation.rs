@@ -22,11 +22,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum RelocationError {
     #[error(
-        "no other member answers at {0}. Check that hamesh runs there, and that its UDP ports are open"
+        "no other member answers at {0}. Check that hamesh runs there, and that its UDP ports \
+         are open"
     )]
     NoMember(SocketAddr),
     #[error(
-        "cannot connect to {node}: {reason}. Run this command on {node} instead, with this node's address"
+        "cannot connect to {node}: {reason}. Run this command on {node} instead, with this \
+         node's address"
     )]
     NotConnected { node: String, reason: String },
 }
@@ -48,6 +50,7 @@ impl Relocations {
             .identify(address)
             .await
             .ok_or(RelocationError::NoMember(address))?;
+
         let is_connected = rpc
             .mesh
             .connectivity()
@@ -70,6 +73,7 @@ impl Relocations {
                 }
             }
         }
+
         Ok(rpc.mesh.node_name(node))
     }
 
@@ -136,15 +140,11 @@ async fn wait_for_peer(
     condition: fn(&PeerConnectivity) -> bool,
 ) -> Result<(), RelocationError> {
     let mut connectivity = rpc.mesh.connectivity();
-    if timeout(
-        limit,
-        connectivity.wait_for(|peers| peers.get(&node).is_some_and(condition)),
-    )
-    .await
-    .is_ok()
-    {
+    let reached = connectivity.wait_for(|peers| peers.get(&node).is_some_and(condition));
+    if timeout(limit, reached).await.is_ok() {
         return Ok(());
     }
+
     let reason = connectivity
         .borrow()
         .get(&node)

@@ -72,6 +72,7 @@ pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
     if !matches!(completion.outcome, Outcome::Exited(0)) {
         return Err(AgentError::new(config, &config.off, "off", completion));
     }
+
     match read_power(config).await? {
         Power::Off => Ok(()),
         Power::On => Err(AgentError::StillOn(config.off.command.to_string())),
@@ -92,16 +93,18 @@ async fn run(script: &TrackScript) -> Completion {
 fn redact(output: &str, secrets: &[String]) -> String {
     // The first word of a truncated output may be the end of a secret.
     let skipped = if output.starts_with('…') { 2 } else { 0 };
-    let parts = Vec::from_iter(secrets.iter().flat_map(|secret| secret.split_whitespace()));
-    let words = output.split_whitespace().skip(skipped);
-    Vec::from_iter(words.map(|word| {
-        if parts.iter().any(|part| word.contains(part)) {
-            "***"
-        } else {
-            word
-        }
-    }))
-    .join(" ")
+    let parts: Vec<_> = secrets
+        .iter()
+        .flat_map(|secret| secret.split_whitespace())
+        .collect();
+    let is_secret = |word: &str| parts.iter().any(|part| word.contains(part));
+
+    let words: Vec<_> = output
+        .split_whitespace()
+        .skip(skipped)
+        .map(|word| if is_secret(word) { "***" } else { word })
+        .collect();
+    words.join(" ")
 }
 
 #[cfg(test)]

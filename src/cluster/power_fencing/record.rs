@@ -36,6 +36,7 @@ pub fn load(data_dir: &Path) -> Result<Option<StoredRecord>> {
         Err(error) => Err(error.into()),
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(Into::into),
     };
+
     stored.with_context(|| {
         format!(
             "cannot read {}. Delete it only while the peer is off or connected",
@@ -51,12 +52,11 @@ pub fn store(data_dir: &Path, record: Option<Record>) -> Result<()> {
         let removed = fs::remove_file(&path).and_then(|()| File::open(data_dir)?.sync_all());
         return removed.with_context(|| format!("cannot remove {}", path.display()));
     };
-    Ok(write_atomically(
-        &path,
-        &serde_json::to_vec(&StoredRecord {
-            boot_id: boot_id()?,
-            record,
-        })?,
-        0o600,
-    )?)
+
+    let stored = StoredRecord {
+        boot_id: boot_id()?,
+        record,
+    };
+    let json = serde_json::to_vec(&stored)?;
+    Ok(write_atomically(&path, &json, 0o600)?)
 }

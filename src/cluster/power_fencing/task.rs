@@ -61,6 +61,7 @@ impl PowerHandle {
         let stored = record::load(&data_dir)?
             .map(|stored| stored.current())
             .transpose()?;
+
         let (status_sender, status) = watch::channel(PowerStatus {
             record: stored,
             error: None,
@@ -80,6 +81,7 @@ impl PowerHandle {
             agent_error: None,
         };
         tokio::spawn(task.run(queue));
+
         Ok(Self { heartbeats, status })
     }
 
@@ -149,6 +151,7 @@ impl PowerTask {
     async fn run(mut self, mut received: mpsc::Receiver<oneshot::Sender<Answer>>) {
         let mut heartbeat: Option<BoxFuture<'static, HeartbeatResult>> = None;
         let mut next_heartbeat = Instant::now();
+
         loop {
             let config = self.config.borrow_and_update().clone();
             let active = config
@@ -164,8 +167,11 @@ impl PowerTask {
                     next_heartbeat = send_at + HEARTBEAT_INTERVAL;
                 }
             } else {
-                (self.fencing, self.agent_error, heartbeat) = (None, None, None);
+                self.fencing = None;
+                self.agent_error = None;
+                heartbeat = None;
             }
+
             self.store_and_publish(&config).await;
             self.update_agent(active.map(|(settings, _)| settings));
 
@@ -174,7 +180,9 @@ impl PowerTask {
                     heartbeat = None;
                     self.on_heartbeat_result(&result, &config);
                 }
-                Some(result) = async { Some(self.agent.as_mut()?.result.as_mut().await) } => self.on_agent_exit(result),
+                Some(result) = async { Some(self.agent.as_mut()?.result.as_mut().await) } => {
+                    self.on_agent_exit(result);
+                }
                 reply = received.recv() => match reply {
                     Some(reply) => self.answer(reply),
                     None => return,
@@ -182,7 +190,9 @@ impl PowerTask {
                 Ok(()) = self.config.changed() => {
                     // A running agent has the old options.
                     self.agent = None;
-                    self.fencing.iter_mut().for_each(PowerFencing::request_test);
+                    if let Some(fencing) = &mut self.fencing {
+                        fencing.request_test();
+                    }
                 }
                 Ok(()) = self.view.changed(), if config.power_fencing.is_some() => {}
             }
@@ -193,9 +203,11 @@ impl PowerTask {
     /// fencing on both.
     fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
         let state = self.view.borrow().state.clone();
-        let peer = state
-            .peer_of(self.node)
-            .filter(|_| state.tie_breaker.is_none())?;
+        let peer = state.peer_of(self.node)?;
+        if state.tie_breaker.is_some() {
+            return None;
+        }
+
         (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
     }
 
@@ -207,6 +219,7 @@ impl PowerTask {
         let rpc = self.rpc.clone();
         let view = self.view.clone();
         let could_restore_vip = self.could_restore_vip.clone();
+
         Box::pin(async move {
             sleep_until(send_at).await;
             let membership = view.borrow().effective.index;
@@ -227,9 +240,10 @@ impl PowerTask {
         let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else {
             return;
         };
+
         match *result {
             HeartbeatResult::Answered { answer, membership } => {
-                fencing.on_answer(answer, membership)
+                fencing.on_answer(answer, membership);
             }
             HeartbeatResult::Missed {
                 peer,
@@ -253,23 +267,23 @@ impl PowerTask {
     }
 
     fn answer(&mut self, reply: oneshot::Sender<Answer>) {
-        if self
-            .fencing
-            .as_mut()
-            .is_some_and(|fencing| !fencing.on_heartbeat())
-        {
-            return;
+        if let Some(fencing) = &mut self.fencing {
+            let may_answer = fencing.on_heartbeat();
+            if !may_answer {
+                return;
+            }
         }
+
         let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
-        self.agent.take_if(|run| Some(run.task) != task);
+        self.kill_other_agent(task);
+
         let is_active = self.fencing.is_some() && self.stored.is_some();
-        reply
-            .send(if is_active {
-                Answer::Active
-            } else {
-                Answer::Inactive
-            })
-            .ok();
+        let answer = if is_active {
+            Answer::Active
+        } else {
+            Answer::Inactive
+        };
+        reply.send(answer).ok();
     }
 
     fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
@@ -277,10 +291,12 @@ impl PowerTask {
         let is_stored = self.stored == self.fencing.as_ref().map(PowerFencing::record);
         let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
         let task = task.filter(|task| is_stored || *task != AgentTask::PowerOff);
-        self.agent.take_if(|run| Some(run.task) != task);
+        self.kill_other_agent(task);
+
         let (None, Some(task), Some(settings)) = (&self.agent, task, settings) else {
             return;
         };
+
         let settings = settings.clone();
         let result: BoxFuture<'static, _> = if task == AgentTask::PowerOff {
             tracing::warn!(peer = settings.peer, "peer is unreachable; powering it off");
@@ -291,11 +307,22 @@ impl PowerTask {
         self.agent = Some(AgentRun { task, result });
     }
 
+    /// Kills the running agent, unless it performs `task`.
+    fn kill_other_agent(&mut self, task: Option<AgentTask>) {
+        if let Some(run) = &self.agent
+            && Some(run.task) != task
+        {
+            self.agent = None;
+        }
+    }
+
     fn on_agent_exit(&mut self, result: Result<Power, AgentError>) {
         let (Some(fencing), Some(run)) = (&mut self.fencing, self.agent.take()) else {
             return;
         };
+
         fencing.on_agent_exit(result.as_ref().ok().copied());
+
         let previous = self.agent_error.take();
         match result {
             Ok(Power::Off) if run.task == AgentTask::Test => {
@@ -314,20 +341,18 @@ impl PowerTask {
 
     /// A failed write is repeated after the next event.
     async fn store_and_publish(&mut self, config: &Config) {
-        let (record, mut error) = (
-            self.fencing.as_ref().map(PowerFencing::record),
-            self.agent_error.clone(),
-        );
+        let record = self.fencing.as_ref().map(PowerFencing::record);
+        let mut error = self.agent_error.clone();
+
         if record != self.stored {
             let data_dir = config.node.data_dir.clone();
-            match spawn_blocking(move || record::store(&data_dir, record))
-                .await
-                .unwrap_or_else(|e| Err(e.into()))
-            {
+            let write = spawn_blocking(move || record::store(&data_dir, record));
+            match write.await.unwrap_or_else(|cause| Err(cause.into())) {
                 Ok(()) => self.stored = record,
                 Err(cause) => error = Some(format!("{cause:#}")),
             }
         }
+
         let status = PowerStatus { record, error };
         self.status
             .send_if_modified(|current| std::mem::replace(current, status.clone()) != status);
