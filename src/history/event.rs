@@ -70,6 +70,7 @@ impl Event {
             (_, Some(_)) => TransferPhase::Granted,
             (_, None) => TransferPhase::Ended,
         };
+
         Some((transfer.token, phase))
     }
 }
@@ -230,8 +231,14 @@ impl NewEvent {
             reason,
             ..
         } = &transfer;
-        let anycast = split_anycast_group(group).filter(|_| mode == VipMode::Anycast);
+
+        let anycast = if mode == VipMode::Anycast {
+            split_anycast_group(group)
+        } else {
+            None
+        };
         let (vip, subject) = anycast.unwrap_or((group, group));
+
         let change = match (mode, from.as_deref(), to.as_deref()) {
             (VipMode::Vrrp, from, to) => format!(
                 "{} -> {}: {reason}",
@@ -257,6 +264,7 @@ impl NewEvent {
         } else {
             String::new()
         };
+
         let Self(event) = Self::new(EventKind::Vip, code, severity, subject, change + &suffix);
         Self(Event {
             transfer: Some(Transfer {
@@ -293,14 +301,13 @@ pub(super) fn single_line(text: &str) -> String {
             character
         }
     });
+
     let mut line: String = characters.by_ref().take(MAX_TEXT_LENGTH - 1).collect();
-    line.extend(characters.next().map(|last| {
-        if characters.next().is_some() {
-            '…'
-        } else {
-            last
-        }
-    }));
+    if let Some(last) = characters.next() {
+        let is_cut = characters.next().is_some();
+        line.push(if is_cut { '…' } else { last });
+    }
+
     line
 }
 
@@ -325,6 +332,7 @@ impl EventFilter {
         let concerns = |vip: &String| {
             event.vips.contains(vip) || (event.transfer.is_some() && event.lease() == vip)
         };
+
         self.since.is_none_or(|since| event.time >= since)
             && self.kind.is_none_or(|kind| event.kind == kind)
             && self.vip.as_ref().is_none_or(concerns)

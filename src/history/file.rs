@@ -31,12 +31,18 @@ impl HistoryFile {
             lines: 0,
             last_sequence: 0,
         };
+
         let log = file.read().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %file.path.display(), %error, "cannot read the event history; starting a new one");
+                tracing::warn!(
+                    path = %file.path.display(),
+                    %error,
+                    "cannot read the event history; starting a new one"
+                );
             }
             EventLog::default()
         });
+
         file.last_sequence = log.last_sequence();
         (file, log)
     }
@@ -46,15 +52,22 @@ impl HistoryFile {
             .read(true)
             .append(true)
             .open(&self.path)?;
-        let (mut reader, mut line) = (BufReader::new(&file), Vec::new());
-        let (mut records, mut is_intact) = (Vec::<Record>::new(), true);
+
+        let mut reader = BufReader::new(&file);
+        let mut line = Vec::new();
+        let mut records = Vec::<Record>::new();
+        let mut is_intact = true;
         while reader.read_until(b'\n', &mut line)? > 0 {
-            let record = serde_json::from_slice(&line).ok();
-            is_intact &= record.is_some() && line.ends_with(b"\n");
-            records.extend(record);
+            match serde_json::from_slice(&line) {
+                Ok(record) => records.push(record),
+                Err(_) => is_intact = false,
+            }
+            is_intact &= line.ends_with(b"\n");
             line.clear();
         }
-        (self.lines, self.appendable) = (records.len(), is_intact.then_some(file));
+
+        self.lines = records.len();
+        self.appendable = is_intact.then_some(file);
         Ok(EventLog::restore(records))
     }
 
@@ -62,16 +75,19 @@ impl HistoryFile {
     /// [`Self::sync`].
     pub(super) fn save(&mut self, history: &History) -> io::Result<()> {
         let retained = history.read_log(EventLog::len);
-        let appendable = self
-            .appendable
-            .take()
-            .filter(|_| self.lines <= 2 * retained + COMPACTION_SLACK);
+        if self.lines > 2 * retained + COMPACTION_SLACK {
+            self.appendable = None;
+        }
+
+        // A failed write leaves `None`, so that the next call replaces the file.
+        let appendable = self.appendable.take();
         let after = if appendable.is_some() {
             self.last_sequence
         } else {
             0
         };
-        let records = history.read_log(|log| Vec::from_iter(log.after(after).cloned()));
+        let records: Vec<_> = history.read_log(|log| log.after(after).cloned().collect());
+
         self.appendable = Some(match appendable {
             Some(file) => {
                 write_records(&file, &records)?;
@@ -83,9 +99,10 @@ impl HistoryFile {
                 self.replace(&records)?
             }
         });
-        self.last_sequence = records
-            .last()
-            .map_or(self.last_sequence, |record| record.event.sequence);
+
+        if let Some(last) = records.last() {
+            self.last_sequence = last.event.sequence;
+        }
         Ok(())
     }
 
@@ -107,6 +124,7 @@ impl HistoryFile {
             fs::rename(&temporary, &self.path)?;
             Ok(file)
         };
+
         // On a full disk, Raft needs the space more.
         write().inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
@@ -118,6 +136,7 @@ fn write_records(file: &File, records: &[Record]) -> io::Result<()> {
         serde_json::to_writer(&mut writer, record)?;
         writer.write_all(b"\n")?;
     }
+
     writer.flush()
 }
 

@@ -74,6 +74,30 @@ impl State {
     }
 }
 
+/// Makes the texts of a received event safe to print.
+fn sanitize_event(event: &mut Event) {
+    let Event {
+        node,
+        code,
+        subject,
+        message,
+        vips,
+        transfer,
+        ..
+    } = event;
+    for text in [node, code, subject, message].into_iter().chain(vips) {
+        *text = single_line(text);
+    }
+
+    if let Some(transfer) = transfer {
+        let names = [&mut transfer.from, &mut transfer.to, &mut transfer.lease];
+        for name in names.into_iter().flatten() {
+            *name = single_line(name);
+        }
+        transfer.reason = single_line(&transfer.reason);
+    }
+}
+
 impl History {
     /// Creates an empty history that is neither stored nor replicated.
     #[cfg(test)]
@@ -110,6 +134,7 @@ impl History {
             node: self.0.name.clone(),
             ..event
         });
+
         self.change_log(|state| {
             let version = state.next_version();
             state.log.insert(Record {
@@ -118,6 +143,7 @@ impl History {
                 event,
             });
         });
+
         self.0.local_changes.send_replace(());
     }
 
@@ -157,15 +183,14 @@ impl History {
             own.map(|record| record.event.code.clone())
                 .find(|code| [STARTED, STOPPING, RESTARTING].contains(&&**code))
         });
+
         let (severity, remark) = match previous.as_deref() {
             Some(STARTED) => (Severity::Warning, " after a crash or power loss"),
             Some(_) | None => (Severity::Info, ""),
         };
-        self.record_own(
-            STARTED,
-            severity,
-            format!("started{remark} (version {})", env!("CARGO_PKG_VERSION")),
-        );
+        let message = format!("started{remark} (version {})", env!("CARGO_PKG_VERSION"));
+        self.record_own(STARTED, severity, message);
+
         severity == Severity::Warning
     }
 
@@ -173,6 +198,7 @@ impl History {
     /// there is one.
     pub fn record_stop(&self, error: Option<String>) {
         self.update_report(|report| report.stopping = true);
+
         match error {
             Some(error) => self.record_own(
                 STOPPING,
@@ -221,30 +247,9 @@ impl History {
     /// Adds the records of a peer, and makes their texts safe to print.
     pub(super) fn merge(&self, mut records: Vec<Record>) {
         for record in &mut records {
-            let Event {
-                node,
-                code,
-                subject,
-                message,
-                vips,
-                transfer,
-                ..
-            } = Arc::make_mut(&mut record.event);
-            let transfer = transfer.iter_mut().flat_map(|t| {
-                t.from
-                    .iter_mut()
-                    .chain(&mut t.to)
-                    .chain(&mut t.lease)
-                    .chain([&mut t.reason])
-            });
-            for text in [node, code, subject, message]
-                .into_iter()
-                .chain(vips)
-                .chain(transfer)
-            {
-                *text = single_line(text);
-            }
+            sanitize_event(Arc::make_mut(&mut record.event));
         }
+
         self.change_log(|state| {
             // Only this process creates its own records. Accepting a forged one would suppress all
             // that follow.
@@ -253,9 +258,10 @@ impl History {
                 ..state.version
             };
             records.retain(|record| record.origin != self.0.node || record.version < own_start);
-            records
-                .into_iter()
-                .for_each(|record| state.log.insert(record));
+
+            for record in records {
+                state.log.insert(record);
+            }
         });
     }
 
@@ -278,6 +284,7 @@ impl History {
         let recent = replaced
             .filter(|replaced| replaced.replaced_at >= time)
             .map(|replaced| &replaced.report);
+
         state
             .reports
             .get(&node)
@@ -307,12 +314,10 @@ impl History {
             .into_iter()
             .map(|problem| problem.received_from(name))
             .collect();
+
         let mut state = lock(&self.0.state);
-        if state
-            .reports
-            .get(&node)
-            .is_none_or(|known| known.version < report.version)
-        {
+        let known = state.reports.get(&node);
+        if known.is_none_or(|known| known.version < report.version) {
             state.replace_report(node, report);
         }
     }
@@ -322,6 +327,7 @@ impl History {
         let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
         let mut report = ProblemReport::clone(&current);
         update(&mut report);
+
         if report != *current {
             report.version = state.next_version();
             state.replace_report(self.0.node, report);
@@ -332,10 +338,13 @@ impl History {
     fn change_log(&self, change: impl FnOnce(&mut State)) {
         let mut state = lock(&self.0.state);
         change(&mut state);
+
         let last = state.log.last_sequence();
-        self.0
-            .last_sequence
-            .send_if_modified(|published| std::mem::replace(published, last) != last);
+        self.0.last_sequence.send_if_modified(|published| {
+            let has_changed = *published != last;
+            *published = last;
+            has_changed
+        });
     }
 }
 
@@ -384,12 +393,11 @@ mod tests {
         }
 
         let since = |time| {
-            Vec::from_iter(
-                history
-                    .reports_since(LB1, time)
-                    .iter()
-                    .map(|report| report.stopping),
-            )
+            history
+                .reports_since(LB1, time)
+                .iter()
+                .map(|report| report.stopping)
+                .collect::<Vec<_>>()
         };
         assert_eq!(since(start), [false, true]);
         assert_eq!(since(DateTime::<Utc>::MAX_UTC), [false]);

@@ -81,20 +81,12 @@ impl InterruptionTracker {
         time: DateTime<Utc>,
         sample: LeaseSample,
     ) -> Vec<NewEvent> {
-        let (node, previous) = (&self.node, self.groups.take());
-        let (mut groups, mut events) = (BTreeMap::new(), Vec::new());
-        for (
-            group,
-            HeldGroup {
-                token,
-                is_served,
-                mode,
-                has_other_holder,
-                vips,
-            },
-        ) in sample.groups
-        {
-            let key = (group, token);
+        let previous = self.groups.take();
+        let mut groups = BTreeMap::new();
+        let mut events = Vec::new();
+
+        for (group, held) in sample.groups {
+            let key = (group, held.token);
             let service = match &previous {
                 Some(previous) => previous.get(&key).copied().unwrap_or(Service::New),
                 // The gate of the previous process can stay open for one more lease duration.
@@ -104,33 +96,17 @@ impl InterruptionTracker {
                     is_inherited: true,
                 },
             };
-            let event = |code, severity, from: bool, to: bool, cause, reason: String| {
-                let (from, to) = (from.then(|| node.clone()), to.then(|| node.clone()));
-                NewEvent::transfer(
-                    code,
-                    severity,
-                    &key.0,
-                    mode,
-                    Transfer::new(from, to, token, cause, reason),
-                )
-                .with_vips(vips)
+
+            let lease = OwnLease {
+                node: &self.node,
+                group: &key.0,
+                held: &held,
             };
             let served =
                 Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
-            let next = match (service, is_served) {
+            let next = match (service, held.is_served) {
                 (Service::Interrupted, true) => {
-                    let reason = format!("{node} renewed its lease and serves again");
-                    events.push(
-                        event(
-                            RESUMED,
-                            Severity::Info,
-                            false,
-                            true,
-                            TransferCause::Available,
-                            reason,
-                        )
-                        .at(time),
-                    );
+                    events.push(lease.describe_resumption().at(time));
                     served
                 }
                 (
@@ -139,20 +115,7 @@ impl InterruptionTracker {
                     },
                     true,
                 ) if self.follows_crash => {
-                    let reason = format!(
-                        "{node} resumed its lease after a crash, which was an outage if it outlasted the lease"
-                    );
-                    events.push(
-                        event(
-                            RESUMED,
-                            Severity::Warning,
-                            true,
-                            true,
-                            TransferCause::Restarted,
-                            reason,
-                        )
-                        .at(time),
-                    );
+                    events.push(lease.describe_crash_recovery().at(time));
                     served
                 }
                 (_, true) => served,
@@ -169,39 +132,87 @@ impl InterruptionTracker {
                     },
                     false,
                 ) if now.reached(confirmed_at) => {
-                    let reason = if is_inherited {
-                        format!(
-                            "{node} restarted and cannot renew its lease; the outage may have begun earlier"
-                        )
-                    } else {
-                        format!(
-                            "{node} stopped serving, and cannot reach a quorum to renew or hand over its lease"
-                        )
-                    };
-                    let (code, severity) = if has_other_holder {
-                        (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)
-                    } else {
-                        (INTERRUPTED, Severity::Critical)
-                    };
-                    events.push(
-                        event(
-                            code,
-                            severity,
-                            true,
-                            false,
-                            TransferCause::LeaseExpired,
-                            reason,
-                        )
-                        .at(since),
-                    );
+                    events.push(lease.describe_interruption(is_inherited).at(since));
                     Service::Interrupted
                 }
                 (unchanged, false) => unchanged,
             };
             groups.insert(key, next);
         }
+
         self.groups = Some(groups);
         events
+    }
+}
+
+/// Creates the events about one lease of this node.
+struct OwnLease<'a> {
+    node: &'a str,
+    group: &'a str,
+    held: &'a HeldGroup,
+}
+
+impl OwnLease<'_> {
+    fn describe_resumption(&self) -> NewEvent {
+        let node = self.node;
+        let reason = format!("{node} renewed its lease and serves again");
+
+        let transfer = Transfer::new(
+            None,
+            Some(node.to_owned()),
+            self.held.token,
+            TransferCause::Available,
+            reason,
+        );
+        self.describe(RESUMED, Severity::Info, transfer)
+    }
+
+    fn describe_crash_recovery(&self) -> NewEvent {
+        let node = self.node;
+        let reason = format!(
+            "{node} resumed its lease after a crash, which was an outage if it outlasted the lease"
+        );
+
+        let transfer = Transfer::new(
+            Some(node.to_owned()),
+            Some(node.to_owned()),
+            self.held.token,
+            TransferCause::Restarted,
+            reason,
+        );
+        self.describe(RESUMED, Severity::Warning, transfer)
+    }
+
+    fn describe_interruption(&self, is_inherited: bool) -> NewEvent {
+        let node = self.node;
+        let reason = if is_inherited {
+            format!(
+                "{node} restarted and cannot renew its lease; the outage may have begun earlier"
+            )
+        } else {
+            format!(
+                "{node} stopped serving, and cannot reach a quorum to renew or hand over its lease"
+            )
+        };
+        let (code, severity) = if self.held.has_other_holder {
+            (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)
+        } else {
+            (INTERRUPTED, Severity::Critical)
+        };
+
+        let transfer = Transfer::new(
+            Some(node.to_owned()),
+            None,
+            self.held.token,
+            TransferCause::LeaseExpired,
+            reason,
+        );
+        self.describe(code, severity, transfer)
+    }
+
+    fn describe(&self, code: &str, severity: Severity, transfer: Transfer) -> NewEvent {
+        NewEvent::transfer(code, severity, self.group, self.held.mode, transfer)
+            .with_vips(self.held.vips.iter().cloned())
     }
 }
 

@@ -53,6 +53,7 @@ impl EventLog {
                 log.store(record);
             }
         }
+
         log
     }
 
@@ -71,28 +72,40 @@ impl EventLog {
         if has_seen(&self.seen, record) {
             return false;
         }
+
         self.seen.insert(record.origin, record.version);
         transfer_key(&record.event).is_none_or(|key| !self.transfers.contains_key(&key))
     }
 
     fn store(&mut self, record: Record) {
         let Event { kind, sequence, .. } = *record.event;
-        self.transfers
-            .extend(transfer_key(&record.event).map(|key| (key, record.event.clone())));
+        if let Some(key) = transfer_key(&record.event) {
+            self.transfers.insert(key, record.event.clone());
+        }
         self.records.insert(sequence, record);
+
         let sequences = self.by_kind.entry(kind).or_default();
         sequences.push_back(sequence);
-        if sequences.len()
-            > if kind == EventKind::Vip {
-                VIP_CAPACITY
-            } else {
-                DEFAULT_CAPACITY
-            }
-            && let Some(oldest) = sequences
-                .pop_front()
-                .and_then(|sequence| self.records.remove(&sequence))
-            && let Some(key) = transfer_key(&oldest.event)
-        {
+
+        let capacity = if kind == EventKind::Vip {
+            VIP_CAPACITY
+        } else {
+            DEFAULT_CAPACITY
+        };
+        if sequences.len() > capacity {
+            self.evict_oldest(kind);
+        }
+    }
+
+    fn evict_oldest(&mut self, kind: EventKind) {
+        let Some(sequence) = self.by_kind.get_mut(&kind).and_then(VecDeque::pop_front) else {
+            return;
+        };
+        let Some(oldest) = self.records.remove(&sequence) else {
+            return;
+        };
+
+        if let Some(key) = transfer_key(&oldest.event) {
             self.transfers.remove(&key);
         }
     }
@@ -138,17 +151,16 @@ impl EventLog {
         let matching = newest_first
             .filter(|event| filter.matches(event))
             .take(filter.limit.unwrap_or(usize::MAX));
-        let mut events = Vec::from_iter(matching.cloned());
+
+        let mut events: Vec<_> = matching.cloned().collect();
         events.reverse();
         events
     }
 
     /// The latest known change of the holder of `group`, whenever it arrived.
     pub(super) fn last_transfer(&self, group: &str) -> Option<&Arc<Event>> {
-        let ((lease, _), event) = self
-            .transfers
-            .range(..=(group.to_owned(), (u64::MAX, TransferPhase::Ended)))
-            .next_back()?;
+        let last_possible = (group.to_owned(), (u64::MAX, TransferPhase::Ended));
+        let ((lease, _), event) = self.transfers.range(..=last_possible).next_back()?;
         (lease == group).then_some(event)
     }
 }

@@ -9,8 +9,11 @@ pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Ve
     let event = |code, name: &str, message: &str| {
         NewEvent::new(EventKind::Node, code, Severity::Info, name, message)
     };
-    let (old, new) = (&before.state.members, &after.state.members);
-    let (old_voters, new_voters) = (before.membership.voters(), after.membership.voters());
+    let old = &before.state.members;
+    let new = &after.state.members;
+    let old_voters = before.membership.voters();
+    let new_voters = after.membership.voters();
+
     let mut events = Vec::new();
     for (node, member) in new {
         if !old.contains_key(node) {
@@ -20,18 +23,22 @@ pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Ve
             );
             events.push(event("node_joined", &member.name, &message));
         }
+
         match (old_voters.contains(node), new_voters.contains(node)) {
             (false, true) => events.push(event("voter_added", &member.name, "became a voter")),
             (true, false) => {
-                events.push(event("voter_removed", &member.name, "is no longer a voter"))
+                events.push(event("voter_removed", &member.name, "is no longer a voter"));
             }
             (true, true) | (false, false) => {}
         }
     }
-    let removed = old.iter().filter(|(node, _)| !new.contains_key(node));
-    events
-        .extend(removed.map(|(_, member)| {
-            event("node_removed", &member.name, "was removed from the cluster")
-        }));
+
+    for (node, member) in old {
+        if !new.contains_key(node) {
+            let message = "was removed from the cluster";
+            events.push(event("node_removed", &member.name, message));
+        }
+    }
+
     events
 }

@@ -69,15 +69,16 @@ impl fmt::Display for Problem {
         if !self.vips.is_empty() {
             write!(f, "vip.{}: ", summarize_names(&self.vips))?;
         }
-        write!(
-            f,
-            "{}{}",
-            if self.fault { "FAULT, " } else { "" },
-            self.message
-        )?;
-        self.advice
-            .iter()
-            .try_for_each(|advice| write!(f, ". {advice}"))
+        if self.fault {
+            f.write_str("FAULT, ")?;
+        }
+
+        f.write_str(&self.message)?;
+        if let Some(advice) = &self.advice {
+            write!(f, ". {advice}")?;
+        }
+
+        Ok(())
     }
 }
 

@@ -60,16 +60,17 @@ impl Replicator {
     /// Keeps all current and future members up to date.
     pub(super) async fn run(self) {
         let mut connectivity = self.rpc.mesh.connectivity();
-        let (mut workers, mut peers) = (JoinSet::new(), BTreeSet::new());
+        let mut workers = JoinSet::new();
+        let mut peers = BTreeSet::new();
+
         loop {
-            for peer in connectivity
-                .borrow_and_update()
-                .keys()
-                .copied()
-                .filter(|peer| peers.insert(*peer))
-            {
-                workers.spawn(self.clone().follow(peer));
+            for &peer in connectivity.borrow_and_update().keys() {
+                let is_new = peers.insert(peer);
+                if is_new {
+                    workers.spawn(self.clone().follow(peer));
+                }
             }
+
             tokio::select! {
                 Ok(()) = connectivity.changed() => {}
                 Some(Ok(former)) = workers.join_next() => drop(peers.remove(&former)),
@@ -80,8 +81,9 @@ impl Replicator {
 
     /// Exchanges with `peer` whenever that is due. Returns it when it is no longer a member.
     async fn follow(self, peer: NodeId) -> NodeId {
-        let (mut connectivity, mut changes) =
-            (self.rpc.mesh.connectivity(), self.history.local_changes());
+        let mut connectivity = self.rpc.mesh.connectivity();
+        let mut changes = self.history.local_changes();
+
         loop {
             changes.mark_unchanged();
             let Some(connection) = connectivity
@@ -91,6 +93,7 @@ impl Replicator {
             else {
                 return peer;
             };
+
             if connection.is_some() {
                 if let Err(error) = self.exchange(peer).await {
                     tracing::debug!(peer = self.name_of(peer), %error, "cannot exchange events");
@@ -99,6 +102,7 @@ impl Replicator {
                 }
                 sleep(MIN_INTERVAL).await;
             }
+
             // A change of any connection counts: a third node may have failed after it reached only
             // one of the two.
             tokio::select! {
@@ -127,17 +131,17 @@ impl Replicator {
             };
             Ok(serde_json::from_slice(&reply)?)
         };
+
         synchronize(&self.history, peer, &self.name_of(peer), send).await
     }
 
     /// Answers a request of [`Self::exchange`].
     pub(super) fn respond(&self, peer: NodeId, request: &[u8]) -> serde_json::Result<Vec<u8>> {
-        serde_json::to_vec(&respond(
-            &self.history,
-            peer,
-            &self.name_of(peer),
-            serde_json::from_slice(request)?,
-        ))
+        let name = self.name_of(peer);
+        let request = serde_json::from_slice(request)?;
+
+        let reply = respond(&self.history, peer, &name, request);
+        serde_json::to_vec(&reply)
     }
 
     fn name_of(&self, node: NodeId) -> String {
@@ -158,6 +162,7 @@ async fn synchronize<E, F: Future<Output = Result<Message, E>>>(
         report: Some(bounded_report(history)),
     };
     let mut previous = None;
+
     loop {
         let reply = send(request).await?;
         let has_received = !reply.records.is_empty();
@@ -167,6 +172,7 @@ async fn synchronize<E, F: Future<Output = Result<Message, E>>>(
             records: next_batch(history, &peer_seen),
             report: None,
         };
+
         let vectors = Some((request.seen.clone(), peer_seen));
         if (!has_received && request.records.is_empty()) || vectors == previous {
             return Ok(());
@@ -178,6 +184,7 @@ async fn synchronize<E, F: Future<Output = Result<Message, E>>>(
 fn respond(history: &History, peer: NodeId, name: &str, request: Message) -> Message {
     let report = request.report.is_some().then(|| bounded_report(history));
     let peer_seen = receive(history, peer, name, request);
+
     Message {
         seen: history.seen(),
         records: next_batch(history, &peer_seen),
@@ -190,6 +197,7 @@ fn receive(history: &History, peer: NodeId, name: &str, message: Message) -> Ver
     if let Some(report) = message.report {
         history.accept_report(peer, name, Arc::unwrap_or_clone(report));
     }
+
     history.merge(message.records);
     message.seen
 }
@@ -211,13 +219,18 @@ fn take_bytes<'a, T: Clone + Serialize + 'a>(
     items: impl Iterator<Item = &'a T>,
     limit: usize,
 ) -> Vec<T> {
+    let mut taken = Vec::new();
     let mut total = 0;
-    let fits = |item: &&T| {
-        let before = total;
+    for item in items {
+        if total >= limit {
+            break;
+        }
+
         total += serde_json::to_vec(item).map_or(0, |json| json.len());
-        before < limit
-    };
-    items.take_while(fits).cloned().collect()
+        taken.push(item.clone());
+    }
+
+    taken
 }
 
 #[cfg(test)]

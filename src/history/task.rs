@@ -86,12 +86,11 @@ impl HistoryTask {
             rpc,
             delegates,
         } = inputs;
+
         let directory = config.borrow().node.data_dir.clone();
         let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
-        let (file, history) = (
-            Arc::new(Mutex::new(file)),
-            History::new(node, &name, incarnation, log),
-        );
+        let file = Arc::new(Mutex::new(file));
+        let history = History::new(node, &name, incarnation, log);
         let follows_crash = history.record_start();
 
         let replicator = Replicator {
@@ -111,6 +110,7 @@ impl HistoryTask {
             pending: Vec::new(),
             preemptors: RecentPreemptors::default(),
         };
+
         let (flushes, flush_requests) = mpsc::channel(1);
         let runtime = thread::spawn("history", move || recorder.run(flush_requests))?;
         runtime.spawn(keep_saved(file.clone(), history.clone()));
@@ -120,6 +120,7 @@ impl HistoryTask {
             |replicator, from, request| async move { Ok(replicator.respond(from, &request)?) },
         );
         runtime.spawn(replicator.run());
+
         Ok(Self {
             history,
             follows_crash,
@@ -151,6 +152,7 @@ impl HistoryTask {
         if self.flushes.try_send(done).is_ok() {
             timeout(FLUSH_TIMEOUT, completion).await.ok();
         }
+
         timeout(FLUSH_TIMEOUT, save(&self.file, &self.history))
             .await
             .ok();
@@ -158,15 +160,19 @@ impl HistoryTask {
 }
 
 async fn save(file: &Arc<Mutex<HistoryFile>>, history: &History) -> io::Result<()> {
-    let (file, history) = (file.clone(), history.clone());
+    let file = file.clone();
+    let history = history.clone();
     spawn_blocking(move || lock(&file).save(&history)).await?
 }
 
 /// Writes each event at once, so that it survives a crash of the process. A failed disk only causes
 /// a log line.
 async fn keep_saved(file: Arc<Mutex<HistoryFile>>, history: History) {
-    let (mut changes, mut sync_at, mut has_failed) = (history.subscribe(), None, false);
+    let mut changes = history.subscribe();
     changes.mark_changed();
+
+    let mut sync_at = None;
+    let mut has_failed = false;
     loop {
         let result = tokio::select! {
             Ok(()) = changes.changed() => {
@@ -179,9 +185,13 @@ async fn keep_saved(file: Arc<Mutex<HistoryFile>>, history: History) {
                 spawn_blocking(move || lock(&file).sync()).await.unwrap_or(Ok(()))
             }
         };
+
         if let Err(error) = &result {
             if !has_failed {
-                tracing::warn!(%error, "cannot store the event history; new events are kept in memory");
+                tracing::warn!(
+                    %error,
+                    "cannot store the event history; new events are kept in memory"
+                );
             }
             sleep(WRITE_RETRY_INTERVAL).await;
             changes.mark_changed();
@@ -206,10 +216,12 @@ struct Recorder {
 
 impl Recorder {
     async fn run(mut self, mut flushes: mpsc::Receiver<oneshot::Sender<()>>) {
-        let (mut views, mut status) = (self.raft.view(), self.raft.status());
+        let mut views = self.raft.view();
+        let mut status = self.raft.status();
         let replicator = self.replicator.clone();
         views.mark_changed();
         status.mark_changed();
+
         // The exchange fetches the previous holder's report. A node that was cut off also learns
         // that the others have recorded the transfers that it is only now applying.
         let exchange_at = async |due: Instant| {
@@ -218,25 +230,31 @@ impl Recorder {
                 .await
                 .ok();
         };
-        let (mut due, mut led_term) = (None, None);
+
+        let mut due = None;
+        let mut led_term = None;
         loop {
             tokio::select! {
                 Ok(()) = views.changed() => {
                     let view = views.borrow_and_update().clone();
                     self.examine(view);
                     if due.is_none() && !self.pending.is_empty() {
-                        let at = Instant::now() + if self.is_leader() { LEADER_DELAY } else { FOLLOWER_DELAY };
+                        let at = Instant::now() + self.recording_delay();
                         due = Some((self.pending.len(), Box::pin(exchange_at(at))));
                     }
                 }
                 Ok(()) = status.changed() => {
                     let term = status.borrow_and_update().term;
-                    if self.is_leader() && led_term.replace(term) != Some(term) {
-                        let (name, message) = (self.history.node_name(), format!("became the Raft leader (term {term})"));
-                        self.history.record(NewEvent::new(EventKind::Node, "leader_elected", Severity::Info, name, message));
+                    if self.is_leader() && led_term != Some(term) {
+                        led_term = Some(term);
+                        self.record_election(term);
                     }
                 }
-                Some(count) = async { let (count, exchange) = due.as_mut()?; exchange.await; Some(*count) } => {
+                Some(count) = async {
+                    let (count, exchange) = due.as_mut()?;
+                    exchange.await;
+                    Some(*count)
+                } => {
                     // Later changes get a full delay of their own.
                     self.record_transfers(count);
                     due = None;
@@ -258,22 +276,41 @@ impl Recorder {
         self.raft.status().borrow().leader == Some(self.history.node())
     }
 
+    fn recording_delay(&self) -> Duration {
+        if self.is_leader() {
+            LEADER_DELAY
+        } else {
+            FOLLOWER_DELAY
+        }
+    }
+
+    fn record_election(&self, term: u64) {
+        let name = self.history.node_name();
+        let message = format!("became the Raft leader (term {term})");
+        self.history.record(NewEvent::new(
+            EventKind::Node,
+            "leader_elected",
+            Severity::Info,
+            name,
+            message,
+        ));
+    }
+
     fn examine(&mut self, view: ClusterView) {
         let before = std::mem::replace(&mut self.view, view);
+
         // The entries before this process registered may be old, and their times are unknown.
-        if before
-            .state
-            .members
-            .get(&self.history.node())
-            .is_none_or(|member| member.incarnation < self.incarnation)
-        {
+        let own = before.state.members.get(&self.history.node());
+        if own.is_none_or(|member| member.incarnation < self.incarnation) {
             return;
         }
+
         if self.is_leader() {
-            membership_events(&before, &self.view)
-                .into_iter()
-                .for_each(|event| self.history.record(event));
+            for event in membership_events(&before, &self.view) {
+                self.history.record(event);
+            }
         }
+
         let now = Utc::now();
         self.preemptors.update(&before.state, &self.view.state, now);
         find_changes(
@@ -287,21 +324,17 @@ impl Recorder {
 
     /// Logs the oldest `count` pending changes, and records those that the history lacks.
     fn record_transfers(&mut self, count: usize) {
-        let (config, facts) = (
-            self.config.borrow().clone(),
-            self.gossip.facts().borrow().clone(),
-        );
+        let config = self.config.borrow().clone();
+        let facts = self.gossip.facts().borrow().clone();
         let links = LazyCell::new(|| {
-            PeerLinks::from_gossip(
-                live_facts(&facts)
-                    .iter()
-                    .map(|(node, values)| (*node, &**values)),
-            )
+            let live = live_facts(&facts);
+            PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)))
         });
         let reloads = self.history.query(&EventFilter {
             kind: Some(EventKind::Config),
             ..EventFilter::default()
         });
+
         for change in self.pending.drain(..count) {
             let mut vips = config.instances_of(&change.group);
             if vips.is_empty() {
@@ -310,6 +343,7 @@ impl Recorder {
             if vips.is_empty() {
                 vips.push(public_name(&change.group).to_owned());
             }
+
             let holder = change.previous_holder().unwrap_or_default();
             let reports = self
                 .history
@@ -320,15 +354,15 @@ impl Recorder {
                     && event.severity == Severity::Info
                     && (event.time - change.time()).abs() < RELOAD_WINDOW
             });
-            let Some(event) = change.into_event(
-                vips,
-                &Circumstances {
-                    reports: &reports,
-                    has_reloaded,
-                },
-            ) else {
+            let circumstances = Circumstances {
+                reports: &reports,
+                has_reloaded,
+            };
+
+            let Some(event) = change.into_event(vips, &circumstances) else {
                 continue;
             };
+
             let known = self.history.last_transfer(event.0.lease());
             log_transfer(&event.0);
             if known.is_none_or(|known| known.transfer_position() < event.0.transfer_position()) {
@@ -349,11 +383,10 @@ fn log_transfer(event: &Event) {
     else {
         return;
     };
-    let (vip, from, to) = (
-        event.lease(),
-        from.as_deref().unwrap_or("none"),
-        to.as_deref().unwrap_or("none"),
-    );
+
+    let vip = event.lease();
+    let from = from.as_deref().unwrap_or("none");
+    let to = to.as_deref().unwrap_or("none");
     if event.severity == Severity::Info {
         tracing::info!(%vip, %from, %to, token, reason, "VIP holder changed");
     } else {

@@ -39,14 +39,14 @@ impl RecentPreemptors {
             .retain(|_, outranked| time - outranked.until < PREEMPTION_WINDOW);
 
         for name in after.changed_groups(before) {
-            if let Some(group) = before.groups.get(name).filter(|group| has_preemptor(group)) {
-                self.0.insert(
-                    name.clone(),
-                    OutrankedGroup {
-                        group: group.clone(),
-                        until: time,
-                    },
-                );
+            if let Some(group) = before.groups.get(name)
+                && has_preemptor(group)
+            {
+                let outranked = OutrankedGroup {
+                    group: group.clone(),
+                    until: time,
+                };
+                self.0.insert(name.clone(), outranked);
             }
         }
     }
@@ -66,6 +66,7 @@ fn has_preemptor(group: &Group) -> bool {
     else {
         return false;
     };
+
     let is_yielding = holder.priority == 0;
     group
         .candidates
@@ -99,16 +100,21 @@ pub(super) fn find_changes(
 ) {
     let token = |state: &State, group: &str| state.holder(group).map(|grant| grant.token);
     let groups = after.changed_groups(before).into_iter();
-    let mut changed =
-        BTreeSet::from_iter(groups.filter(|group| token(before, group) != token(after, group)));
-    for change in pending
-        .iter_mut()
-        .filter(|change| change.after.holder(&change.group).is_none())
-    {
-        if before.holder(&change.group).is_none() && changed.remove(&change.group) {
-            (change.after, change.time) = (after.clone(), time);
+    let mut changed: BTreeSet<_> = groups
+        .filter(|group| token(before, group) != token(after, group))
+        .collect();
+
+    // A grant completes the pending release of its group.
+    for change in pending.iter_mut() {
+        let is_vacant =
+            change.after.holder(&change.group).is_none() && before.holder(&change.group).is_none();
+        if is_vacant && changed.contains(&change.group) {
+            changed.remove(&change.group);
+            change.after = after.clone();
+            change.time = time;
         }
     }
+
     pending.extend(changed.into_iter().map(|group| HolderChange {
         group: group.clone(),
         time,
@@ -148,15 +154,14 @@ impl HolderChange {
         vips: Vec<String>,
         circumstances: &Circumstances<'_>,
     ) -> Option<NewEvent> {
-        let (old, new) = (
-            self.before.holder(&self.group),
-            self.after.holder(&self.group),
-        );
+        let old = self.before.holder(&self.group);
+        let new = self.after.holder(&self.group);
         let from = old.map(|grant| self.before.session_owner(grant.sid));
         let to = new.map(|grant| self.after.session_owner(grant.sid));
         let latest = new.or(old)?;
         let mode = lease_mode(&self.group, &latest.definition);
         let is_anycast = mode == VipMode::Anycast;
+
         let (cause, reason) = match old {
             Some(old) => self.release_cause(old, mode, &vips, circumstances),
             None if is_anycast => (
@@ -168,6 +173,7 @@ impl HolderChange {
                 format!("{} was the best available director", to.as_deref()?),
             ),
         };
+
         let without_outage = if is_failure(cause) {
             Severity::Warning
         } else {
@@ -190,12 +196,10 @@ impl HolderChange {
             }
             (Some(_), None) => ("vip_lost", Severity::Critical),
         };
+
         let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
-        Some(
-            NewEvent::transfer(code, severity, &self.group, mode, transfer)
-                .with_vips(vips)
-                .at(self.time),
-        )
+        let event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
+        Some(event.with_vips(vips).at(self.time))
     }
 
     /// The priorities of the previous holder and of `successor`, if the latter was higher at or
@@ -236,65 +240,21 @@ impl HolderChange {
             after,
             ..
         } = self;
-        let (node, name) = (
-            self.previous_holder().unwrap_or_default(),
-            before.session_owner(old.sid),
-        );
+        let node = self.previous_holder().unwrap_or_default();
+        let name = before.session_owner(old.sid);
+
         let problems = circumstances
             .reports
             .iter()
-            .flat_map(|report| &report.problems);
-        let problems = problems.filter(|problem| vips.iter().any(|vip| problem.concerns(vip)));
+            .flat_map(|report| &report.problems)
+            .filter(|problem| vips.iter().any(|vip| problem.concerns(vip)));
         let problem = |code: &str| problems.clone().find(|problem| problem.code == code);
 
-        let has_ended = !released.sessions.contains_key(&old.sid);
-        let has_new_session = released
-            .sessions
-            .iter()
-            .any(|(sid, session)| session.node == node && *sid > old.sid);
-        let was_fenced = before
-            .sessions
-            .get(&old.sid)
-            .is_some_and(|session| session.fenced.is_some());
-        if has_ended && was_fenced {
-            return (LeaseExpired, format!("{name} stopped renewing its lease"));
+        if let Some(cause) = self.session_cause(old, node, &name, circumstances) {
+            return cause;
         }
-        if has_ended && has_new_session {
-            let incarnation =
-                |state: &State| state.members.get(&node).map(|member| member.incarnation);
-            if before
-                .sessions
-                .get(&old.sid)
-                .map(|session| session.incarnation)
-                != incarnation(released)
-            {
-                return (Restarted, format!("hamesh restarted on {name}"));
-            }
-            let mut problems = circumstances
-                .reports
-                .iter()
-                .flat_map(|report| &report.problems);
-            let blocked = problems.find(|problem| problem.code == Problem::LEASE_PORT_BLOCKED);
-            let detail = blocked
-                .map(|problem| format!(": it {}", problem.message))
-                .unwrap_or_default();
-            return (
-                LeaseExpired,
-                format!("{name} could not renew its lease in time{detail}"),
-            );
-        }
-        if has_ended || circumstances.reports.iter().any(|report| report.stopping) {
-            return (Stopped, format!("hamesh was stopped on {name}"));
-        }
-        let successor = after
-            .holder_node(group)
-            .filter(|successor| *successor != node);
-        // A successor receives its token when the leader names it, before it becomes the holder.
-        let planned = successor.filter(|_| {
-            released
-                .holder(group)
-                .is_some_and(|new| new.token < released.token_at(new.since))
-        });
+
+        let planned = self.planned_successor(node);
         let is_drained = released
             .members
             .get(&node)
@@ -302,6 +262,7 @@ impl HolderChange {
         if is_drained && (planned.is_some() || mode == VipMode::Anycast) {
             return (Drained, format!("an operator drained {name}"));
         }
+
         if let Some(fault) = problems.clone().find(|problem| problem.fault) {
             return (Fault, format!("{name} entered FAULT: {}", fault.message));
         }
@@ -314,16 +275,20 @@ impl HolderChange {
         if let Some(path) = problem(Problem::PATH_DEGRADED) {
             return (PathDegraded, format!("{name} {}", path.message));
         }
+
         let external =
             problem(Problem::EXTERNAL_MASTER).or_else(|| problem(Problem::FOREIGN_MASTER));
         // A standby that has not noticed the external router yet can receive the lease for a
         // moment.
-        if let Some(router) = external.filter(|_| planned.is_none()) {
+        if let Some(router) = external
+            && planned.is_none()
+        {
             return (
                 ExternalRouter,
                 format!("{name} yielded: {}", router.message),
             );
         }
+
         if let Some(successor) = planned {
             if let Some((low, high)) = self.preemption_priorities(old, successor) {
                 // Only a degraded path lowers a priority to 0.
@@ -333,10 +298,11 @@ impl HolderChange {
                         format!("{name} {}", Problem::PATH_DEGRADED_MESSAGE),
                     );
                 }
+
                 let tracker = problem(Problem::TRACKER_DOWN)
-                    .map(|tracker| format!(". On {name}, {}", tracker.message));
-                let (successor, tracker) =
-                    (after.node_name(successor), tracker.unwrap_or_default());
+                    .map(|tracker| format!(". On {name}, {}", tracker.message))
+                    .unwrap_or_default();
+                let successor = after.node_name(successor);
                 return (
                     Preempted,
                     format!(
@@ -344,6 +310,7 @@ impl HolderChange {
                     ),
                 );
             }
+
             // The leader has no other reason to name a successor.
             if mode == VipMode::Vrrp && !circumstances.has_reloaded {
                 return (
@@ -352,6 +319,7 @@ impl HolderChange {
                 );
             }
         }
+
         if circumstances.has_reloaded {
             return (
                 Reloaded,
@@ -364,7 +332,66 @@ impl HolderChange {
                 format!("{name} could not renew its lease in time"),
             );
         }
+
         (Released, format!("{name} released it"))
+    }
+
+    /// Returns the cause if the session of the previous holder `node` has ended or is stopping.
+    fn session_cause(
+        &self,
+        old: &Grant,
+        node: NodeId,
+        name: &str,
+        circumstances: &Circumstances<'_>,
+    ) -> Option<(TransferCause, String)> {
+        use TransferCause::{LeaseExpired, Restarted, Stopped};
+        let released = &self.released;
+        let old_session = self.before.sessions.get(&old.sid);
+        let has_ended = !released.sessions.contains_key(&old.sid);
+
+        let was_fenced = old_session.is_some_and(|session| session.fenced.is_some());
+        if has_ended && was_fenced {
+            return Some((LeaseExpired, format!("{name} stopped renewing its lease")));
+        }
+
+        let has_new_session = released
+            .sessions
+            .iter()
+            .any(|(sid, session)| session.node == node && *sid > old.sid);
+        if has_ended && has_new_session {
+            let incarnation = released.members.get(&node).map(|member| member.incarnation);
+            if old_session.map(|session| session.incarnation) != incarnation {
+                return Some((Restarted, format!("hamesh restarted on {name}")));
+            }
+
+            let detail = circumstances
+                .reports
+                .iter()
+                .flat_map(|report| &report.problems)
+                .find(|problem| problem.code == Problem::LEASE_PORT_BLOCKED)
+                .map(|problem| format!(": it {}", problem.message))
+                .unwrap_or_default();
+            let reason = format!("{name} could not renew its lease in time{detail}");
+            return Some((LeaseExpired, reason));
+        }
+
+        if has_ended || circumstances.reports.iter().any(|report| report.stopping) {
+            return Some((Stopped, format!("hamesh was stopped on {name}")));
+        }
+
+        None
+    }
+
+    /// Returns the next holder if the leader has named it as the successor of `previous`.
+    fn planned_successor(&self, previous: NodeId) -> Option<NodeId> {
+        let successor = self.after.holder_node(&self.group)?;
+        if successor == previous {
+            return None;
+        }
+
+        // A successor receives its token when the leader names it, before it becomes the holder.
+        let new = self.released.holder(&self.group)?;
+        (new.token < self.released.token_at(new.since)).then_some(successor)
     }
 }
 

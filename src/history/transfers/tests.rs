@@ -316,12 +316,11 @@ fn quick_succession_of_holders_gives_one_event_each() {
         cluster.campaign(old, 100);
     }
     cluster.release();
-    let holders = Vec::from_iter(
-        cluster
-            .messages()
-            .iter()
-            .map(|message| message.split(':').next().unwrap().to_owned()),
-    );
+    let holders = cluster
+        .messages()
+        .iter()
+        .map(|message| message.split(':').next().unwrap().to_owned())
+        .collect::<Vec<_>>();
     assert_eq!(holders, ["lb1 -> lb2", "lb2 -> lb1", "lb1 -> none"]);
 }
 
