@@ -9,6 +9,12 @@ pub const PACKET_LEN: usize = 24;
 const MIN_AUTHENTICATED_LEN: u8 = 26;
 const VERSION: u8 = 1;
 
+const POLL_FLAG: u8 = 0x20;
+const FINAL_FLAG: u8 = 0x10;
+const AUTHENTICATION_FLAG: u8 = 0x04;
+const DEMAND_FLAG: u8 = 0x02;
+const MULTIPOINT_FLAG: u8 = 0x01;
+
 /// The state of a session at one end (RFC 5880 section 6.2).
 #[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
@@ -109,11 +115,12 @@ impl Packet {
         let [first, flags, multiplier, length, rest @ ..] = bytes else {
             return Err(Discard::Short);
         };
-        let flag = |bit: u8| flags & bit != 0;
-        let authenticated = flag(0x04);
         if first >> 5 != VERSION {
             return Err(Discard::Version);
         }
+
+        let flag = |bit: u8| flags & bit != 0;
+        let authenticated = flag(AUTHENTICATION_FLAG);
         let min_len = if authenticated {
             MIN_AUTHENTICATED_LEN
         } else {
@@ -125,14 +132,16 @@ impl Packet {
         if *multiplier == 0 {
             return Err(Discard::Multiplier);
         }
-        if flag(0x01) {
+        if flag(MULTIPOINT_FLAG) {
             return Err(Discard::Multipoint);
         }
+
         // `Required Min Echo RX Interval` is ignored, because the echo function is not supported.
-        let ([my_discriminator, your_discriminator, min_tx, min_rx, ..], _) = rest.as_chunks::<4>()
-        else {
+        let (words, _) = rest.as_chunks::<4>();
+        let [my_discriminator, your_discriminator, min_tx, min_rx, ..] = words else {
             return Err(Discard::Short);
         };
+
         let micros = |word: &[u8; 4]| Duration::from_micros(u32::from_be_bytes(*word).into());
         let packet = Self {
             diagnostic: Diagnostic(first & 0x1f),
@@ -142,15 +151,16 @@ impl Packet {
                 2 => State::Init,
                 _ => State::Up,
             },
-            poll: flag(0x20),
-            is_final: flag(0x10),
-            demand: flag(0x02),
+            poll: flag(POLL_FLAG),
+            is_final: flag(FINAL_FLAG),
+            demand: flag(DEMAND_FLAG),
             multiplier: *multiplier,
             my_discriminator: u32::from_be_bytes(*my_discriminator),
             your_discriminator: u32::from_be_bytes(*your_discriminator),
             min_tx: micros(min_tx),
             min_rx: micros(min_rx),
         };
+
         if packet.my_discriminator == 0 {
             return Err(Discard::MyDiscriminator);
         }
@@ -158,10 +168,10 @@ impl Packet {
             return Err(Discard::YourDiscriminator);
         }
         if authenticated {
-            Err(Discard::Authenticated)
-        } else {
-            Ok(packet)
+            return Err(Discard::Authenticated);
         }
+
+        Ok(packet)
     }
 
     /// Encodes the packet. Intervals saturate at 4294 s.
@@ -169,26 +179,25 @@ impl Packet {
         let state = self.state as u8;
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
         let flags = state << 6
-            | flag(self.poll, 0x20)
-            | flag(self.is_final, 0x10)
-            | flag(self.demand, 0x02);
+            | flag(self.poll, POLL_FLAG)
+            | flag(self.is_final, FINAL_FLAG)
+            | flag(self.demand, DEMAND_FLAG);
+        let version_and_diagnostic = VERSION << 5 | self.diagnostic.0 & 0x1f;
+
         let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
-        let mut bytes = [0; PACKET_LEN];
-        bytes[..4].copy_from_slice(&[
-            VERSION << 5 | self.diagnostic.0 & 0x1f,
-            flags,
-            self.multiplier,
-            24,
-        ]);
         let words = [
             self.my_discriminator,
             self.your_discriminator,
             micros(self.min_tx),
             micros(self.min_rx),
         ];
+
+        let mut bytes = [0; PACKET_LEN];
+        bytes[..4].copy_from_slice(&[version_and_diagnostic, flags, self.multiplier, 24]);
         for (field, word) in bytes[4..20].chunks_exact_mut(4).zip(words) {
             field.copy_from_slice(&word.to_be_bytes());
         }
+
         bytes
     }
 }

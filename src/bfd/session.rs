@@ -57,6 +57,7 @@ impl Session {
             min_rx: Duration::from_micros(1),
             ..Packet::default()
         };
+
         Self {
             config,
             rng: Rng::with_seed(seed),
@@ -80,15 +81,18 @@ impl Session {
         if config == self.config {
             return;
         }
+
         if self.state == State::Up {
             self.previous_intervals = Some(self.effective_intervals());
             self.polling = true;
         }
+
         // The remote system may slow down as soon as it receives a longer `min_rx`.
         let detection_time = self.detection_time();
         self.config = config;
         let extension = self.detection_time().saturating_sub(detection_time);
         self.detection_deadline = self.detection_deadline.map(|deadline| deadline + extension);
+
         self.next_tx = now;
     }
 
@@ -104,9 +108,15 @@ impl Session {
                 false
             }
         };
+
         self.update_path_state(now);
+        self.poll_transmit(now, must_reply)
+    }
+
+    /// Returns the packet to send now, if any, and schedules the next one.
+    fn poll_transmit(&mut self, now: LeaseInstant, must_reply: bool) -> Option<Packet> {
         let tx_interval = self.effective_intervals().min_tx.max(self.remote.min_rx);
-        let shorter = tx_interval < self.tx_interval;
+
         // Changed contents and replies to a poll are sent immediately (section 6.8.7).
         let changed = self
             .last_sent
@@ -124,12 +134,14 @@ impl Session {
             self.next_tx = now + self.jittered_interval();
             return Some(packet);
         }
-        if shorter {
+
+        if tx_interval < self.tx_interval {
             // A shorter interval also applies to the packet that is already scheduled (section
             // 6.8.3).
             self.tx_interval = tx_interval;
             self.next_tx = self.next_tx.earlier(now + self.jittered_interval());
         }
+
         None
     }
 
@@ -174,8 +186,8 @@ impl Session {
 
     /// The detection time of section 6.8.4. Zero before the first packet.
     pub fn detection_time(&self) -> Duration {
-        self.effective_intervals().min_rx.max(self.remote.min_tx)
-            * u32::from(self.remote.multiplier)
+        let interval = self.effective_intervals().min_rx.max(self.remote.min_tx);
+        interval * u32::from(self.remote.multiplier)
     }
 
     /// Sending more slowly and timing out sooner are safe only after the remote system has
@@ -185,11 +197,14 @@ impl Session {
             min_tx: self.min_tx(),
             min_rx: self.config.min_rx,
         };
-        self.previous_intervals
-            .map_or(configured, |previous| Intervals {
-                min_tx: configured.min_tx.min(previous.min_tx),
-                min_rx: configured.min_rx.max(previous.min_rx),
-            })
+        let Some(previous) = self.previous_intervals else {
+            return configured;
+        };
+
+        Intervals {
+            min_tx: configured.min_tx.min(previous.min_tx),
+            min_rx: configured.min_rx.max(previous.min_rx),
+        }
     }
 
     /// Applies the steps of section 6.8.6 that follow the session lookup.
@@ -197,35 +212,45 @@ impl Session {
         let previous = self.state;
         self.remote = packet;
         self.state = next_state(previous, packet.state);
+
         match (previous, self.state) {
             (State::Init | State::Up, State::Down) => self.diagnostic = Diagnostic::NEIGHBOUR_DOWN,
             (_, State::Init | State::Up) => self.diagnostic = Diagnostic::NONE,
             (_, State::AdminDown | State::Down) => {}
         }
+
         self.polling = match (previous, self.state) {
             (State::Up, State::Up) => self.polling && !packet.is_final,
             // Changing from the idle interval to `min_tx` requires a Poll Sequence (section 6.8.3).
             (_, State::Up) => self.config.min_tx != self.idle_tx(),
             (..) => false,
         };
-        self.previous_intervals.take_if(|_| !self.polling);
+        if !self.polling {
+            self.previous_intervals = None;
+        }
+
         self.detection_deadline = Some(now + self.detection_time());
     }
 
     /// Takes the session Down if the detection time has passed.
     fn expire(&mut self, now: LeaseInstant) {
-        if self
+        let expired = self
             .detection_deadline
-            .is_none_or(|deadline| !now.reached(deadline))
-        {
+            .is_some_and(|deadline| now.reached(deadline));
+        if !expired {
             return;
         }
+
         self.detection_deadline = None;
         self.previous_intervals = None;
         // The remote system may return with a new discriminator (section 6.8.1).
-        (self.remote.my_discriminator, self.remote.demand) = (0, false);
+        self.remote.my_discriminator = 0;
+        self.remote.demand = false;
+
         if matches!(self.state, State::Init | State::Up) {
-            (self.state, self.diagnostic, self.polling) = (State::Down, Diagnostic::EXPIRED, false);
+            self.state = State::Down;
+            self.diagnostic = Diagnostic::EXPIRED;
+            self.polling = false;
             self.remote.state = State::Down;
         }
     }
@@ -234,19 +259,23 @@ impl Session {
     /// previous result.
     fn update_path_state(&mut self, now: LeaseInstant) {
         match (self.state, self.remote.state) {
-            (State::Up, _) => (self.path_up, self.grace_deadline) = (Some(true), None),
+            (State::Up, _) => {
+                self.path_up = Some(true);
+                self.grace_deadline = None;
+            }
             // Allow a full grace period after the remote system leaves AdminDown.
             (State::AdminDown | State::Down, State::AdminDown) if self.path_up.is_some() => {
                 self.grace_deadline = Some(now + STARTUP_GRACE);
             }
-            (State::AdminDown | State::Down | State::Init, _)
+            (State::AdminDown | State::Down | State::Init, _) => {
                 if self
                     .grace_deadline
-                    .is_none_or(|grace_deadline| now.reached(grace_deadline)) =>
-            {
-                (self.path_up, self.grace_deadline) = (Some(false), None);
+                    .is_none_or(|deadline| now.reached(deadline))
+                {
+                    self.path_up = Some(false);
+                    self.grace_deadline = None;
+                }
             }
-            (State::AdminDown | State::Down | State::Init, _) => {}
         }
     }
 
@@ -255,6 +284,7 @@ impl Session {
         let awaits_remote = self.config.passive && self.remote.my_discriminator == 0;
         let demand_mode =
             self.remote.demand && self.state == State::Up && self.remote.state == State::Up;
+
         !awaits_remote && !self.remote.min_rx.is_zero() && (!demand_mode || self.polling)
     }
 

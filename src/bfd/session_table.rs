@@ -22,6 +22,29 @@ pub(super) struct Datagram<'a> {
     pub payload: &'a [u8],
 }
 
+impl Datagram<'_> {
+    /// Matches by `your_discriminator`, or by the addresses if that is 0.
+    fn belongs_to(&self, session: &Session, your_discriminator: u32) -> bool {
+        let config = session.config();
+        if config.multihop != self.multihop {
+            return false;
+        }
+
+        // A link-local address is unique only on its interface.
+        if config.interface.is_some() && config.interface.as_deref() != self.interface {
+            return false;
+        }
+
+        match your_discriminator {
+            0 => {
+                config.neighbour == self.source
+                    && config.source.is_none_or(|local| local == self.destination)
+            }
+            discriminator => session.discriminator() == discriminator,
+        }
+    }
+}
+
 /// A packet to send from the socket of the named session.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Transmit {
@@ -72,16 +95,13 @@ impl SessionTable {
                 .get(name)
                 .is_some_and(|new| same_endpoints(session.config(), new))
         });
+
         for (name, config) in configs {
             if let Some(session) = self.sessions.get_mut(name) {
                 session.reconfigure(now, config.clone());
             } else {
-                let session = Session::new(
-                    now,
-                    config.clone(),
-                    self.unused_discriminator(),
-                    self.rng.u64(..),
-                );
+                let discriminator = self.unused_discriminator();
+                let session = Session::new(now, config.clone(), discriminator, self.rng.u64(..));
                 self.sessions.insert(name.clone(), session);
             }
         }
@@ -95,29 +115,18 @@ impl SessionTable {
         datagram: &Datagram<'_>,
     ) -> Result<Option<Transmit>, Discard> {
         let packet = Packet::parse(datagram.payload)?;
-        let Datagram {
-            multihop,
-            source,
-            interface,
-            destination,
-            ttl,
-            ..
-        } = *datagram;
-        let found = self.sessions.iter_mut().find(|(_, session)| {
-            let config = session.config();
-            config.multihop == multihop
-// A link-local address is unique only on its interface.
-&& config.interface.as_deref().is_none_or(|name| Some(name) == interface)
-&& match packet.your_discriminator {
-0 => config.neighbour == source && config.source.is_none_or(|local| local == destination),
-discriminator => session.discriminator() == discriminator,
-}
-        });
-        let (name, session) = found.ok_or(Discard::NoSession)?;
+        let (name, session) = self
+            .sessions
+            .iter_mut()
+            .find(|(_, session)| datagram.belongs_to(session, packet.your_discriminator))
+            .ok_or(Discard::NoSession)?;
+
         let config = session.config();
-        if config.max_hops != ANY_HOPS && ttl.saturating_add(config.max_hops) < config.ttl {
+        if config.max_hops != ANY_HOPS && datagram.ttl.saturating_add(config.max_hops) < config.ttl
+        {
             return Err(Discard::Ttl);
         }
+
         let reply = session.handle(now, Event::Received(packet));
         Ok(reply.map(|packet| Transmit {
             session: name.clone(),
@@ -129,17 +138,21 @@ discriminator => session.discriminator() == discriminator,
     pub fn tick(&mut self, now: LeaseInstant) -> Vec<Transmit> {
         let mut transmits = Vec::new();
         for (name, session) in &mut self.sessions {
-            if session
+            let is_due = session
                 .next_deadline()
-                .is_some_and(|deadline| now.reached(deadline))
-                && let Some(packet) = session.handle(now, Event::Tick)
-            {
+                .is_some_and(|deadline| now.reached(deadline));
+            if !is_due {
+                continue;
+            }
+
+            if let Some(packet) = session.handle(now, Event::Tick) {
                 transmits.push(Transmit {
                     session: name.clone(),
                     packet: packet.to_bytes(),
                 });
             }
         }
+
         transmits
     }
 
@@ -160,17 +173,18 @@ discriminator => session.discriminator() == discriminator,
             reason: session.down_reason().map(str::to_owned),
             detection_ms: session.detection_time().as_secs_f64() * 1000.0,
         };
+
         self.sessions.iter().map(status).collect()
     }
 
     fn unused_discriminator(&mut self) -> u32 {
         loop {
             let candidate = self.rng.u32(1..);
-            if self
+            let in_use = self
                 .sessions
                 .values()
-                .all(|session| session.discriminator() != candidate)
-            {
+                .any(|session| session.discriminator() == candidate);
+            if !in_use {
                 return candidate;
             }
         }

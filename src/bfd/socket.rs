@@ -30,14 +30,13 @@ pub(super) fn listen_address(config: &BfdConfig) -> SocketAddr {
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    SocketAddr::new(
-        ip,
-        if config.multihop {
-            MULTIHOP_PORT
-        } else {
-            SINGLE_HOP_PORT
-        },
-    )
+    let port = if config.multihop {
+        MULTIHOP_PORT
+    } else {
+        SINGLE_HOP_PORT
+    };
+
+    SocketAddr::new(ip, port)
 }
 
 /// Receives the packets of all sessions with the same [`listen_address`].
@@ -58,6 +57,7 @@ impl RxSocket {
             setsockopt(&socket, sockopt::Ipv6RecvHopLimit, &true)?;
             setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
         }
+
         socket.bind(&address.into())?;
         Ok(Self {
             address,
@@ -106,15 +106,18 @@ impl TxSocket {
 
     /// Applies new settings, keeping the source port if the endpoints are unchanged.
     pub fn reconfigure(&mut self, config: &BfdConfig) {
-        if same_endpoints(&self.config, config)
-            && self
-                .socket
-                .iter()
-                .all(|socket| set_ip_options(socket, config).is_ok())
-        {
-            self.config = config.clone();
-        } else {
+        if !same_endpoints(&self.config, config) {
             *self = Self::new(config);
+            return;
+        }
+
+        let updated = match &self.socket {
+            Some(socket) => set_ip_options(socket, config),
+            None => Ok(()),
+        };
+        match updated {
+            Ok(()) => self.config = config.clone(),
+            Err(_) => *self = Self::new(config),
         }
     }
 
@@ -130,39 +133,43 @@ impl TxSocket {
                 self.socket = None;
             }
         }
+
         self.failed = result.is_err();
     }
 
     fn try_send(&mut self, packet: &[u8]) -> io::Result<()> {
-        let socket = self.socket.take().map_or_else(|| self.open(), Ok)?;
-        self.socket
-            .insert(socket)
-            .send_to(packet, &self.destination.into())
-            .map(drop)
+        let socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => self.open()?,
+        };
+
+        let socket = self.socket.insert(socket);
+        socket.send_to(packet, &self.destination.into())?;
+        Ok(())
     }
 
     fn open(&mut self) -> io::Result<Socket> {
-        let mut source = SocketAddr::new(
-            self.config
-                .source
-                .unwrap_or(listen_address(&self.config).ip()),
-            0,
-        );
+        let wildcard = listen_address(&self.config).ip();
+        let mut source = SocketAddr::new(self.config.source.unwrap_or(wildcard), 0);
         if let (Some(interface), SocketAddr::V6(source), SocketAddr::V6(destination)) =
             (&self.config.interface, &mut source, &mut self.destination)
         {
             source.set_scope_id(if_nametoindex(interface.as_str())?);
             destination.set_scope_id(source.scope_id());
         }
+
         let socket = udp_socket(self.destination)?;
         set_ip_options(&socket, &self.config)?;
+
         for _ in 0..MAX_BIND_ATTEMPTS {
             source.set_port(fastrand::u16(SOURCE_PORTS));
             match socket.bind(&source.into()) {
+                Ok(()) => return Ok(socket),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                result => return result.map(|()| socket),
+                Err(error) => return Err(error),
             }
         }
+
         Err(ErrorKind::AddrInUse.into())
     }
 }
@@ -176,6 +183,7 @@ fn udp_socket(address: SocketAddr) -> io::Result<Socket> {
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
+
     Ok(socket)
 }
 

@@ -50,11 +50,13 @@ impl Bfd {
     pub fn start(sessions: &BTreeMap<String, BfdConfig>) -> Result<Self, BfdError> {
         let seed = crate::mesh::pki::authority::random()
             .map_err(|error| BfdError::Start(io::Error::other(error)))?;
+
         let (setup, setups) = watch::channel(BfdSetup::default());
         let (publisher, status) = watch::channel(Vec::new());
         let table = SessionTable::new(u64::from_ne_bytes(seed));
         let runtime =
             thread::spawn("bfd", move || run(table, setups, publisher)).map_err(BfdError::Start)?;
+
         let bfd = Self {
             runtime,
             setup,
@@ -67,20 +69,21 @@ impl Bfd {
     /// Binds any additional ports that `sessions` need, without affecting the running sessions.
     pub fn prepare(&self, sessions: &BTreeMap<String, BfdConfig>) -> Result<BfdSetup, BfdError> {
         let _runtime = self.runtime.enter();
+        let addresses: BTreeSet<_> = sessions.values().map(listen_address).collect();
+
         let mut sockets = BTreeMap::new();
-        for address in sessions
-            .values()
-            .map(listen_address)
-            .collect::<BTreeSet<_>>()
-        {
+        for address in addresses {
             let socket = match self.setup.borrow().sockets.get(&address) {
                 Some(socket) => socket.clone(),
-                None => Arc::new(
-                    RxSocket::bind(address).map_err(|error| BfdError::Bind(address, error))?,
-                ),
+                None => {
+                    let socket =
+                        RxSocket::bind(address).map_err(|error| BfdError::Bind(address, error))?;
+                    Arc::new(socket)
+                }
             };
             sockets.insert(address, socket);
         }
+
         Ok(BfdSetup {
             sessions: sessions.clone(),
             sockets,
@@ -108,6 +111,7 @@ async fn run(
     loop {
         let setup = setups.borrow_and_update().clone();
         sessions.configure(LeaseInstant::now(), &setup.sessions);
+
         senders.retain(|name, _| setup.sessions.contains_key(name));
         for (name, config) in &setup.sessions {
             senders
@@ -115,20 +119,11 @@ async fn run(
                 .or_insert_with(|| TxSocket::new(config))
                 .reconfigure(config);
         }
+
         loop {
-            let mut transmits = Vec::new();
-            // Read queued packets before the timers, so that a delay of this thread does not time
-            // out a session.
-            for socket in setup.sockets.values() {
-                receive_batch(socket, &mut sessions, &mut transmits);
-            }
-            transmits.extend(sessions.tick(LeaseInstant::now()));
-            for Transmit { session, packet } in transmits {
-                if let Some(sender) = senders.get_mut(&session) {
-                    sender.send(&session, &packet);
-                }
-            }
+            exchange_packets(&mut sessions, &setup, &mut senders);
             publish(sessions.status(), &publisher);
+
             let timeout = sessions
                 .next_deadline()
                 .map(|deadline| LeaseInstant::now().until(deadline));
@@ -140,8 +135,32 @@ async fn run(
             tokio::select! {
                 Some(()) = readable.next() => {}
                 () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {}
-                changed = setups.changed() => if changed.is_ok() { break } else { return },
+                changed = setups.changed() => match changed {
+                    Ok(()) => break,
+                    Err(_) => return,
+                },
             }
+        }
+    }
+}
+
+/// Handles received packets and expired timers, and sends the resulting packets.
+fn exchange_packets(
+    sessions: &mut SessionTable,
+    setup: &BfdSetup,
+    senders: &mut BTreeMap<String, TxSocket>,
+) {
+    // Read queued packets before the timers, so that a delay of this thread does not time out a
+    // session.
+    let mut transmits = Vec::new();
+    for socket in setup.sockets.values() {
+        receive_batch(socket, sessions, &mut transmits);
+    }
+    transmits.extend(sessions.tick(LeaseInstant::now()));
+
+    for Transmit { session, packet } in transmits {
+        if let Some(sender) = senders.get_mut(&session) {
+            sender.send(&session, &packet);
         }
     }
 }
@@ -158,11 +177,13 @@ fn receive_batch(socket: &RxSocket, sessions: &mut SessionTable, transmits: &mut
                 continue;
             }
         };
-        let is_link_local =
-            matches!(info.source, IpAddr::V6(source) if source.is_unicast_link_local());
-        let interface = is_link_local
-            .then(|| if_indextoname(info.interface).ok())
-            .flatten();
+
+        let interface = match info.source {
+            IpAddr::V6(source) if source.is_unicast_link_local() => {
+                if_indextoname(info.interface).ok()
+            }
+            IpAddr::V4(_) | IpAddr::V6(_) => None,
+        };
         let datagram = Datagram {
             multihop: socket.is_multihop(),
             source: info.source,
@@ -171,6 +192,7 @@ fn receive_batch(socket: &RxSocket, sessions: &mut SessionTable, transmits: &mut
             ttl: info.ttl,
             payload: &buffer[..info.length],
         };
+
         match sessions.receive(LeaseInstant::now(), &datagram) {
             Ok(reply) => transmits.extend(reply),
             Err(reason) => tracing::debug!(source = %info.source, ?reason, "BFD packet discarded"),
@@ -182,16 +204,19 @@ fn publish(current: Vec<SessionStatus>, publisher: &watch::Sender<Vec<SessionSta
     if *publisher.borrow() == current {
         return;
     }
+
     let previous = publisher.send_replace(current.clone());
-    for SessionStatus {
-        name,
-        state,
-        up,
-        reason,
-        ..
-    } in current
-    {
-        if up.is_some() && !previous.iter().any(|old| old.name == name && old.up == up) {
+    for session in current {
+        let already_reported = previous
+            .iter()
+            .any(|old| old.name == session.name && old.up == session.up);
+        if session.up.is_some() && !already_reported {
+            let SessionStatus {
+                name,
+                state,
+                reason,
+                ..
+            } = session;
             tracing::info!(session = name, %state, reason, "BFD session changed state");
         }
     }
