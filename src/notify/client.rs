@@ -33,7 +33,14 @@ pub enum Notice {
 
 /// Sends notices to the supervisor.
 #[derive(Clone, Debug)]
-pub struct NotifyClient(mpsc::Sender<(Notice, Option<oneshot::Sender<()>>)>);
+pub struct NotifyClient(mpsc::Sender<QueuedNotice>);
+
+#[derive(Debug)]
+struct QueuedNotice {
+    notice: Notice,
+    /// Set for the last notice, and signalled when the supervisor has replied to it.
+    done: Option<oneshot::Sender<()>>,
+}
 
 impl NotifyClient {
     /// Makes the supervisor start its notification thread, and starts sending its mail.
@@ -44,33 +51,33 @@ impl NotifyClient {
     pub async fn connect(node: &str) -> io::Result<Self> {
         let mut connection = privsep::connect().await?;
         connection.call::<()>(&Request::Notifications).await?;
+
         let (sender, notices) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(forward_notices(notices, connection));
+
         #[cfg(feature = "mail")]
         {
             let node = node.to_owned();
             crate::kernel::thread::spawn("mail", move || super::mail::deliver_all(node))?;
         }
+
         Ok(Self(sender))
     }
 
     /// Before a restart in place, reports the instances that the `next` configuration no longer
     /// has.
     pub async fn send_deleted(&self, current: &Config, next: &Config) {
-        for (name, instance) in current
-            .instances
-            .iter()
-            .filter(|(name, _)| next.local_instance(name).is_none())
-        {
-            if let Some(priority) = instance.priority {
-                let subject = Subject::Instance(name.clone());
-                self.send(Notice::Event(Event {
-                    subject,
+        for (name, instance) in &current.instances {
+            if next.local_instance(name).is_none()
+                && let Some(priority) = instance.priority
+            {
+                let event = Event {
+                    subject: Subject::Instance(name.clone()),
                     kind: EventKind::Deleted,
                     priority,
                     token: None,
-                }))
-                .await;
+                };
+                self.send(Notice::Event(event)).await;
             }
         }
     }
@@ -83,39 +90,43 @@ impl NotifyClient {
     /// Waits a few seconds for queued scripts. If `is_stopped` is set, STOP is reported first.
     pub async fn finish(&self, is_stopped: bool) {
         let (done, finished) = oneshot::channel();
-        let finish = async {
-            self.0
-                .send((Notice::Finish { is_stopped }, Some(done)))
-                .await
-                .is_ok()
-                && finished.await.is_ok()
+        let last = QueuedNotice {
+            notice: Notice::Finish { is_stopped },
+            done: Some(done),
         };
+        let finish = async {
+            if self.0.send(last).await.is_err() {
+                return false;
+            }
+            finished.await.is_ok()
+        };
+
         if timeout(FINISH_TIMEOUT, finish).await != Ok(true) {
             tracing::warn!("the supervisor has not confirmed the last notifications");
         }
     }
 
     async fn send(&self, notice: Notice) {
-        if self.0.send((notice, None)).await.is_err() {
+        let queued = QueuedNotice { notice, done: None };
+        if self.0.send(queued).await.is_err() {
             tracing::warn!("notification dropped: notifications have ended");
         }
     }
 }
 
 async fn forward_notices(
-    mut notices: mpsc::Receiver<(Notice, Option<oneshot::Sender<()>>)>,
+    mut notices: mpsc::Receiver<QueuedNotice>,
     mut connection: Connection,
 ) -> io::Result<()> {
-    while let Some((notice, done)) = notices.recv().await {
-        match done {
-            None => connection.send(&notice).await?,
-            Some(done) => {
-                return connection
-                    .call::<()>(&notice)
-                    .await
-                    .map(|()| done.send(()).unwrap_or_default());
-            }
+    while let Some(QueuedNotice { notice, done }) = notices.recv().await {
+        if let Some(done) = done {
+            connection.call::<()>(&notice).await?;
+            done.send(()).ok();
+            break;
         }
+
+        connection.send(&notice).await?;
     }
+
     Ok(())
 }

@@ -37,6 +37,7 @@ impl Fifo {
             path: config.path.clone(),
             cause,
         })?;
+
         Ok(Self {
             config: config.clone(),
             pipe,
@@ -46,36 +47,47 @@ impl Fifo {
 
     /// Writes `line` without blocking, if the FIFO is configured for `topic`.
     pub(super) fn write(&mut self, topic: FifoTopic, line: &str) {
+        if self.config.topic.is_some_and(|wanted| wanted != topic) {
+            return;
+        }
+
         // A line is shorter than PIPE_BUF, so the write is atomic.
-        if self.config.topic.is_none_or(|wanted| wanted == topic)
-            && let Err(error) = self.pipe.write_all(line.as_bytes())
-        {
-            self.dropped_lines += 1;
-            // Without a reader every write fails, so log with exponential backoff.
-            if self.dropped_lines.is_power_of_two() {
-                let path = self.config.path.display();
-                tracing::warn!(%path, %error, total = self.dropped_lines, "FIFO line dropped; check the reader");
-            }
+        let Err(error) = self.pipe.write_all(line.as_bytes()) else {
+            return;
+        };
+
+        self.dropped_lines += 1;
+        // Without a reader every write fails, so log with exponential backoff.
+        if self.dropped_lines.is_power_of_two() {
+            tracing::warn!(
+                path = %self.config.path.display(),
+                %error,
+                total = self.dropped_lines,
+                "FIFO line dropped; check the reader"
+            );
         }
     }
 }
 
-fn open_pipe(
-    FifoConfig {
+fn open_pipe(config: &FifoConfig) -> io::Result<File> {
+    let FifoConfig {
         path, user, script, ..
-    }: &FifoConfig,
-) -> io::Result<File> {
+    } = config;
     let user = user.as_deref().or_else(|| script.as_ref()?.user.as_deref());
-    let owner = user
-        .map(find_user)
-        .transpose()
-        .map_err(io::Error::other)?
-        .map(|(uid, _)| uid.as_raw());
+    let owner = match user {
+        Some(user) => {
+            let (uid, _) = find_user(user).map_err(io::Error::other)?;
+            Some(uid.as_raw())
+        }
+        None => None,
+    };
+
     match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
         Ok(()) => std::os::unix::fs::lchown(path, owner, None)?,
         Err(nix::errno::Errno::EEXIST) => {}
         Err(error) => return Err(error.into()),
     }
+
     // Holding the read end too makes the kernel keep the lines until the real reader starts.
     let pipe = File::options()
         .read(true)
@@ -88,6 +100,7 @@ fn open_pipe(
             "the file exists and is not a FIFO",
         ));
     }
+
     Ok(pipe)
 }
 

@@ -38,17 +38,19 @@ struct Reader {
 impl LeaseTracker {
     /// When `fetch` returns, `events` must contain everything that the lease thread has reported.
     pub fn new(events: mpsc::Receiver<LeaseEvent>, fetch: impl Fn() + Send + 'static) -> Self {
-        Self(Arc::new(Mutex::new(Reader {
+        let reader = Reader {
             events,
             fetch: Box::new(fetch),
             table: LeaseTable::default(),
-        })))
+        };
+        Self(Arc::new(Mutex::new(reader)))
     }
 
     /// Whether a notification that requires `lease` may be delivered now. Waits while the lease is
     /// overdue.
     pub(super) async fn permits(&self, lease: Option<&RequiredLease>) -> bool {
         let Some(lease) = lease else { return true };
+
         loop {
             let validity = self.drain().table.check(LeaseInstant::now(), lease);
             match validity {
@@ -72,6 +74,7 @@ impl LeaseTracker {
         while let Ok(event) = reader.events.try_recv() {
             reader.table.apply(event);
         }
+
         reader
     }
 }
@@ -98,19 +101,20 @@ struct LeaseTable {
 impl LeaseTable {
     fn apply(&mut self, event: LeaseEvent) {
         match event {
-            LeaseEvent::Acquired(subject, token) => drop(self.tokens.insert(subject, token)),
+            LeaseEvent::Acquired(subject, token) => {
+                self.tokens.insert(subject, token);
+            }
             LeaseEvent::Renewed(deadline) => self.deadline = deadline,
-            LeaseEvent::Released(subject) => drop(self.tokens.remove(&subject)),
+            LeaseEvent::Released(subject) => {
+                self.tokens.remove(&subject);
+            }
             LeaseEvent::ReleasedAll => *self = Self::default(),
         }
     }
 
     fn check(&self, now: LeaseInstant, lease: &RequiredLease) -> Validity {
-        if self
-            .tokens
-            .get(&lease.subject)
-            .is_none_or(|token| Some(*token) != lease.token)
-        {
+        let held = self.tokens.get(&lease.subject).copied();
+        if held.is_none() || held != lease.token {
             Validity::Ended
         } else if now.reached(self.deadline) {
             Validity::Overdue

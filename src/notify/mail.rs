@@ -4,7 +4,8 @@ use super::notifier::Mail;
 use crate::config::{MailConfig, MailLogin};
 use crate::privsep::{self, Request};
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
-use lettre::transport::smtp::client::{Certificate, Tls, TlsParameters, TlsParametersBuilder};
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::transport::smtp::client::{Certificate, Tls, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use std::path::PathBuf;
@@ -32,7 +33,12 @@ pub(super) async fn deliver_all(node: String) {
     while let Ok((config, mail)) = privsep::call::<(MailConfig, Mail)>(&Request::NextMail).await {
         let result = timeout(config.timeout, send(&config, &node, &mail, None)).await;
         if let Err(error) = result.unwrap_or(Err(MailError::Timeout)) {
-            tracing::warn!(server = config.server, subject = mail.subject, %error, "cannot send mail");
+            tracing::warn!(
+                server = config.server,
+                subject = mail.subject,
+                %error,
+                "cannot send mail"
+            );
         }
     }
 }
@@ -46,50 +52,57 @@ async fn send(
 ) -> Result<(), MailError> {
     let (host, port) = config.server.rsplit_once(':').ok_or(MailError::Server)?;
     let host = host.trim_matches(['[', ']']);
-    let mut transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host)
-        .port(port.parse().map_err(|_| MailError::Server)?)
-        .hello_name(ClientId::Domain(
-            config.helo.as_deref().unwrap_or(node).to_owned(),
-        ));
+    let port = port.parse().map_err(|_| MailError::Server)?;
+    let hello_name = config.helo.as_deref().unwrap_or(node);
+    let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host)
+        .port(port)
+        .hello_name(ClientId::Domain(hello_name.to_owned()));
+
     if config.starttls {
-        let tls = TlsParameters::builder(host.to_owned());
-        let tls = extra_root
-            .into_iter()
-            .fold(tls, TlsParametersBuilder::add_root_certificate);
-        transport = transport.tls(Tls::Required(tls.build()?));
+        let mut tls = TlsParameters::builder(host.to_owned());
+        if let Some(root) = extra_root {
+            tls = tls.add_root_certificate(root);
+        }
+        builder = builder.tls(Tls::Required(tls.build()?));
     }
-    if let Some(MailLogin {
-        username,
-        password_file,
-    }) = &config.login
-    {
-        let password = privsep::open_file(password_file)
-            .and_then(std::io::read_to_string)
-            .map_err(|error| MailError::PasswordFile(password_file.clone(), error))?;
-        transport =
-            transport.credentials((username, password.trim_end_matches(['\r', '\n'])).into());
+    if let Some(login) = &config.login {
+        builder = builder.credentials(read_credentials(login)?);
     }
-    transport
-        .build::<Tokio1Executor>()
-        .send(build_message(config, node, mail)?)
-        .await?;
+
+    let transport = builder.build::<Tokio1Executor>();
+    transport.send(build_message(config, node, mail)?).await?;
     Ok(())
 }
 
+fn read_credentials(login: &MailLogin) -> Result<Credentials, MailError> {
+    let contents = privsep::open_file(&login.password_file)
+        .and_then(std::io::read_to_string)
+        .map_err(|error| MailError::PasswordFile(login.password_file.clone(), error))?;
+    let password = contents.trim_end_matches(['\r', '\n']);
+
+    Ok(Credentials::new(
+        login.username.clone(),
+        password.to_owned(),
+    ))
+}
+
 fn build_message(config: &MailConfig, node: &str, mail: &Mail) -> Result<Message, MailError> {
-    let mut message = Message::builder()
-        .from(parse_address(config.from.as_deref().unwrap_or("root"), node)?.into())
+    let sender = parse_address(config.from.as_deref().unwrap_or("root"), node)?;
+    let mailer = HeaderValue::new(
+        HeaderName::new_from_ascii_str("X-Mailer"),
+        "hamesh".to_owned(),
+    );
+
+    let mut builder = Message::builder()
+        .from(sender.into())
         .subject(mail.subject.replace(char::is_control, " "))
-        .raw_header(HeaderValue::new(
-            HeaderName::new_from_ascii_str("X-Mailer"),
-            "hamesh".to_owned(),
-        ));
+        .raw_header(mailer);
     for recipient in &config.to {
-        message = message.to(parse_address(recipient, "localhost")?.into());
+        builder = builder.to(parse_address(recipient, "localhost")?.into());
     }
-    Ok(message
-        .header(ContentType::TEXT_PLAIN)
-        .body(mail.body.clone())?)
+
+    let builder = builder.header(ContentType::TEXT_PLAIN);
+    Ok(builder.body(mail.body.clone())?)
 }
 
 /// keepalived configurations often give only a user name, but SMTP requires a domain.

@@ -86,6 +86,29 @@ struct SubjectState {
     removed: bool,
 }
 
+impl SubjectState {
+    fn record_event(&mut self, event: &Event) {
+        match &mut self.last_event {
+            Some(last) if !event.kind.is_transition() => {
+                last.priority = event.priority;
+                last.token = event.token;
+            }
+            last => *last = Some(event.clone()),
+        }
+    }
+
+    fn should_mail(&self, kind: EventKind, notify: &NotifyConfig) -> bool {
+        let Some(mail) = &notify.mail else {
+            return false;
+        };
+
+        self.config.mail
+            && kind.is_transition()
+            && (mail.faults || kind != EventKind::Fault)
+            && self.last_mailed != Some(kind)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Notifier {
     node: String,
@@ -121,24 +144,31 @@ impl Notifier {
         subjects: impl IntoIterator<Item = (Subject, InstanceNotify)>,
     ) -> Vec<Action> {
         self.config = config.clone();
+
         for state in self.subjects.values_mut() {
             // A subject that is added again must mail its first state.
-            state.last_mailed.take_if(|_| state.removed);
+            if state.removed {
+                state.last_mailed = None;
+            }
             state.removed = true;
         }
         for (subject, config) in subjects {
             let state = self.subjects.entry(subject).or_default();
-            (state.config, state.removed) = (config, false);
+            state.config = config;
+            state.removed = false;
         }
+
         if config.fifo_on_reload {
-            self.current_states()
-                .iter()
-                .for_each(|event| self.write_event(event));
+            for event in self.current_states() {
+                self.write_event(&event);
+            }
         }
+
         for event in std::mem::take(&mut self.early_events) {
             self.handle_vrrp(event);
         }
         self.early_events.clear();
+
         std::mem::take(&mut self.actions)
     }
 
@@ -162,10 +192,13 @@ impl Notifier {
             Input::ScriptFinished(queue) => {
                 match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
                     Some(run) => self.actions.push(Action::Run(queue, run)),
-                    None => drop(self.queues.remove(&queue)),
+                    None => {
+                        self.queues.remove(&queue);
+                    }
                 }
             }
         }
+
         std::mem::take(&mut self.actions)
     }
 
@@ -184,124 +217,119 @@ impl Notifier {
             }
             return;
         };
-        let (trigger, is_transition) = (script_trigger(event.kind), event.kind.is_transition());
+
+        let trigger = script_trigger(event.kind);
         // Without `notify_deleted`, keepalived reports a removal as FAULT, but does not run
         // `notify_fault`.
         if event.kind == EventKind::Deleted
             && !state.config.scripts.contains_key(&NotifyTrigger::Deleted)
         {
-            if state
-                .last_event
-                .as_ref()
-                .is_some_and(|last| last.kind == EventKind::Fault)
-            {
+            let last_kind = state.last_event.as_ref().map(|last| last.kind);
+            if last_kind == Some(EventKind::Fault) {
                 return;
             }
             event.kind = EventKind::Fault;
         }
-        match &mut state.last_event {
-            Some(last) if !is_transition => {
-                (last.priority, last.token) = (event.priority, event.token)
-            }
-            last => *last = Some(event.clone()),
+
+        state.record_event(&event);
+        let should_mail = state.should_mail(event.kind, &self.config);
+        if should_mail {
+            state.last_mailed = Some(event.kind);
         }
+
         let config = state.config.clone();
-        let should_mail = is_transition
-            && config.mail
-            && self
-                .config
-                .mail
-                .as_ref()
-                .is_some_and(|mail| mail.faults || event.kind != EventKind::Fault)
-            && state.last_mailed.replace(event.kind) != Some(event.kind);
         if trigger.is_some() || config.priority_changes {
             self.write_event(&event);
         }
         if should_mail {
             self.mail(transition_mail(&event));
         }
+        self.enqueue_scripts(&event, trigger, &config);
+    }
 
+    /// Queues the script for `trigger`, followed by the script for all transitions.
+    fn enqueue_scripts(
+        &mut self,
+        event: &Event,
+        trigger: Option<NotifyTrigger>,
+        config: &InstanceNotify,
+    ) {
+        let is_transition = event.kind.is_transition();
         let queue = QueueId::Vip(event.subject.clone());
         let script_run = |command| ScriptRun {
             command,
             token: event.token,
-            lease: required_lease(&event),
+            lease: required_lease(event),
         };
-        if let Some(run) = trigger
-            .and_then(|trigger| config.scripts.get(&trigger))
-            .cloned()
-            .map(script_run)
+
+        if let Some(trigger) = trigger
+            && let Some(command) = config.scripts.get(&trigger)
         {
+            let run = script_run(command.clone());
             // MASTER_RX_LOWER_PRI repeats with every advertisement, so one queued run is enough.
-            if is_transition
-                || self
-                    .queues
-                    .get(&queue)
-                    .is_none_or(|waiting| !waiting.contains(&run))
-            {
+            if is_transition || !self.is_queued(&queue, &run) {
                 self.enqueue(queue.clone(), run);
             }
         }
-        if is_transition && let Some(mut command) = config.scripts.get(&NotifyTrigger::Any).cloned()
-        {
-            command.argv.extend(script_arguments(&event));
+
+        if is_transition && let Some(command) = config.scripts.get(&NotifyTrigger::Any) {
+            let mut command = command.clone();
+            command.argv.extend(script_arguments(event));
             self.enqueue(queue, script_run(command));
         }
     }
 
-    fn handle_service(
-        &mut self,
-        ServiceChange {
+    fn is_queued(&self, queue: &QueueId, run: &ScriptRun) -> bool {
+        self.queues
+            .get(queue)
+            .is_some_and(|waiting| waiting.contains(run))
+    }
+
+    fn handle_service(&mut self, change: ServiceChange) {
+        let ServiceChange {
             service,
             server,
             up,
             script,
             mail,
-        }: ServiceChange,
-    ) {
+        } = change;
         let state = if up { "UP" } else { "DOWN" };
-        let (line, subject) = match &server {
-            Some(server) => (
-                format!("RS {server} {service} {state}\n"),
-                format!("Realserver {server} of virtual server {service} - {state}"),
-            ),
-            None => (
-                format!("VS {service} {state}\n"),
-                format!("Virtualserver {service} - {state}"),
-            ),
+
+        let line = match &server {
+            Some(server) => format!("RS {server} {service} {state}\n"),
+            None => format!("VS {service} {state}\n"),
         };
         self.write(FifoTopic::Services, line, None);
+
         if let Some(body) = mail {
+            let subject = match &server {
+                Some(server) => {
+                    format!("Realserver {server} of virtual server {service} - {state}")
+                }
+                None => format!("Virtualserver {service} - {state}"),
+            };
             self.mail(Mail { subject, body });
         }
+
         if let Some(command) = script {
-            self.enqueue(
-                QueueId::Service(service, server),
-                ScriptRun {
-                    command,
-                    token: None,
-                    lease: None,
-                },
-            );
+            let run = ScriptRun {
+                command,
+                token: None,
+                lease: None,
+            };
+            self.enqueue(QueueId::Service(service, server), run);
         }
     }
 
     fn write_event(&mut self, event: &Event) {
         let [subject_type, name, kind, priority] = script_arguments(event);
-        self.write(
-            FifoTopic::Vips,
-            format!("{subject_type} \"{name}\" {kind} {priority}\n"),
-            required_lease(event),
-        );
+        let line = format!("{subject_type} \"{name}\" {kind} {priority}\n");
+        self.write(FifoTopic::Vips, line, required_lease(event));
     }
 
     fn write(&mut self, topic: FifoTopic, line: String, lease: Option<RequiredLease>) {
-        if self
-            .config
-            .fifos
-            .iter()
-            .any(|fifo| fifo.topic.is_none_or(|wanted| wanted == topic))
-        {
+        let mut topics = self.config.fifos.iter().map(|fifo| fifo.topic);
+        if topics.any(|wanted| wanted.is_none_or(|wanted| wanted == topic)) {
             self.actions.push(Action::Write(topic, line, lease));
         }
     }
@@ -310,12 +338,10 @@ impl Notifier {
         let Some(config) = &self.config.mail else {
             return;
         };
-        let subject = format!(
-            "[{}] {subject}",
-            config.name.as_deref().unwrap_or(&self.node)
-        );
+
+        let name = config.name.as_deref().unwrap_or(&self.node);
         self.actions.push(Action::Mail(Mail {
-            subject,
+            subject: format!("[{name}] {subject}"),
             body: format!("=> {body} <="),
         }));
     }
@@ -326,10 +352,12 @@ impl Notifier {
             self.actions.push(Action::Run(queue, run));
             return;
         };
+
         waiting.push_back(run);
-        if waiting.len() > MAX_QUEUED_SCRIPTS {
-            self.actions
-                .extend(waiting.pop_front().map(|run| Action::Dropped(queue, run)));
+        if waiting.len() > MAX_QUEUED_SCRIPTS
+            && let Some(oldest) = waiting.pop_front()
+        {
+            self.actions.push(Action::Dropped(queue, oldest));
         }
     }
 }
@@ -369,6 +397,7 @@ fn script_arguments(event: &Event) -> [String; 4] {
         Subject::Instance(name) => ("INSTANCE", name),
         Subject::SyncGroup(name) => ("GROUP", name),
     };
+
     [
         subject_type.to_owned(),
         name.clone(),
@@ -390,6 +419,7 @@ fn transition_mail(Event { subject, kind, .. }: &Event) -> Mail {
         }
         (Subject::SyncGroup(_), _) => format!("All VRRP group instances are now in {kind} state"),
     };
+
     let summary = if *kind == EventKind::Deleted {
         "Deleted"
     } else if *kind == EventKind::Stop {
@@ -401,5 +431,6 @@ fn transition_mail(Event { subject, kind, .. }: &Event) -> Mail {
         Subject::Instance(name) => format!("VRRP Instance {name} - {summary}"),
         Subject::SyncGroup(name) => format!("VRRP Group {name} - {summary}"),
     };
+
     Mail { subject, body }
 }

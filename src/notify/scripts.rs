@@ -9,7 +9,7 @@ use futures_util::future::join;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 /// Passes the fencing token to a script, so that a shared resource can reject a late request from a
@@ -69,23 +69,18 @@ impl ScriptRunner {
             self.leases.clone(),
             self.stopping.subscribe(),
         );
+
         self.tasks.spawn(async move {
             let _slot = match &queue {
                 QueueId::Service(..) => service_slots.acquire().await.ok(),
                 QueueId::Vip(_) => None,
             };
+
             let mut running = tokio::spawn(script);
             if timeout(time_limit, &mut running).await.is_err() {
-                if let Ok(slot) = background_slots.try_acquire_owned() {
-                    if rules == ScriptRules::Native {
-                        tracing::warn!(subject = %queue, "notify script timed out; it continues in the background");
-                    }
-                    tokio::spawn(async move { drop((running.await, slot)) });
-                } else {
-                    tracing::error!(subject = %queue, "notify script killed: too many scripts are still running");
-                    running.abort();
-                }
+                move_to_background(running, background_slots, &queue, rules);
             }
+
             queue
         });
     }
@@ -111,10 +106,37 @@ impl ScriptRunner {
         let concurrent = self
             .concurrent_slots
             .acquire_many(MAX_CONCURRENT_SCRIPTS.into());
+
         timeout(STOP_GRACE * 2, join(overdue, concurrent))
             .await
             .ok();
     }
+}
+
+/// Lets a script continue without blocking its queue, or kills it if no slot is free.
+fn move_to_background(
+    running: JoinHandle<()>,
+    slots: Arc<Semaphore>,
+    queue: &QueueId,
+    rules: ScriptRules,
+) {
+    let Ok(slot) = slots.try_acquire_owned() else {
+        tracing::error!(
+            subject = %queue,
+            "notify script killed: too many scripts are still running"
+        );
+        running.abort();
+        return;
+    };
+
+    if rules == ScriptRules::Native {
+        tracing::warn!(subject = %queue, "notify script timed out; it continues in the background");
+    }
+
+    tokio::spawn(async move {
+        running.await.ok();
+        drop(slot);
+    });
 }
 
 async fn run_script(
@@ -132,6 +154,7 @@ async fn run_script(
         .iter()
         .map(|token| (TOKEN_VARIABLE, token.to_string()))
         .collect();
+
     let grace_expired = async {
         stopping.wait_for(|stopping| *stopping).await.ok();
         sleep(STOP_GRACE).await;
@@ -145,20 +168,29 @@ async fn run_script(
     };
     let result = tokio::select! {
         result = script => result,
-        () = grace_expired => return tracing::error!(subject = %queue, %command, "notify script killed at shutdown"),
+        () = grace_expired => {
+            tracing::error!(subject = %queue, %command, "notify script killed at shutdown");
+            return;
+        }
     };
+
     match result {
         Ok(None) => {
-            tracing::warn!(subject = %queue, %command, token, "notify script skipped: its lease has ended")
+            tracing::warn!(
+                subject = %queue,
+                %command,
+                token,
+                "notify script skipped: its lease has ended"
+            );
         }
         Ok(Some(status)) if status.success() => {
-            tracing::debug!(subject = %queue, %command, "notify script finished")
+            tracing::debug!(subject = %queue, %command, "notify script finished");
         }
         Ok(Some(status)) => {
-            tracing::warn!(subject = %queue, %command, %status, "notify script failed")
+            tracing::warn!(subject = %queue, %command, %status, "notify script failed");
         }
         Err(error) => {
-            tracing::error!(subject = %queue, %command, %error, "cannot run notify script")
+            tracing::error!(subject = %queue, %command, %error, "cannot run notify script");
         }
     }
 }
@@ -168,11 +200,10 @@ pub async fn run_lifecycle_script(phase: &str, script: Option<&LifecycleScript>)
     let Some(LifecycleScript { command, timeout }) = script else {
         return;
     };
+
     tracing::info!(phase, %command, "running lifecycle script");
-    if let Err(error) = privsep::run_script(Job::new(command.clone(), *timeout, Output::Discard))
-        .await
-        .into_result()
-    {
+    let job = Job::new(command.clone(), *timeout, Output::Discard);
+    if let Err(error) = privsep::run_script(job).await.into_result() {
         tracing::error!(phase, %error, "lifecycle script failed");
     }
 }

@@ -1,10 +1,10 @@
 //! The notification thread, which performs the actions of the [`Notifier`].
 
 use super::fifo::Fifo;
-use super::leases::LeaseTracker;
+use super::leases::{LeaseTracker, RequiredLease};
 use super::notifier::{Action, Input, Mail, Notifier, ServiceChange};
 use super::scripts::{STOP_GRACE, ScriptRunner};
-use crate::config::{Config, InstanceNotify, MailConfig};
+use crate::config::{Config, FifoTopic, InstanceNotify, MailConfig};
 use crate::kernel::process::{self, RunningCommand};
 use crate::kernel::thread;
 use crate::model::event::{Event, Subject};
@@ -40,10 +40,12 @@ impl NotifyHandle {
         leases: LeaseTracker,
         mail_queue: mpsc::Sender<(MailConfig, Mail)>,
     ) -> io::Result<Self> {
-        let open = |fifo| {
-            Fifo::open(fifo)
-                .inspect_err(|error| tracing::error!(%error, "FIFO disabled"))
-                .ok()
+        let open = |fifo| match Fifo::open(fifo) {
+            Ok(fifo) => Some(fifo),
+            Err(error) => {
+                tracing::error!(%error, "FIFO disabled");
+                None
+            }
         };
         let task = NotifyTask {
             config: config.clone(),
@@ -54,6 +56,7 @@ impl NotifyHandle {
             fifo_readers: Vec::new(),
             mail_queue,
         };
+
         let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
         thread::spawn("notify", move || task.run(requests))?;
         Ok(Self(sender))
@@ -69,24 +72,16 @@ impl NotifyHandle {
     /// Queues a service change. Waits for space, because any number of real servers can fail at
     /// once.
     pub async fn send_service_change(&self, change: ServiceChange) {
-        if self
-            .0
-            .send(Request::Notify(Input::Service(change)))
-            .await
-            .is_err()
-        {
+        let request = Request::Notify(Input::Service(change));
+        if self.0.send(request).await.is_err() {
             tracing::warn!("service notification dropped: the notification thread has stopped");
         }
     }
 
     /// Switches to a new configuration and its FIFOs.
     pub async fn reload(&self, config: &Arc<Config>, fifos: Vec<Fifo>) {
-        if self
-            .0
-            .send(Request::Reload(config.clone(), fifos))
-            .await
-            .is_err()
-        {
+        let request = Request::Reload(config.clone(), fifos);
+        if self.0.send(request).await.is_err() {
             tracing::error!("cannot reload notifications: the notification thread has stopped");
         }
     }
@@ -95,9 +90,8 @@ impl NotifyHandle {
     /// reported first.
     pub async fn finish(&self, stopped: bool) {
         let (done, finished) = oneshot::channel();
-        if self.0.try_send(Request::Finish { stopped, done }).is_err()
-            || timeout(FINISH_TIMEOUT, finished).await.is_err()
-        {
+        let is_queued = self.0.try_send(Request::Finish { stopped, done }).is_ok();
+        if !is_queued || timeout(FINISH_TIMEOUT, finished).await.is_err() {
             tracing::warn!("exiting with undelivered notifications");
         }
     }
@@ -109,14 +103,15 @@ fn local_subjects(config: &Config) -> impl Iterator<Item = (Subject, InstanceNot
     let instances = config
         .instances
         .iter()
-        .filter(move |(name, _)| is_local(name));
+        .filter(move |(name, _)| is_local(name))
+        .map(|(name, instance)| (Subject::Instance(name.clone()), instance.notify.clone()));
     let groups = config
         .sync_groups
         .iter()
-        .filter(move |(_, group)| group.instances.iter().any(is_local));
-    instances
-        .map(|(name, instance)| (Subject::Instance(name.clone()), instance.notify.clone()))
-        .chain(groups.map(|(name, group)| (Subject::SyncGroup(name.clone()), group.notify.clone())))
+        .filter(move |(_, group)| group.instances.iter().any(is_local))
+        .map(|(name, group)| (Subject::SyncGroup(name.clone()), group.notify.clone()));
+
+    instances.chain(groups)
 }
 
 struct NotifyTask {
@@ -133,6 +128,7 @@ impl NotifyTask {
     async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         tokio::spawn(self.leases.clone().drain_periodically());
         self.start_fifo_readers().await;
+
         let (stopped, done) = loop {
             tokio::select! {
                 request = requests.recv() => match request {
@@ -141,19 +137,24 @@ impl NotifyTask {
                     Some(Request::Finish { stopped, done }) => break (stopped, done),
                     None => return,
                 },
-                Some(queue) = self.scripts.next_finished() => self.handle(Input::ScriptFinished(queue)).await,
+                Some(queue) = self.scripts.next_finished() => {
+                    self.handle(Input::ScriptFinished(queue)).await;
+                }
             }
         };
+
         if stopped {
             self.scripts.begin_stop();
             self.handle(Input::Stopped).await;
         }
+
         while !self.notifier.is_idle()
             && let Some(queue) = self.scripts.next_finished().await
         {
             self.handle(Input::ScriptFinished(queue)).await;
         }
         self.scripts.wait_for_background().await;
+
         process::terminate_all(self.fifo_readers, STOP_GRACE).await;
         done.send(()).ok();
     }
@@ -165,10 +166,12 @@ impl NotifyTask {
 
     async fn reload(&mut self, config: Arc<Config>, fifos: Vec<Fifo>) {
         self.config = config;
+
         // Like keepalived, restart the FIFO readers: they may have been edited or have exited.
         process::terminate_all(std::mem::take(&mut self.fifo_readers), STOP_GRACE).await;
         self.fifos = fifos;
         self.start_fifo_readers().await;
+
         let actions = self
             .notifier
             .reconfigure(&self.config.notify, local_subjects(&self.config));
@@ -181,6 +184,7 @@ impl NotifyTask {
                 continue;
             };
             command.argv.push(fifo.path.display().to_string());
+
             match process::start(&command, &[], self.config.notify.timeout).await {
                 Ok(reader) => self.fifo_readers.push(reader),
                 Err(error) => tracing::error!(%command, %error, "cannot start FIFO reader"),
@@ -192,34 +196,45 @@ impl NotifyTask {
         for action in actions {
             match action {
                 Action::Run(queue, run) => {
-                    self.scripts.start(queue, run, self.config.notify.timeout)
+                    self.scripts.start(queue, run, self.config.notify.timeout);
                 }
                 Action::Write(topic, line, lease) => {
-                    if self.leases.permits(lease.as_ref()).await {
-                        self.fifos
-                            .iter_mut()
-                            .for_each(|fifo| fifo.write(topic, &line));
-                    } else {
-                        tracing::warn!(
-                            line = line.trim_end(),
-                            "FIFO line skipped: its lease has ended"
-                        );
-                    }
+                    self.write_line(topic, &line, lease.as_ref()).await;
                 }
-                Action::Mail(mail) => {
-                    if let Some(config) = self.config.notify.mail.clone()
-                        && let Err(error) = self.mail_queue.try_send((config, mail))
-                    {
-                        tracing::error!(
-                            subject = error.into_inner().1.subject,
-                            "mail dropped: queue full"
-                        );
-                    }
-                }
+                Action::Mail(mail) => self.queue_mail(mail),
                 Action::Dropped(queue, run) => {
-                    tracing::error!(subject = %queue, command = %run.command, "notify script dropped: queue full");
+                    tracing::error!(
+                        subject = %queue,
+                        command = %run.command,
+                        "notify script dropped: queue full"
+                    );
                 }
             }
+        }
+    }
+
+    async fn write_line(&mut self, topic: FifoTopic, line: &str, lease: Option<&RequiredLease>) {
+        if !self.leases.permits(lease).await {
+            tracing::warn!(
+                line = line.trim_end(),
+                "FIFO line skipped: its lease has ended"
+            );
+            return;
+        }
+
+        for fifo in &mut self.fifos {
+            fifo.write(topic, line);
+        }
+    }
+
+    fn queue_mail(&self, mail: Mail) {
+        let Some(config) = self.config.notify.mail.clone() else {
+            return;
+        };
+
+        if let Err(error) = self.mail_queue.try_send((config, mail)) {
+            let (_, mail) = error.into_inner();
+            tracing::error!(subject = mail.subject, "mail dropped: queue full");
         }
     }
 }
