@@ -26,16 +26,8 @@ impl PendingClaims {
         if self.0.is_empty() {
             return (changes, VecDeque::new());
         }
-        let mut ranks = BTreeMap::<ServiceKey, usize>::new();
-        for (rank, (group, _)) in self.0.iter().enumerate() {
-            for key in desired
-                .and_then(|desired| desired.get(group))
-                .into_iter()
-                .flat_map(Table::keys)
-            {
-                ranks.entry(*key).or_insert(rank + 1);
-            }
-        }
+
+        let ranks = self.rank_services(desired);
         let rank = |change: &Change| {
             let key = change.key();
             if target.contains_key(key) {
@@ -44,26 +36,41 @@ impl PendingClaims {
                 0
             }
         };
+
         let mut changes: Vec<(usize, Change)> = changes
             .into_iter()
             .map(|change| (rank(&change), change))
             .collect();
         changes.sort_by_key(|(rank, _)| *rank);
+
         let milestones = (1..=self.0.len())
             .map(|last| changes.partition_point(|(rank, _)| *rank <= last))
             .collect();
-        (
-            changes.into_iter().map(|(_, change)| change).collect(),
-            milestones,
-        )
+        let changes = changes.into_iter().map(|(_, change)| change).collect();
+        (changes, milestones)
+    }
+
+    /// Maps each claimed service to the position of its first claim, counted from 1.
+    fn rank_services(&self, desired: Option<&DesiredServices>) -> BTreeMap<ServiceKey, usize> {
+        let mut ranks = BTreeMap::new();
+        for (rank, (group, _)) in self.0.iter().enumerate() {
+            let Some(table) = desired.and_then(|desired| desired.get(group)) else {
+                continue;
+            };
+            for key in table.keys() {
+                ranks.entry(*key).or_insert(rank + 1);
+            }
+        }
+
+        ranks
     }
 
     /// Completes the claims whose milestone has been reached after `applied` changes.
     pub(super) fn complete(&mut self, applied: usize, milestones: &mut VecDeque<usize>) {
-        while milestones
-            .pop_front_if(|milestone| *milestone <= applied)
-            .is_some()
+        while let Some(&milestone) = milestones.front()
+            && milestone <= applied
         {
+            milestones.pop_front();
             if let Some((_, done)) = self.0.pop_front() {
                 done.send(()).ok();
             }

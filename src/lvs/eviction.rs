@@ -27,16 +27,10 @@ impl QuiescentServers {
     /// Records the desired state of some services.
     pub(super) fn update(&mut self, services: &Table) {
         for (key, service) in services {
-            set_member(
-                &mut self.with_failed,
-                *key,
-                !service.eviction.failed_servers.is_empty(),
-            );
-            set_member(
-                &mut self.with_drained,
-                *key,
-                service.eviction.has_drained_server,
-            );
+            let has_failed = !service.eviction.failed_servers.is_empty();
+            let has_drained = service.eviction.has_drained_server;
+            set_member(&mut self.with_failed, *key, has_failed);
+            set_member(&mut self.with_drained, *key, has_drained);
         }
     }
 
@@ -52,6 +46,7 @@ impl QuiescentServers {
         if !self.has_conflict() {
             return;
         }
+
         for service in services.values_mut() {
             for server in service.eviction.failed_servers.clone() {
                 service.servers_mut().remove(&server);
@@ -64,7 +59,10 @@ impl QuiescentServers {
         if !self.with_drained.is_empty() {
             return Some(false);
         }
-        (!self.with_failed.is_empty()).then_some(true)
+        if !self.with_failed.is_empty() {
+            return Some(true);
+        }
+        None
     }
 }
 
@@ -98,9 +96,15 @@ impl Evictor {
             return;
         };
         match sysctl::replace_ipvs_flag(TEMPLATE_SYSCTL, value) {
-            Ok(previous) => self.host_value = required.map(|_| self.host_value.unwrap_or(previous)),
+            Ok(previous) if required.is_some() => {
+                self.host_value = self.host_value.or(Some(previous));
+            }
+            Ok(_) => self.host_value = None,
             Err(error) => {
-                tracing::warn!(%error, "persistent clients may stay on a failed server, or leave a drained one");
+                tracing::warn!(
+                    %error,
+                    "persistent clients may stay on a failed server, or leave a drained one"
+                );
             }
         }
     }
@@ -121,9 +125,11 @@ impl Evictor {
     /// Call this only when the table is complete. The connections of any server that is missing are
     /// expired.
     pub(super) fn expire_flows(&mut self, ipvs: &mut Ipvs) {
-        if let Some(scheduler) = self.pending_expiry.take()
-            && let Err(error) = ipvs.expire_connections_of_removed_servers(&scheduler)
-        {
+        let Some(scheduler) = self.pending_expiry.take() else {
+            return;
+        };
+
+        if let Err(error) = ipvs.expire_connections_of_removed_servers(&scheduler) {
             tracing::warn!(%error, "UDP flows stay on a removed server until they time out");
         }
     }

@@ -72,7 +72,9 @@ impl Lvs {
         if self.is_disabled() {
             return Ok(());
         }
+
         self.prepare_reconciler(config, resumed)?;
+
         // The sysctls exist only after the reconciler has loaded IPVS.
         if config.services.values().any(|service| service.anycast) {
             sysctl::schedule_established_flows()?;
@@ -91,16 +93,21 @@ impl Lvs {
             // A timeout does not show that a scheduler is missing.
             return loaded.recv_timeout(ENABLE_TIMEOUT).unwrap_or(Ok(()));
         }
+
         if config.services.is_empty() {
             return Ok(remove_stale_services(&config.node.data_dir)?);
         }
+
+        self.spawn_reconciler(StartOptions::new(config, resumed))
+    }
+
+    /// Starts the thread, and waits until it has removed the stale services.
+    fn spawn_reconciler(&self, options: StartOptions) -> Result<(), LvsError> {
         let (command_tx, commands) = channel();
         let (ready_tx, ready) = channel();
-        let (options, status, progress) = (
-            StartOptions::new(config, resumed),
-            self.0.status.clone(),
-            self.0.progress.clone(),
-        );
+        let status = self.0.status.clone();
+        let progress = self.0.progress.clone();
+
         let run = move || match Reconciler::new(options, commands, status, progress) {
             Ok(reconciler) => {
                 ready_tx.send(Ok(reconciler.programmed().clone())).ok();
@@ -112,6 +119,7 @@ impl Lvs {
             .name("ipvs".to_owned())
             .spawn(run)
             .map_err(LvsError::Thread)?;
+
         let services = ready
             .recv_timeout(STARTUP_TIMEOUT)
             .map_err(|_| LvsError::StartupTimeout)??;
@@ -153,7 +161,9 @@ impl Lvs {
             self.send(Command::Enable(group.clone(), done));
             completion
         }));
-        let (progress, start) = (self.0.progress.clone(), Instant::now());
+        let progress = self.0.progress.clone();
+        let start = Instant::now();
+
         async move {
             let mut snapshot = progress.snapshot();
             while timeout(STALL_TIMEOUT, &mut completions).await.is_err() {
@@ -164,7 +174,8 @@ impl Lvs {
                     } else {
                         "the table is very large"
                     };
-                    let groups = Vec::from_iter(groups.iter().map(ToString::to_string)).join(", ");
+                    let names: Vec<_> = groups.iter().map(ToString::to_string).collect();
+                    let groups = names.join(", ");
                     tracing::warn!(
                         groups,
                         reason,
@@ -172,6 +183,7 @@ impl Lvs {
                     );
                     return;
                 }
+
                 snapshot = progress.snapshot();
             }
         }
@@ -212,6 +224,7 @@ impl Lvs {
             stats_read_at_ms: read_at_ms,
             ..
         } = self.status();
+
         let mut counters = None;
         for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
             let sum = counters.get_or_insert(ServiceCounters {
@@ -221,6 +234,7 @@ impl Lvs {
             sum.traffic += stats.traffic;
             sum.active_connections += stats.active_connections();
         }
+
         counters
     }
 

@@ -28,8 +28,10 @@ pub fn find_taken_service(old: &Config, new: &Config) -> Option<ServiceKey> {
     if added.is_empty() || new.ipvs.flush {
         return None;
     }
+
     // A service that an earlier reload has removed may still be in the kernel.
     let recorded = Ownership::load(&old.node.data_dir).scope;
+
     // The reload itself reports a kernel without IPVS.
     let existing = Ipvs::open().and_then(|mut ipvs| ipvs.services()).ok()?;
     existing
@@ -44,6 +46,7 @@ pub fn remove_stale_services(data_dir: &Path) -> Result<(), KernelError> {
     if ownership.is_empty() {
         return Ok(());
     }
+
     match Ipvs::open() {
         // A kernel without IPVS has no services.
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -65,10 +68,15 @@ impl Ownership {
             .and_then(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other));
         let scope = read.unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
-                tracing::warn!(%error, file = %file.display(), "cannot read IPVS state; stale services may remain");
+                tracing::warn!(
+                    %error,
+                    file = %file.display(),
+                    "cannot read IPVS state; stale services may remain"
+                );
             }
             Scope::default()
         });
+
         Self { file, scope }
     }
 
@@ -81,12 +89,17 @@ impl Ownership {
     pub(super) fn set_scope(&mut self, scope: &Scope, ipvs: &mut Ipvs) -> Result<(), KernelError> {
         let previous = self.scope.clone();
         self.record(previous.union(scope));
+
         let keys = ipvs.services()?.into_iter().map(|(key, ..)| key);
-        let stale = keys.filter(|key| previous.contains(key) && !scope.contains(key));
-        let errors = ipvs.apply(&stale.map(Change::RemoveService).collect::<Vec<_>>());
+        let removals: Vec<_> = keys
+            .filter(|key| previous.contains(key) && !scope.contains(key))
+            .map(Change::RemoveService)
+            .collect();
+        let errors = ipvs.apply(&removals);
         if let Some(error) = errors.into_iter().next() {
             return Err(error);
         }
+
         self.record(scope.clone());
         Ok(())
     }
@@ -95,10 +108,15 @@ impl Ownership {
         if scope == self.scope {
             return;
         }
+
         self.scope = scope;
         if let Err(error) = self.write() {
             let file = self.file.display();
-            tracing::error!(%error, %file, "cannot save IPVS state; a crash may leave stale services");
+            tracing::error!(
+                %error,
+                %file,
+                "cannot save IPVS state; a crash may leave stale services"
+            );
         }
     }
 

@@ -36,18 +36,20 @@ const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum LvsError {
     #[error(
-        "cannot program the configured services: this kernel has no IPVS. Run `modprobe ip_vs`, or use \
-         `hamesh run --no-ipvs` to run health checks without load balancing"
+        "cannot program the configured services: this kernel has no IPVS. Run `modprobe ip_vs`, \
+         or use `hamesh run --no-ipvs` to run health checks without load balancing"
     )]
     Unsupported,
     #[error(
-        "cannot load the IPVS scheduler {0}: {1}; check that the kernel module ip_vs_{0} is installed"
+        "cannot load the IPVS scheduler {0}: {1}; check that the kernel module ip_vs_{0} is \
+         installed"
     )]
     Scheduler(&'static str, KernelError),
     #[error("cannot program the configured services: {0}")]
     Kernel(Arc<KernelError>),
     #[error(
-        "the IPVS service {0} exists and hamesh did not create it. Remove it with ipvsadm, or change `listen`"
+        "the IPVS service {0} exists and hamesh did not create it. Remove it with ipvsadm, \
+         or change `listen`"
     )]
     ServiceTaken(ServiceKey),
     #[error("cannot start the IPVS thread: {0}")]
@@ -101,11 +103,10 @@ pub(super) struct StartOptions {
 
 impl StartOptions {
     pub(super) fn new(config: &Config, resumed: BTreeSet<ServiceGroup>) -> Self {
-        let (data_dir, settings) = (config.node.data_dir.clone(), config.ipvs.clone());
         Self {
             scope: scope(config),
-            data_dir,
-            settings,
+            data_dir: config.node.data_dir.clone(),
+            settings: config.ipvs.clone(),
             schedulers: schedulers(config),
             resumed,
         }
@@ -131,17 +132,19 @@ pub(super) struct Reconciler {
 impl Reconciler {
     /// Opens IPVS and removes stale services, except those of the `resumed` groups.
     pub(super) fn new(
-        StartOptions {
+        options: StartOptions,
+        commands: Receiver<Command>,
+        status: watch::Sender<IpvsStatus>,
+        progress: Arc<Progress>,
+    ) -> Result<Self, LvsError> {
+        let StartOptions {
             scope,
             data_dir,
             settings,
             schedulers,
             resumed,
-        }: StartOptions,
-        commands: Receiver<Command>,
-        status: watch::Sender<IpvsStatus>,
-        progress: Arc<Progress>,
-    ) -> Result<Self, LvsError> {
+        } = options;
+
         let mut ownership = Ownership::load(&data_dir);
         let mut ipvs = match Ipvs::open() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -149,6 +152,7 @@ impl Reconciler {
             }
             result => result?,
         };
+
         // A flush would interrupt the resumed services.
         if resumed.is_empty() {
             if settings.flush {
@@ -156,9 +160,11 @@ impl Reconciler {
             }
             load_schedulers(&mut ipvs, &schedulers)?;
         }
+
         let settings = GlobalSettings::new(&mut ipvs, &settings)?;
         ownership.set_scope(&scope, &mut ipvs)?;
         let programmed = ipvs.table(&scope)?;
+
         let mut reconciler = Self {
             ipvs,
             tables: Tables::new(scope, resumed, programmed),
@@ -174,9 +180,13 @@ impl Reconciler {
             progress,
         };
         reconciler.reconcile();
+
         // A settings error is not fatal: the sync daemon's interface may appear later.
         let error = reconciler.status.borrow().service_error.clone();
-        error.map_or(Ok(reconciler), |error| Err(LvsError::Kernel(error)))
+        match error {
+            Some(error) => Err(LvsError::Kernel(error)),
+            None => Ok(reconciler),
+        }
     }
 
     pub(super) fn programmed(&self) -> &Table {
@@ -191,17 +201,13 @@ impl Reconciler {
                 Ok(command) => {
                     self.handle(command);
                     // Claims arrive in bursts, and each one causes a comparison of the whole table.
-                    while let Some(command) = self
-                        .backlog
-                        .pop_front()
-                        .or_else(|| self.commands.try_recv().ok())
-                    {
+                    while let Some(command) = self.take_queued_command() {
                         self.handle(command);
                     }
                     self.reconcile();
                 }
                 Err(RecvTimeoutError::Timeout) if Instant::now() < next_audit => {
-                    self.reconcile_settings()
+                    self.reconcile_settings();
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     let start = Instant::now();
@@ -230,6 +236,12 @@ impl Reconciler {
         } else {
             self.commands.recv_timeout(until_audit)
         }
+    }
+
+    fn take_queued_command(&mut self) -> Option<Command> {
+        self.backlog
+            .pop_front()
+            .or_else(|| self.commands.try_recv().ok())
     }
 
     fn handle(&mut self, command: Command) {
@@ -261,20 +273,25 @@ impl Reconciler {
                 self.tables.set_desired(desired);
             }
             Command::UpdateServices(services) => self.tables.update_desired(services),
-            Command::Configure(scope, settings) => {
-                self.settings.configure(&mut self.ipvs, &settings);
-                if scope != *self.tables.scope() {
-                    if let Err(error) = self.ownership.set_scope(&scope, &mut self.ipvs) {
-                        tracing::error!(%error, "cannot remove an IPVS service that is no longer configured");
-                    }
-                    self.tables.set_scope(scope);
-                    self.read_table(|_| true);
-                }
-            }
+            Command::Configure(scope, settings) => self.configure(scope, &settings),
             Command::LoadSchedulers(schedulers, done) => {
-                drop(done.send(load_schedulers(&mut self.ipvs, &schedulers)))
+                let result = load_schedulers(&mut self.ipvs, &schedulers);
+                done.send(result).ok();
             }
         }
+    }
+
+    fn configure(&mut self, scope: Scope, settings: &IpvsConfig) {
+        self.settings.configure(&mut self.ipvs, settings);
+        if scope == *self.tables.scope() {
+            return;
+        }
+
+        if let Err(error) = self.ownership.set_scope(&scope, &mut self.ipvs) {
+            tracing::error!(%error, "cannot remove an IPVS service that is no longer configured");
+        }
+        self.tables.set_scope(scope);
+        self.read_table(|_| true);
     }
 
     /// Programs the target table. Returns early if a command arrives, so that releasing one VIP
@@ -282,16 +299,20 @@ impl Reconciler {
     fn reconcile(&mut self) {
         let (changes, target) = self.tables.take_changes();
         self.evictor.record_changes(&changes, &target);
+
         // A drained server must not have weight 0 while templates expire, so this comes before the
         // changes.
         if self.tables.expires_templates() == Some(false) {
             self.evictor.set_template_expiry(Some(false));
         }
+
         let (changes, mut milestones) =
             self.claims
                 .prioritise(changes, self.tables.desired(), &target);
-        let (mut last_error, mut applied) = (None, 0);
+        let mut last_error = None;
+        let mut applied = 0;
         self.claims.complete(applied, &mut milestones);
+
         for batch in changes.chunks(BATCH_SIZE) {
             let errors = self.progress.track(|| self.ipvs.apply(batch));
             if errors.is_empty() {
@@ -304,14 +325,17 @@ impl Reconciler {
                 tracing::error!(%error, "cannot update IPVS; will retry");
                 last_error = Some(Arc::new(error));
             }
+
             applied += batch.len();
             self.claims.complete(applied, &mut milestones);
+
             self.backlog.extend(self.commands.try_iter());
             if !self.backlog.is_empty() && batch.len() == BATCH_SIZE {
                 self.tables.request_full_comparison();
                 return;
             }
         }
+
         self.evictor
             .set_template_expiry(self.tables.expires_templates());
         self.evictor.expire_flows(&mut self.ipvs);
@@ -319,12 +343,18 @@ impl Reconciler {
         self.status
             .send_modify(|status| status.service_error = last_error);
         self.reconcile_settings();
+
+        if !self.shutdown_waiters.is_empty() {
+            self.finish_shutdown();
+        }
+    }
+
+    fn finish_shutdown(&mut self) {
         // After a clean stop, a service with the same key belongs to another program.
-        if !self.shutdown_waiters.is_empty()
-            && let Err(error) = self.ownership.set_scope(&Scope::default(), &mut self.ipvs)
-        {
+        if let Err(error) = self.ownership.set_scope(&Scope::default(), &mut self.ipvs) {
             tracing::error!(%error, "cannot remove an IPVS service at shutdown");
         }
+
         for waiter in self.shutdown_waiters.drain(..) {
             waiter.send(()).ok();
         }
@@ -336,6 +366,7 @@ impl Reconciler {
             self.tables.enabled(),
             self.tables.programmed(),
         );
+
         let previous_error = self
             .status
             .borrow()
@@ -344,13 +375,14 @@ impl Reconciler {
             .map(ToString::to_string);
         match &result {
             Ok(1..) => {
-                tracing::warn!("reverted external changes to the IPVS sync daemons or timeouts")
+                tracing::warn!("reverted external changes to the IPVS sync daemons or timeouts");
             }
             Err(error) if previous_error != Some(error.to_string()) => {
                 tracing::error!(%error, "cannot set the IPVS sync daemons or timeouts; will retry");
             }
             Ok(0) | Err(_) => {}
         }
+
         self.status.send_modify(|status| {
             status.repaired += result.as_ref().unwrap_or(&0);
             status.settings_error = result.err().map(Arc::new);
@@ -360,59 +392,67 @@ impl Reconciler {
     /// Refreshes the copy of the kernel's table. Returns false on an error, or if a command arrives
     /// that cannot wait.
     fn read_table(&mut self, can_wait: impl Fn(&Command) -> bool) -> bool {
-        let (mut table, mut stats) = (Table::new(), TableStats::new());
+        let mut table = Table::new();
+        let mut stats = TableStats::new();
         let visit = |key, mut service: Service, service_stats| {
             if let Some(previous) = self.tables.programmed().get(&key) {
                 service.share_servers(previous);
-                if let Some((layout, previous)) =
-                    service.layout.as_mut().zip(previous.layout.as_ref())
+                if let Some(layout) = &mut service.layout
+                    && let Some(previous) = &previous.layout
                 {
                     layout.restore_weights(previous);
                 }
             }
+
             table.insert(key, service);
             stats.insert(key, service_stats);
             self.progress.advance();
+
             self.backlog.extend(self.commands.try_iter());
             self.backlog.iter().all(&can_wait)
         };
-        match self
+        let result = self
             .progress
-            .track(|| self.ipvs.visit_services(self.tables.scope(), visit))
-        {
+            .track(|| self.ipvs.visit_services(self.tables.scope(), visit));
+
+        match result {
             Ok(true) => {
                 self.tables.set_programmed(table);
                 self.status.send_modify(|status| {
                     status.stats = Arc::new(stats);
                     status.stats_read_at_ms = Utc::now().timestamp_millis().try_into().unwrap_or(0);
                 });
-                return true;
+                true
             }
-            Ok(false) => {}
-            Err(error) => self
-                .status
-                .send_modify(|status| status.service_error = Some(Arc::new(error))),
+            Ok(false) => false,
+            Err(error) => {
+                self.status
+                    .send_modify(|status| status.service_error = Some(Arc::new(error)));
+                false
+            }
         }
-        false
     }
 
     /// Reverts external changes and retries failed ones.
     fn audit(&mut self) {
         let expected = self.programmed().clone();
-        if !self.read_table(|command| {
+        let can_wait = |command: &Command| {
             matches!(
                 command,
                 Command::SetServices(_) | Command::UpdateServices(_)
             )
-        }) {
+        };
+        if !self.read_table(can_wait) {
             return;
         }
+
         let repairs = diff(self.programmed(), &expected);
         if let Some(first) = repairs.first() {
             tracing::warn!(changes = repairs.len(), %first, "reverting external changes to IPVS");
             self.status
                 .send_modify(|status| status.repaired += repairs.len() as u64);
         }
+
         if self.tables.desired().is_some() || self.tables.enabled().is_empty() {
             self.reconcile();
         }
@@ -430,8 +470,9 @@ pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
 /// Detects a missing kernel module in advance. Otherwise it would only be noticed during a
 /// failover.
 fn load_schedulers(ipvs: &mut Ipvs, schedulers: &BTreeSet<&'static str>) -> Result<(), LvsError> {
-    schedulers.iter().try_for_each(|name| {
+    for name in schedulers {
         ipvs.load_scheduler(name)
-            .map_err(|error| LvsError::Scheduler(name, error))
-    })
+            .map_err(|error| LvsError::Scheduler(name, error))?;
+    }
+    Ok(())
 }

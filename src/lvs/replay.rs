@@ -23,16 +23,17 @@ impl Replayer {
     pub(super) fn send(&mut self, request: ReplayRequest) {
         if self.0.is_none() {
             let (sender, requests) = channel();
-            match Builder::new()
+            let spawned = Builder::new()
                 .name("ipvs-replay".to_owned())
-                .spawn(move || run(&requests))
-            {
+                .spawn(move || run(&requests));
+            match spawned {
                 Ok(_) => self.0 = Some(sender),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot start the replay of the IPVS connections")
+                    tracing::warn!(%error, "cannot start the replay of the IPVS connections");
                 }
             }
         }
+
         if let Some(sender) = &self.0 {
             sender.send(request).ok();
         }
@@ -41,13 +42,10 @@ impl Replayer {
 
 /// All queued requests share one pass over the connection table.
 fn run(requests: &Receiver<ReplayRequest>) {
-    for ReplayRequest {
-        mut master,
-        mut services,
-        done,
-    } in requests
-    {
-        let mut waiters = vec![done];
+    for first in requests {
+        let mut master = first.master;
+        let mut services = first.services;
+        let mut waiters = vec![first.done];
         for request in requests.try_iter() {
             master = request.master;
             services.extend(request.services);
@@ -56,10 +54,10 @@ fn run(requests: &Receiver<ReplayRequest>) {
 
         match send_connections(&master, &services) {
             Ok(connections) => {
-                tracing::info!(connections, "IPVS connections sent to the other directors")
+                tracing::info!(connections, "IPVS connections sent to the other directors");
             }
             Err(error) => {
-                tracing::warn!(%error, "IPVS connection replay failed; idle connections may break")
+                tracing::warn!(%error, "IPVS connection replay failed; idle connections may break");
             }
         }
     }

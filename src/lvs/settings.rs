@@ -21,20 +21,21 @@ pub(super) struct GlobalSettings {
 impl GlobalSettings {
     /// Sets the timeouts. Stops the sync daemons of an earlier run, whose settings may differ.
     pub(super) fn new(ipvs: &mut Ipvs, config: &IpvsConfig) -> Result<Self, KernelError> {
-        let (sync, timeouts) = (config.sync.clone(), config.timeouts);
         let settings = Self {
-            sync,
-            timeouts,
+            sync: config.sync.clone(),
+            timeouts: config.timeouts,
             daemons: Vec::new(),
             resync_requested: false,
             resync: None,
         };
+
         settings.apply_timeouts(ipvs)?;
         if settings.sync.is_some() {
             for daemon in ipvs.sync_daemons()? {
                 ipvs.stop_sync(daemon.role)?;
             }
         }
+
         Ok(settings)
     }
 
@@ -46,35 +47,38 @@ impl GlobalSettings {
         current: &Table,
     ) -> Result<u64, KernelError> {
         let mut repaired = u64::from(self.apply_timeouts(ipvs)?);
-        self.resync.take_if(|resync| resync.is_finished());
+        if self.resync.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.resync = None;
+        }
+
         let Some(sync) = &self.sync else {
             return Ok(repaired);
         };
+
         let running = ipvs.sync_daemons()?;
         let (stopped, started) = diff_daemons(&self.daemons, &running);
         repaired += u64::try_from(stopped.len() + started.len()).unwrap_or(u64::MAX);
         let (mut stop, start) = diff_daemons(&running, &desired_daemons(sync, enabled));
-        if self.resync.is_none() && std::mem::take(&mut self.resync_requested) {
-            let backup = running
-                .iter()
-                .find(|daemon| daemon.role == SyncRole::Backup);
-            let timeouts = persistence_timeouts(current);
-            let spawn = |backup| {
-                Builder::new()
-                    .name("ipvs-resync".to_owned())
-                    .spawn(move || run_resync(&backup, &timeouts))
-            };
-            self.resync = backup.cloned().and_then(|backup| spawn(backup).ok());
+
+        if self.resync.is_none() && self.resync_requested {
+            self.resync_requested = false;
+            self.resync = spawn_resync(&running, current);
         }
-        stop.retain(|role| self.resync.is_none() || *role != SyncRole::Backup);
+
+        if self.resync.is_some() {
+            stop.retain(|role| *role != SyncRole::Backup);
+        }
         self.daemons = running
             .into_iter()
             .filter(|daemon| !stop.contains(&daemon.role))
             .collect();
+
         // A failure of one daemon must not affect the other.
         let mut last_error = None;
         for role in stop {
-            last_error = ipvs.stop_sync(role).err().or(last_error);
+            if let Err(error) = ipvs.stop_sync(role) {
+                last_error = Some(error);
+            }
         }
         for daemon in start {
             match ipvs.start_sync(&daemon) {
@@ -82,6 +86,7 @@ impl GlobalSettings {
                 Err(error) => last_error = Some(error),
             }
         }
+
         last_error.map_or(Ok(repaired), Err)
     }
 
@@ -111,7 +116,10 @@ impl GlobalSettings {
         if self.sync != config.sync {
             self.stop_sync(ipvs);
         }
-        (self.sync, self.timeouts) = (config.sync.clone(), config.timeouts);
+
+        self.sync.clone_from(&config.sync);
+        self.timeouts = config.timeouts;
+
         // Otherwise `reconcile` would count new timeouts as a repair. It still retries and reports
         // a failure.
         self.apply_timeouts(ipvs).ok();
@@ -157,12 +165,29 @@ fn persistence_timeouts(table: &Table) -> BTreeMap<Endpoint, Duration> {
     timeouts.collect()
 }
 
+/// Returns `None` if no backup daemon is running, or the thread cannot be started.
+fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>> {
+    let backup = running
+        .iter()
+        .find(|daemon| daemon.role == SyncRole::Backup)?
+        .clone();
+    let timeouts = persistence_timeouts(table);
+
+    Builder::new()
+        .name("ipvs-resync".to_owned())
+        .spawn(move || run_resync(&backup, &timeouts))
+        .ok()
+}
+
 /// Runs on its own thread, so that a large connection table does not delay the removal of services.
 fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
     match resync_connections(backup, timeouts) {
         Ok(connections) => tracing::info!(connections, "synchronised IPVS connections taken over"),
         Err(error) => {
-            tracing::warn!(%error, "IPVS connection resync failed; existing connections may break")
+            tracing::warn!(
+                %error,
+                "IPVS connection resync failed; existing connections may break"
+            );
         }
     }
 }
@@ -214,13 +239,13 @@ fn diff_daemons(
             .filter(|daemon| !others.iter().any(|other| is_same(daemon, other)));
         missing.cloned().collect::<Vec<_>>()
     };
-    (
-        without(running, desired)
-            .iter()
-            .map(|daemon| daemon.role)
-            .collect(),
-        without(desired, running),
-    )
+
+    let stop = without(running, desired)
+        .iter()
+        .map(|daemon| daemon.role)
+        .collect();
+    let start = without(desired, running);
+    (stop, start)
 }
 
 #[cfg(test)]

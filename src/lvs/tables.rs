@@ -94,16 +94,14 @@ impl Tables {
         let Some(desired) = &mut self.desired else {
             return;
         };
+
         for (group, table) in services {
             if let Pending::Only(pending) = &mut self.pending
                 && self.enabled.contains(&group)
             {
-                pending.extend(
-                    table
-                        .clone()
-                        .into_iter()
-                        .filter(|(key, _)| self.scope.contains(key)),
-                );
+                let mut managed = table.clone();
+                managed.retain(|key, _| self.scope.contains(key));
+                pending.extend(managed);
             }
             desired.entry(group).or_default().extend(table);
         }
@@ -119,11 +117,11 @@ impl Tables {
     ///
     /// Call [`Self::request_full_comparison`] unless all changes are then applied.
     pub(super) fn take_changes(&mut self) -> (Vec<Change>, Table) {
-        if let Pending::Only(mut target) =
-            std::mem::replace(&mut self.pending, Pending::Only(Table::new()))
-        {
+        let pending = std::mem::replace(&mut self.pending, Pending::Only(Table::new()));
+        if let Pending::Only(mut target) = pending {
             let had_conflict = self.quiescent.has_conflict();
             self.quiescent.update(&target);
+
             // The start or end of a conflict affects other services too.
             if self.quiescent.has_conflict() == had_conflict {
                 self.quiescent.resolve_conflict(&mut target);
@@ -149,9 +147,9 @@ impl Tables {
 
     /// Records changes that the kernel has accepted.
     pub(super) fn record_applied(&mut self, changes: &[Change]) {
-        changes
-            .iter()
-            .for_each(|change| change.apply_to(&mut self.programmed));
+        for change in changes {
+            change.apply_to(&mut self.programmed);
+        }
     }
 
     /// Frees the copies of the servers that equal those in `target`.
@@ -171,6 +169,7 @@ impl Tables {
                 self.programmed.clone()
             };
         };
+
         let services = self
             .enabled
             .iter()
