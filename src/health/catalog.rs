@@ -58,33 +58,34 @@ pub(super) struct ServerEntry<'a> {
 
 impl<'a> ServiceEntry<'a> {
     pub(super) fn servers(self) -> impl Iterator<Item = ServerEntry<'a>> {
-        self.config
-            .servers
-            .iter()
-            .enumerate()
-            .scan(self.targets, |remaining, (index, config)| {
-                Some(ServerEntry {
-                    index,
-                    config,
-                    targets: remaining.split_off(..config.checks.len())?,
-                })
+        let servers = self.config.servers.iter().enumerate();
+        servers.scan(self.targets, |remaining, (index, config)| {
+            let targets = remaining.split_off(..config.checks.len())?;
+            Some(ServerEntry {
+                index,
+                config,
+                targets,
             })
+        })
     }
 }
 
 impl Catalog {
     pub(super) fn new(config: Arc<Config>) -> Self {
-        let (mut targets, mut target_indices) = (Vec::new(), BTreeMap::new());
-        let (mut services, mut uses, mut factory) =
-            (Vec::new(), Vec::new(), TargetFactory::default());
+        let mut targets = Vec::new();
+        let mut target_indices = BTreeMap::new();
+        let mut services = Vec::new();
+        let mut uses = Vec::new();
+        let mut factory = TargetFactory::default();
         let mut instance_targets = BTreeMap::<InstanceName, Vec<TargetIndex>>::new();
+
         for (index, (name, service)) in config.services.iter().enumerate() {
             let mut used = Vec::new();
-            for (id, target) in service
+            let service_targets = service
                 .servers
                 .iter()
-                .flat_map(|server| factory.create_targets(server))
-            {
+                .flat_map(|server| factory.create_targets(server));
+            for (id, target) in service_targets {
                 let target = *target_indices.entry(id).or_insert_with(|| {
                     targets.push(TargetEntry {
                         id,
@@ -94,11 +95,13 @@ impl Catalog {
                     });
                     targets.len() - 1
                 });
+
                 targets[target].standalone |= service.vip.is_none();
                 targets[target].holder_only &= service.ha_suspend || service.anycast;
                 uses.push((target, index));
                 used.push(target);
             }
+
             if let Some(instance) = &service.vip {
                 instance_targets
                     .entry(instance.clone())
@@ -107,12 +110,17 @@ impl Catalog {
             }
             services.push((name.clone(), used.into()));
         }
+
         targets.shrink_to_fit();
         sort_unique(&mut uses);
-        instance_targets.values_mut().for_each(sort_unique);
+        for indices in instance_targets.values_mut() {
+            sort_unique(indices);
+        }
+
         let is_bfd =
             |index: &TargetIndex| matches!(targets[*index].target.check.probe, Probe::Bfd(_));
         let bfd_targets = (0..targets.len()).filter(is_bfd).collect();
+
         Self {
             config,
             services,
@@ -147,13 +155,11 @@ impl Catalog {
     }
 
     pub(super) fn find_service(&self, name: &str) -> Option<ServiceEntry<'_>> {
-        Some(
-            self.service(
-                self.services
-                    .binary_search_by_key(&name, |(name, _)| name)
-                    .ok()?,
-            ),
-        )
+        let index = self
+            .services
+            .binary_search_by_key(&name, |(name, _)| name)
+            .ok()?;
+        Some(self.service(index))
     }
 
     pub(super) fn targets(&self) -> &[TargetEntry] {
@@ -176,8 +182,8 @@ impl Catalog {
         &self,
         target: TargetIndex,
     ) -> impl Iterator<Item = ServiceEntry<'_>> {
-        let following = &self.uses[self.uses.partition_point(|(other, _)| *other < target)..];
-        following
+        let start = self.uses.partition_point(|(other, _)| *other < target);
+        self.uses[start..]
             .iter()
             .take_while(move |(other, _)| *other == target)
             .map(|(_, service)| self.service(*service))
@@ -210,6 +216,7 @@ impl TargetFactory {
         if !self.checks.iter().map(Arc::as_ref).eq(server.checks.iter()) {
             self.checks = server.checks.iter().cloned().map(Arc::new).collect();
         }
+
         let targets = self
             .checks
             .clone()
@@ -221,17 +228,17 @@ impl TargetFactory {
     }
 
     fn identify(&mut self, target: &Target) -> TargetId {
-        let (first, options) = (target.id(0), &target.check.connect);
+        let first = target.id(0);
+        let options = &target.check.connect;
         let next_index = self
             .source_indices
             .range((first, None, 0)..)
             .take_while(|((id, ..), _)| *id == first)
             .count();
-        match *self
-            .source_indices
-            .entry((first, options.source, options.source_port))
-            .or_insert(next_index)
-        {
+
+        let key = (first, options.source, options.source_port);
+        let index = *self.source_indices.entry(key).or_insert(next_index);
+        match index {
             0 => first,
             index => target.id(index),
         }

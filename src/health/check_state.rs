@@ -63,8 +63,8 @@ impl CheckState {
             max_failures,
         } = self.check.loss?;
         let failures = (self.history & !(u128::MAX << window)).count_ones();
-        (self.result_count >= window && failures > u32::from(max_failures))
-            .then_some((failures, window))
+        let is_excessive = self.result_count >= window && failures > u32::from(max_failures);
+        is_excessive.then_some((failures, window))
     }
 
     /// Whether probes were attempted, but none could run.
@@ -80,18 +80,19 @@ impl CheckState {
     /// The error that took the target down. Unlike [`Self::last_error`] it is stable, which avoids
     /// gossip updates.
     pub(super) fn down_reason(&self) -> Option<&str> {
-        self.down_reason
-            .as_deref()
-            .filter(|_| self.state() == Some(TargetState::Down))
+        if self.state() != Some(TargetState::Down) {
+            return None;
+        }
+        self.down_reason.as_deref()
     }
 
     /// The adjustment from the latest success, and the reduction for slow responses.
     pub(super) fn weight(&self) -> ObservedWeight {
-        let percent = self
-            .check
-            .slow
-            .filter(|_| self.is_slow)
-            .map_or(100, |slow| slow.weight_percent);
+        let percent = match self.check.slow {
+            Some(slow) if self.is_slow => slow.weight_percent,
+            Some(_) | None => 100,
+        };
+
         ObservedWeight {
             adjustment: self.adjustment,
             percent,
@@ -101,13 +102,13 @@ impl CheckState {
     /// The result as other directors receive it. A target that is down has no weight.
     pub(super) fn observation(&self) -> Option<Observation> {
         let state = self.state()?;
-        Some(if state == TargetState::Up {
-            Observation {
-                state,
-                weight: self.weight(),
-            }
-        } else {
-            state.into()
+        if state != TargetState::Up {
+            return Some(state.into());
+        }
+
+        Some(Observation {
+            state,
+            weight: self.weight(),
         })
     }
 
@@ -155,41 +156,22 @@ impl CheckState {
     /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has
     /// changed.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
-        let (state, weight, always_skipped) =
-            (self.state(), self.weight(), self.was_always_skipped());
-        let slow = self
-            .check
-            .slow
-            .filter(|slow| report.elapsed > slow.threshold);
-        let result = match (report.result, slow) {
-            (
-                CheckResult::Up(_),
-                Some(SlowPolicy {
-                    threshold,
-                    weight_percent: 0,
-                }),
-            ) => {
-                let (elapsed, limit) = (report.elapsed.as_millis(), threshold.as_millis());
-                CheckResult::Down(format!("response took {elapsed}ms, limit is {limit}ms"))
-            }
-            (CheckResult::Up(adjustment), slow) => {
-                self.record_speed(slow.is_some());
-                CheckResult::Up(adjustment)
-            }
-            (result, _) => result,
-        };
-        let (observed, required) = match result {
+        let state = self.state();
+        let weight = self.weight();
+        let always_skipped = self.was_always_skipped();
+
+        let (observed, required) = match self.apply_slow_policy(report.result, report.elapsed) {
             CheckResult::Up(adjustment) => {
-                (self.last_error, self.adjustment, self.response_time) =
-                    (None, adjustment, Some(report.elapsed));
-                (
-                    TargetState::Up,
-                    if self.state.is_none() {
-                        1
-                    } else {
-                        self.check.rise
-                    },
-                )
+                self.last_error = None;
+                self.adjustment = adjustment;
+                self.response_time = Some(report.elapsed);
+
+                let required = if self.state.is_none() {
+                    1
+                } else {
+                    self.check.rise
+                };
+                (TargetState::Up, required)
             }
             CheckResult::Down(error) => {
                 self.last_error = Some(error.into());
@@ -201,50 +183,84 @@ impl CheckState {
                 return always_skipped != self.was_always_skipped();
             }
         };
-        self.history = self.history << 1 | u128::from(observed == TargetState::Down);
-        self.result_count = self.result_count.saturating_add(1);
-        if let Some((failures, window)) = self
-            .excessive_loss()
-            .filter(|_| observed == TargetState::Up)
-        {
-            self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
-        }
-        self.streak = if self.state == Some(observed) {
-            0
+        self.record_loss(observed);
+        self.record_streak(observed, required);
+
+        let interval = if self.streak > 0 {
+            self.check.retry_interval
         } else {
-            self.streak + 1
+            self.check.interval
         };
-        if self.streak >= required {
-            (self.state, self.streak) = (Some(observed), 0);
-        }
-        self.schedule_next(
-            now,
-            if self.streak > 0 {
-                self.check.retry_interval
-            } else {
-                self.check.interval
-            },
-        );
+        self.schedule_next(now, interval);
+
         if state != self.state() {
             self.down_reason.clone_from(&self.last_error);
         }
+
         state != self.state() || weight != self.weight() || always_skipped
     }
 
-    fn record_speed(&mut self, is_slow: bool) {
-        self.slow_streak = if is_slow == self.is_slow {
-            0
-        } else {
-            self.slow_streak + 1
-        };
-        if self.slow_streak
-            >= if is_slow {
-                self.check.fall
-            } else {
-                self.check.rise
-            }
+    /// Records the speed of a success. A slow success becomes a failure if `weight_percent` is 0.
+    fn apply_slow_policy(&mut self, result: CheckResult, elapsed: Duration) -> CheckResult {
+        if !matches!(result, CheckResult::Up(_)) {
+            return result;
+        }
+
+        let exceeded = self.check.slow.filter(|slow| elapsed > slow.threshold);
+        if let Some(SlowPolicy {
+            threshold,
+            weight_percent: 0,
+        }) = exceeded
         {
-            (self.is_slow, self.slow_streak) = (is_slow, 0);
+            let elapsed = elapsed.as_millis();
+            let limit = threshold.as_millis();
+            return CheckResult::Down(format!("response took {elapsed}ms, limit is {limit}ms"));
+        }
+
+        self.record_speed(exceeded.is_some());
+        result
+    }
+
+    fn record_loss(&mut self, observed: TargetState) {
+        self.history = self.history << 1 | u128::from(observed == TargetState::Down);
+        self.result_count = self.result_count.saturating_add(1);
+
+        if let Some((failures, window)) = self.excessive_loss()
+            && observed == TargetState::Up
+        {
+            self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
+        }
+    }
+
+    /// Changes the state after `required` consecutive results that differ from it.
+    fn record_streak(&mut self, observed: TargetState, required: u8) {
+        if self.state == Some(observed) {
+            self.streak = 0;
+        } else {
+            self.streak += 1;
+        }
+
+        if self.streak >= required {
+            self.state = Some(observed);
+            self.streak = 0;
+        }
+    }
+
+    fn record_speed(&mut self, is_slow: bool) {
+        if is_slow == self.is_slow {
+            self.slow_streak = 0;
+        } else {
+            self.slow_streak += 1;
+        }
+
+        let required = if is_slow {
+            self.check.fall
+        } else {
+            self.check.rise
+        };
+        if self.slow_streak >= required {
+            self.is_slow = is_slow;
+            self.slow_streak = 0;
         }
     }
 

@@ -36,8 +36,11 @@ const PROBE_BATCH_SIZE: usize = 32;
 /// `skipped`).
 pub type CheckDurations = BTreeMap<[&'static str; 2], Histogram>;
 
-/// The target, the type of the check, and the result.
-type CompletedProbe = (TargetId, &'static str, CheckReport);
+struct CompletedProbe {
+    id: TargetId,
+    check_type: &'static str,
+    report: CheckReport,
+}
 
 /// The inputs and outputs of the health check thread.
 pub struct HealthHandles {
@@ -79,7 +82,9 @@ impl HealthChecker {
         let config = handles.config.borrow_and_update().clone();
         let mut monitor = HealthMonitor::new(LeaseInstant::now(), handles.node, config.clone());
         monitor.resume(&handles.lvs.take_resumed_services());
-        let (monitor, lvs) = (Arc::new(Mutex::new(monitor)), handles.lvs.clone());
+
+        let monitor = Arc::new(Mutex::new(monitor));
+        let lvs = handles.lvs.clone();
         let (shutdown, shutdown_rx) = mpsc::channel(1);
         let durations = Arc::new(Mutex::default());
         let driver = Driver {
@@ -90,6 +95,7 @@ impl HealthChecker {
             due: VecDeque::new(),
             probes: JoinSet::new(),
         };
+
         thread::spawn("checks", move || driver.run(shutdown_rx))?;
         Ok(Self {
             monitor,
@@ -125,9 +131,8 @@ impl HealthChecker {
     /// Queues the final notifications of the services with `omega`. Waits for at most one second.
     pub async fn shutdown(&self) {
         let (done, completion) = oneshot::channel();
-        if self.shutdown.try_send(done).is_err()
-            || timeout(SHUTDOWN_TIMEOUT, completion).await.is_err()
-        {
+        let requested = self.shutdown.try_send(done);
+        if requested.is_err() || timeout(SHUTDOWN_TIMEOUT, completion).await.is_err() {
             tracing::warn!("cannot send shutdown notifications for real servers");
         }
     }
@@ -149,10 +154,12 @@ impl Driver {
         let mut facts = self.handles.gossip.facts();
         self.handles.bfd.mark_changed();
         self.apply_cluster_state().await;
+
         loop {
             let delay = lock(&self.monitor)
                 .next_deadline()
                 .map(|deadline| LeaseInstant::now().wait_time(deadline));
+
             tokio::select! {
                 Some(result) = self.probes.join_next() => {
                     self.complete_probe(result).await;
@@ -163,7 +170,9 @@ impl Driver {
                 () = yield_now(), if !self.due.is_empty() => self.start_probes(),
                 // Without services, the facts of other nodes are of no use and must not wake the
                 // thread.
-                Ok(()) = facts.changed(), if !self.config.services.is_empty() => self.apply_facts(&mut facts).await,
+                Ok(()) = facts.changed(), if !self.config.services.is_empty() => {
+                    self.apply_facts(&mut facts).await;
+                }
                 Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
                 Ok(()) = self.handles.config.changed() => {
                     self.apply_facts(&mut facts).await;
@@ -177,28 +186,33 @@ impl Driver {
                     self.dispatch(Event::Stop).await;
                     done.send(()).ok();
                 }
-                () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.dispatch(Event::Tick).await,
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {
+                    self.dispatch(Event::Tick).await;
+                }
             }
         }
     }
 
     fn start_probes(&mut self) {
-        for (id, Target { address, check }) in
-            self.due.drain(..PROBE_BATCH_SIZE.min(self.due.len()))
-        {
+        let batch_size = PROBE_BATCH_SIZE.min(self.due.len());
+        for (id, Target { address, check }) in self.due.drain(..batch_size) {
             self.probes.spawn(async move {
-                (
+                CompletedProbe {
                     id,
-                    check.probe.type_name(),
-                    probe::run(address, &check).await,
-                )
+                    check_type: check.probe.type_name(),
+                    report: probe::run(address, &check).await,
+                }
             });
         }
     }
 
     async fn complete_probe(&mut self, result: Result<CompletedProbe, JoinError>) {
         match result {
-            Ok((id, check_type, report)) => {
+            Ok(CompletedProbe {
+                id,
+                check_type,
+                report,
+            }) => {
                 self.record_duration(check_type, &report);
                 self.dispatch(Event::CheckCompleted(id, report)).await;
             }
@@ -228,30 +242,29 @@ impl Driver {
         // monitor's lock.
         let state = self.handles.view.borrow_and_update().state.clone();
         let config = self.config.clone();
-        let groups = state
+
+        let held = state
             .groups
             .keys()
-            .filter(|group| state.holder_node(group) == Some(self.handles.node));
-        let held = groups
+            .filter(|group| state.holder_node(group) == Some(self.handles.node))
             .flat_map(|group| config.instances_of(group))
             .collect();
         self.dispatch(Event::Overrides(state.server_overrides.clone()))
             .await;
         self.dispatch(Event::HeldInstances(held)).await;
+
         // A state without this node's session can be too old to list the announcing directors and
         // the overrides.
         if state.has_session(self.handles.node) {
-            let local = config
+            let anycast = config
                 .instances
                 .iter()
-                .filter(|(_, instance)| instance.priority.is_some());
-            let anycast = local.filter(|(_, instance)| instance.mode == VipMode::Anycast);
-            let anycast = anycast
+                .filter(|(_, instance)| {
+                    instance.priority.is_some() && instance.mode == VipMode::Anycast
+                })
                 .map(|(name, _)| {
-                    (
-                        name.clone(),
-                        anycast_holders(&state, name).into_iter().collect(),
-                    )
+                    let holders = anycast_holders(&state, name).into_iter().collect();
+                    (name.clone(), holders)
                 })
                 .collect();
             self.dispatch(Event::AnycastInstances(anycast)).await;
@@ -260,14 +273,14 @@ impl Driver {
 
     async fn apply_bfd_state(&mut self) {
         let sessions = self.handles.bfd.borrow_and_update().clone();
-        let results = sessions.into_iter().filter_map(
-            |SessionStatus {
-                 name, up, reason, ..
-             }| match up? {
-                true => Some((name, CheckResult::Up(WeightAdjustment::Configured))),
-                false => Some((name, CheckResult::Down(reason.unwrap_or_default()))),
-            },
-        );
+        let results = sessions.into_iter().filter_map(|session| {
+            let result = match session.up? {
+                true => CheckResult::Up(WeightAdjustment::Configured),
+                false => CheckResult::Down(session.reason.unwrap_or_default()),
+            };
+            Some((session.name, result))
+        });
+
         self.dispatch(Event::BfdSessions(results.collect())).await;
     }
 
@@ -275,13 +288,14 @@ impl Driver {
     /// view of the real servers is in effect, or the first of an anycast VIP's holders, or else the
     /// first director that has a lease session.
     fn is_responsible_for(&self, vip: Option<&str>) -> bool {
-        let (state, config) = (self.handles.view.borrow().state.clone(), &self.config);
+        let state = self.handles.view.borrow().state.clone();
         let holder = vip.and_then(|vip| {
             anycast_holders(&state, vip)
                 .into_iter()
                 .min()
-                .or(state.holder_node(config.group_of(vip)))
+                .or(state.holder_node(self.config.group_of(vip)))
         });
+
         let first = || state.sessions.values().map(|session| session.node).min();
         holder
             .or_else(first)
@@ -296,7 +310,7 @@ impl Driver {
                 Action::Publish(key, Some(value)) => self.handles.gossip.set_fact(key, value),
                 Action::Publish(key, None) => self.handles.gossip.remove_fact(key),
                 Action::Notify(change) => {
-                    self.handles.notifications.send_service_change(change).await
+                    self.handles.notifications.send_service_change(change).await;
                 }
                 Action::Changed(change) if self.is_responsible_for(change.vip.as_deref()) => {
                     self.handles.history.record(describe(change));
@@ -305,32 +319,39 @@ impl Driver {
                 Action::SetServices(services) => self.handles.lvs.set_services(services),
                 Action::UpdateServices(services) => self.handles.lvs.update_services(services),
                 Action::ServicesReady(instance) => (self.handles.on_services_ready)(instance),
-                Action::PathDegraded(instance, degraded) => {
-                    if degraded {
-                        tracing::warn!(%instance, "path to real servers degraded: checks fail only on this director");
-                    } else {
-                        tracing::info!(%instance, "path to real servers is no longer degraded");
-                    }
-                    (self.handles.on_path_degraded)(instance, degraded);
-                }
+                Action::PathDegraded(instance, degraded) => self.report_path(instance, degraded),
             }
         }
+
         lock(&self.monitor).finish_event(LeaseInstant::now());
+    }
+
+    fn report_path(&self, instance: InstanceName, degraded: bool) {
+        if degraded {
+            tracing::warn!(
+                %instance,
+                "path to real servers degraded: checks fail only on this director"
+            );
+        } else {
+            tracing::info!(%instance, "path to real servers is no longer degraded");
+        }
+
+        (self.handles.on_path_degraded)(instance, degraded);
     }
 }
 
-fn describe(
-    HealthChange {
+fn describe(change: HealthChange) -> NewEvent {
+    let HealthChange {
         service,
         vip,
         server,
         up,
         reason,
-    }: HealthChange,
-) -> NewEvent {
+    } = change;
     let reason = reason
         .map(|reason| format!(": {reason}"))
         .unwrap_or_default();
+
     let (code, severity, message) = match (server, up) {
         (Some(server), true) => (
             "server_up",
@@ -353,5 +374,6 @@ fn describe(
             "has too few healthy real servers".to_owned(),
         ),
     };
+
     NewEvent::new(EventKind::Server, code, severity, &service, message).with_vips(vip)
 }

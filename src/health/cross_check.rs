@@ -16,6 +16,7 @@ use hamesh_gossip::Facts;
 use hamesh_gossip::observation::TargetId;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ impl CrossChecks {
             if self.sent.len() == MAX_REQUESTS {
                 break;
             }
+
             self.sent.entry(*target).or_insert_with(|| {
                 self.last_number += 1;
                 SentRequest {
@@ -106,6 +108,7 @@ impl CrossChecks {
                 if known.is_none() {
                     to_probe.push(target);
                 }
+
                 let request = known.unwrap_or(ReceivedRequest {
                     number,
                     arrived_at: now,
@@ -125,31 +128,27 @@ impl CrossChecks {
                 to_probe.push(target);
             }
         }
+
         to_probe
     }
 
     /// Whether a request or a reply for `target` has arrived after `time`.
     pub(super) fn has_message_after(&self, target: TargetId, time: Duration) -> bool {
-        let replied_at = self
-            .sent
-            .get(&target)
-            .and_then(|request| request.replied_at);
-        let requests = self
-            .received
-            .range((target, NodeId(0))..=(target, NodeId(u64::MAX)));
+        let requests = self.received.range(all_peers(target));
         let mut arrivals = requests
             .map(|(_, request)| request.arrived_at)
-            .chain(replied_at);
+            .chain(self.replied_at(target));
         arrivals.any(|arrival| arrival > time)
+    }
+
+    fn replied_at(&self, target: TargetId) -> Option<Duration> {
+        self.sent.get(&target)?.replied_at
     }
 
     /// Records a successful probe that began at `started`. Returns whether it answers a request.
     pub(super) fn record_success(&mut self, target: TargetId, started: Duration) -> bool {
         let mut has_answered = false;
-        for (_, request) in self
-            .received
-            .range_mut((target, NodeId(0))..=(target, NodeId(u64::MAX)))
-        {
+        for (_, request) in self.received.range_mut(all_peers(target)) {
             if !request.is_reached && request.arrived_at <= started {
                 request.is_reached = true;
                 has_answered = true;
@@ -160,13 +159,11 @@ impl CrossChecks {
 
     /// Records a failed probe that began at `started`. Returns whether it confirms the failure.
     pub(super) fn record_failure(&mut self, target: TargetId, started: Duration) -> bool {
-        let replied_at = self
-            .sent
-            .get(&target)
-            .and_then(|request| request.replied_at);
+        let replied_at = self.replied_at(target);
         if replied_at.is_none_or(|replied_at| started < replied_at) {
             return false;
         }
+
         self.sent.remove(&target);
         self.confirmed.insert(target)
     }
@@ -184,29 +181,33 @@ impl CrossChecks {
             facts
                 .entry(key)
                 .or_default()
-                .push_str(&format!("{target}:{number};"))
+                .push_str(&format!("{target}:{number};"));
         };
+
         for (target, request) in &self.sent {
             append(REQUESTS_KEY.to_owned(), target, request.number);
         }
-        for ((target, peer), request) in self
-            .received
-            .iter()
-            .filter(|(_, request)| request.is_reached)
-        {
-            append(replies_key(*peer), target, request.number);
+        for ((target, peer), request) in &self.received {
+            if request.is_reached {
+                append(replies_key(*peer), target, request.number);
+            }
         }
 
         let keys: BTreeSet<&String> = facts.keys().chain(self.published.keys()).collect();
-        let changed = keys
+        let changes = keys
             .into_iter()
-            .filter(|key| facts.get(*key) != self.published.get(*key));
-        let changes = changed
+            .filter(|key| facts.get(*key) != self.published.get(*key))
             .map(|key| (key.clone(), facts.get(key).cloned()))
             .collect();
+
         self.published = facts;
         changes
     }
+}
+
+/// The keys of the received requests for `target`.
+fn all_peers(target: TargetId) -> RangeInclusive<(TargetId, NodeId)> {
+    (target, NodeId(0))..=(target, NodeId(u64::MAX))
 }
 
 /// Skips malformed entries, because a later version may have written them.
@@ -214,10 +215,8 @@ fn parse_list(facts: &Facts, key: &str) -> impl Iterator<Item = (TargetId, u64)>
     let entries = facts.get(key).into_iter().flat_map(|list| list.split(';'));
     entries.take(MAX_REQUESTS).filter_map(|entry| {
         let (target, number) = entry.split_once(':')?;
-        Some((
-            TargetId(u64::from_str_radix(target, 16).ok()?),
-            number.parse().ok()?,
-        ))
+        let target = TargetId(u64::from_str_radix(target, 16).ok()?);
+        Some((target, number.parse().ok()?))
     })
 }
 

@@ -28,6 +28,7 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
         slow,
         loss,
     } = check;
+
     // The target's address already includes the destination overrides. The source differs between
     // directors.
     let ConnectOptions {
@@ -39,6 +40,22 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
         mark,
         timeout: connect_timeout,
     } = connect;
+
+    let slow = slow.map(|policy| {
+        let SlowPolicy {
+            threshold,
+            weight_percent,
+        } = policy;
+        (encode_duration(threshold), weight_percent)
+    });
+    let loss = loss.map(|policy| {
+        let LossPolicy {
+            window,
+            max_failures,
+        } = policy;
+        (window, max_failures)
+    });
+
     json!([
         address.to_string(),
         encode_probe(probe),
@@ -49,18 +66,8 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
             encode_duration(*timeout)
         ],
         [fall, rise],
-        slow.map(
-            |SlowPolicy {
-                 threshold,
-                 weight_percent,
-             }| (encode_duration(threshold), weight_percent)
-        ),
-        loss.map(
-            |LossPolicy {
-                 window,
-                 max_failures,
-             }| (window, max_failures)
-        ),
+        slow,
+        loss,
         source_index,
     ])
     .to_string()
@@ -92,8 +99,8 @@ fn encode_probe(probe: &Probe) -> Value {
     }
 }
 
-fn encode_http(
-    HttpProbe {
+fn encode_http(http: &HttpProbe) -> Value {
+    let HttpProbe {
         path,
         host,
         version,
@@ -102,8 +109,8 @@ fn encode_http(
         regex,
         no_regex,
         tls,
-    }: &HttpProbe,
-) -> Value {
+    } = http;
+
     let version = match version {
         HttpVersion::Http10 => "1.0",
         HttpVersion::Http10Close => "1.0C",
@@ -114,17 +121,16 @@ fn encode_http(
         .map(|range| (range.start(), range.end()))
         .collect();
     let patterns = [regex, no_regex].map(|pattern| pattern.as_ref().map(BodyPattern::as_str));
+
     let tls = tls.as_ref().map(|tls| {
         let TlsFiles { ca, client } = &tls.files;
         let client = client
             .as_ref()
             .map(|(certificate, key)| (certificate.to_string_lossy(), key.to_string_lossy()));
-        json!([
-            tls.server_name,
-            ca.as_deref().map(Path::to_string_lossy),
-            client
-        ])
+        let ca = ca.as_deref().map(Path::to_string_lossy);
+        json!([tls.server_name, ca, client])
     });
+
     json!(["http", path, host, version, status, digest, patterns, tls])
 }
 

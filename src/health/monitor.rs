@@ -161,11 +161,10 @@ struct Changed {
 
 impl Changed {
     fn everything(catalog: &Catalog) -> Self {
-        let (targets, services) = (0..catalog.targets().len(), 0..catalog.service_count());
         Self {
             assignment: true,
-            targets: targets.collect(),
-            services: services.collect(),
+            targets: (0..catalog.targets().len()).collect(),
+            services: (0..catalog.service_count()).collect(),
         }
     }
 }
@@ -182,6 +181,16 @@ impl DirectorResults<'_> {
     fn state(&self) -> ServerState {
         combine_states(self.states.iter().copied()).into()
     }
+}
+
+/// The cluster's results for one check of an anycast server. The greatest value is the closest to
+/// taking the server down.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct MajorityResult {
+    is_down: bool,
+    fails_only_here: bool,
+    down: usize,
+    total: usize,
 }
 
 impl HealthMonitor {
@@ -237,6 +246,7 @@ impl HealthMonitor {
             event,
             Event::Configure(..) | Event::HeldInstances(_) | Event::Overrides(_)
         );
+
         match event {
             Event::Gossip(nodes) => self.update_peers(now, nodes),
             Event::Configure(config) => {
@@ -245,7 +255,8 @@ impl HealthMonitor {
                 actions.extend(self.configure(config).into_iter().map(Action::Notify));
             }
             Event::HeldInstances(held) => {
-                if mem::replace(&mut self.held, held) != self.held {
+                let old = mem::replace(&mut self.held, held);
+                if old != self.held {
                     self.mark_assignment();
                 }
             }
@@ -262,27 +273,29 @@ impl HealthMonitor {
                 self.needs_evaluation |=
                     self.policy_deadline.is_some_and(|deadline| now >= deadline);
             }
-            Event::Stop => {
-                let omega = self
-                    .catalog
-                    .services()
-                    .zip(&self.policies)
-                    .filter(|(service, _)| service.config.omega);
-                let changes = omega.flat_map(|(service, policy)| {
-                    policy.service_removed(service.name, service.config)
-                });
-                return changes.map(Action::Notify).collect();
-            }
+            Event::Stop => return self.shutdown_notifications(),
         }
+
         let may_evaluate = urgent || self.desired.is_none() || now >= self.next_evaluation;
         let evaluate = self.needs_evaluation && may_evaluate;
         self.evaluation_started = evaluate.then_some(now);
         if evaluate {
             self.evaluate(now, &mut actions);
         }
+
         self.publish_heartbeat(now, &mut actions);
         self.start_due_checks(now, &mut actions);
         actions
+    }
+
+    fn shutdown_notifications(&self) -> Vec<Action> {
+        self.catalog
+            .services()
+            .zip(&self.policies)
+            .filter(|(service, _)| service.config.omega)
+            .flat_map(|(service, policy)| policy.service_removed(service.name, service.config))
+            .map(Action::Notify)
+            .collect()
     }
 
     /// Reports that [`Self::handle`] has returned and its actions are done.
@@ -306,6 +319,7 @@ impl HealthMonitor {
                 .map(|deadline| deadline.max(self.next_evaluation)),
             self.needs_evaluation.then_some(self.next_evaluation),
         ];
+
         Some(self.started + deadlines.into_iter().flatten().min()?)
     }
 
@@ -314,53 +328,66 @@ impl HealthMonitor {
     /// A server whose check was modified keeps its state until the new check has a result.
     fn configure(&mut self, config: Arc<Config>) -> Vec<ServiceChange> {
         let old = mem::replace(&mut self.catalog, Catalog::new(config));
-        let targets = self.catalog.targets();
-        let old_checks = mem::replace(&mut self.checks, vec![None; targets.len()]);
-        self.schedule.clear();
-        for (entry, check) in old.targets().iter().zip(old_checks) {
-            if let Some(index) = self.catalog.find_target(entry.id) {
-                self.schedule.extend(
-                    check
-                        .as_ref()
-                        .and_then(CheckState::next_probe)
-                        .map(|due| (due, index)),
-                );
-                self.checks[index] = check;
-            } else {
-                self.published_results.set(entry.id, None, None);
-            }
-        }
-        self.tallies = targets
-            .iter()
-            .map(|entry| self.peers.observations(entry.id).collect())
-            .collect();
+        self.migrate_checks(&old);
+        let notifications = self.migrate_policies(&old);
 
-        let (mut removed_servers, mut removed_services) = (Vec::new(), Vec::new());
-        let policies = vec![ServicePolicy::default(); self.catalog.service_count()];
-        for (old, mut policy) in old
-            .services()
-            .zip(mem::replace(&mut self.policies, policies))
-        {
-            if let Some(new) = self.catalog.find_service(old.name) {
-                removed_servers.extend(policy.servers_removed(
-                    old.name,
-                    old.config,
-                    &new.config.servers,
-                ));
-                policy.reconfigure(old.config, new.config);
-                self.policies[new.index] = policy;
-            } else {
-                removed_services.extend(policy.service_removed(old.name, old.config));
-            }
-        }
         // A reload can replace an instance, which then waits for its services again.
         self.unready = self.anycast.keys().cloned().collect();
         self.service_deadlines.clear();
         self.local_failures.clear();
         self.cross_checks
             .retain(|id| self.catalog.find_target(id).is_some());
-        (self.desired, self.changed, self.needs_evaluation) =
-            (None, Changed::everything(&self.catalog), true);
+
+        self.desired = None;
+        self.changed = Changed::everything(&self.catalog);
+        self.needs_evaluation = true;
+        notifications
+    }
+
+    /// Moves the state of the targets from their indices in `old` to those in the current catalog.
+    fn migrate_checks(&mut self, old: &Catalog) {
+        let targets = self.catalog.targets();
+        let old_checks = mem::replace(&mut self.checks, vec![None; targets.len()]);
+        self.schedule.clear();
+
+        for (entry, check) in old.targets().iter().zip(old_checks) {
+            let Some(index) = self.catalog.find_target(entry.id) else {
+                self.published_results.set(entry.id, None, None);
+                continue;
+            };
+
+            if let Some(due) = check.as_ref().and_then(CheckState::next_probe) {
+                self.schedule.insert((due, index));
+            }
+            self.checks[index] = check;
+        }
+
+        self.tallies = targets
+            .iter()
+            .map(|entry| self.peers.observations(entry.id).collect())
+            .collect();
+    }
+
+    /// Moves the policies from their indices in `old_catalog` to those in the current catalog.
+    /// Returns the notifications for removed servers, then those for removed services.
+    fn migrate_policies(&mut self, old_catalog: &Catalog) -> Vec<ServiceChange> {
+        let policies = vec![ServicePolicy::default(); self.catalog.service_count()];
+        let old_policies = mem::replace(&mut self.policies, policies);
+
+        let mut removed_servers = Vec::new();
+        let mut removed_services = Vec::new();
+        for (old, mut policy) in old_catalog.services().zip(old_policies) {
+            let Some(new) = self.catalog.find_service(old.name) else {
+                removed_services.extend(policy.service_removed(old.name, old.config));
+                continue;
+            };
+
+            let changes = policy.servers_removed(old.name, old.config, &new.config.servers);
+            removed_servers.extend(changes);
+            policy.reconfigure(old.config, new.config);
+            self.policies[new.index] = policy;
+        }
+
         [removed_servers, removed_services].concat()
     }
 
@@ -370,7 +397,8 @@ impl HealthMonitor {
     }
 
     fn mark_assignment(&mut self) {
-        (self.changed.assignment, self.needs_evaluation) = (true, true);
+        self.changed.assignment = true;
+        self.needs_evaluation = true;
     }
 
     fn update_peers(&mut self, now: Duration, mut nodes: BTreeMap<NodeId, Arc<Facts>>) {
@@ -395,32 +423,29 @@ impl HealthMonitor {
     }
 
     fn count_observations(&mut self, now: Duration, changes: Vec<ObservationChange>) {
-        for ObservationChange {
-            node,
-            target,
-            old,
-            new,
-        } in changes
-        {
-            let Some(target) = self.catalog.find_target(target) else {
+        for change in changes {
+            let Some(target) = self.catalog.find_target(change.target) else {
                 continue;
             };
-            if let Some(observation) = old {
-                self.tallies[target].remove(node, observation);
+
+            if let Some(observation) = change.old {
+                self.tallies[target].remove(change.node, observation);
             }
-            if let Some(observation) = new {
-                self.tallies[target].add(node, observation);
+            if let Some(observation) = change.new {
+                self.tallies[target].add(change.node, observation);
             }
+
             // A director trusts only its own result, so it verifies a peer's report without waiting
             // for the interval.
-            if [old, new].map(|observation| Some(observation?.state))
-                == [TargetState::Up, TargetState::Down].map(Some)
-                && let Some(check) = &mut self.checks[target]
-            {
+            let went_down = change.old.is_some_and(|old| old.state == TargetState::Up)
+                && change.new.is_some_and(|new| new.state == TargetState::Down);
+            if went_down && let Some(check) = &mut self.checks[target] {
                 check.suspect_failure(now);
-                self.schedule
-                    .extend(check.next_probe().map(|due| (due, target)));
+                if let Some(due) = check.next_probe() {
+                    self.schedule.insert((due, target));
+                }
             }
+
             self.mark_target(target);
         }
     }
@@ -428,17 +453,18 @@ impl HealthMonitor {
     fn update_anycast(&mut self, anycast: BTreeMap<InstanceName, BTreeSet<NodeId>>) {
         let old = mem::replace(&mut self.anycast, anycast);
         self.needs_evaluation |= old != self.anycast;
-        if !old.keys().eq(self.anycast.keys()) {
-            self.unready
-                .retain(|instance| self.anycast.contains_key(instance));
-            self.unready.extend(
-                self.anycast
-                    .keys()
-                    .filter(|instance| !old.contains_key(*instance))
-                    .cloned(),
-            );
-            self.changed = Changed::everything(&self.catalog);
+        if old.keys().eq(self.anycast.keys()) {
+            return;
         }
+
+        self.unready
+            .retain(|instance| self.anycast.contains_key(instance));
+        let added = self
+            .anycast
+            .keys()
+            .filter(|instance| !old.contains_key(*instance));
+        self.unready.extend(added.cloned());
+        self.changed = Changed::everything(&self.catalog);
     }
 
     fn update_overrides(&mut self, overrides: Overrides) {
@@ -449,6 +475,7 @@ impl HealthMonitor {
                 .or_default()
                 .insert(server, admin_override);
         }
+
         let changed = old
             .keys()
             .chain(self.overrides.keys())
@@ -461,7 +488,9 @@ impl HealthMonitor {
 
     /// Derives the actions that follow from the changed inputs.
     fn evaluate(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        (self.needs_evaluation, self.next_evaluation) = (false, now + EVALUATION_INTERVAL);
+        self.needs_evaluation = false;
+        self.next_evaluation = now + EVALUATION_INTERVAL;
+
         let Changed {
             assignment,
             mut targets,
@@ -470,30 +499,27 @@ impl HealthMonitor {
         if assignment {
             targets.extend(self.assign_targets(now));
         }
+
         for target in targets {
-            services.extend(
-                self.catalog
-                    .services_of(target)
-                    .map(|service| service.index),
-            );
+            let affected = self.catalog.services_of(target);
+            services.extend(affected.map(|service| service.index));
             self.encode_result(target);
             self.update_local_failures(target);
         }
-        services.extend(
-            self.service_deadlines
-                .iter()
-                .filter(|(_, due)| now >= **due)
-                .map(|(service, _)| *service),
-        );
+
+        for (service, due) in &self.service_deadlines {
+            if now >= *due {
+                services.insert(*service);
+            }
+        }
+
         self.evaluate_services(now, services, actions);
         self.update_degraded_paths(actions);
         self.update_readiness(actions);
-        for (key, fact) in self
-            .published_results
-            .take_changes()
-            .into_iter()
-            .chain(self.cross_checks.take_changes())
-        {
+
+        let results = self.published_results.take_changes();
+        let cross_checks = self.cross_checks.take_changes();
+        for (key, fact) in results.into_iter().chain(cross_checks) {
             actions.push(Action::Publish(key, fact));
         }
     }
@@ -513,7 +539,9 @@ impl HealthMonitor {
             .flat_map(|instance| self.catalog.targets_of(instance))
             .collect();
         let directors = self.peers.nodes().chain([self.node]).collect();
-        let (mut stopped, mut started_as_holder) = (Vec::new(), 0);
+
+        let mut stopped = Vec::new();
+        let mut started_as_holder = 0;
         for (slot, (index, entry)) in (0..WARMUP_SLOTS).cycle().zip(self.catalog.targets_by_id()) {
             let held = held_targets.contains(&index);
             let is_observer = || {
@@ -523,31 +551,37 @@ impl HealthMonitor {
             let assigned = held
                 || entry.standalone
                 || (!entry.holder_only && (entry.target.runs_on_every_director() || is_observer()));
-            if !assigned {
-                stopped.extend(self.checks[index].take().map(|_| index));
-            } else if self.checks[index].is_none() {
+
+            let is_running = self.checks[index].is_some();
+            if is_running && !assigned {
+                self.checks[index] = None;
+                stopped.push(index);
+            } else if assigned && !is_running {
                 let delay = match held {
                     true => HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE),
                     false => entry.target.check.warmup * slot / WARMUP_SLOTS,
                 };
                 started_as_holder += u32::from(held);
+
                 let first_probe = now + delay;
                 self.checks[index] = Some(CheckState::new(entry.target.check.clone(), first_probe));
                 self.schedule.insert((first_probe, index));
             }
         }
+
         stopped
     }
 
     fn encode_result(&mut self, target: TargetIndex) {
         let entry = &self.catalog.targets()[target];
-        let check = self.checks[target]
-            .as_ref()
-            .filter(|_| !entry.target.is_local());
-        let (observation, reason) = (
-            check.and_then(CheckState::observation),
-            check.and_then(CheckState::down_reason),
-        );
+        let check = if entry.target.is_local() {
+            None
+        } else {
+            self.checks[target].as_ref()
+        };
+
+        let observation = check.and_then(CheckState::observation);
+        let reason = check.and_then(CheckState::down_reason);
         self.published_results.set(entry.id, observation, reason);
     }
 
@@ -560,16 +594,13 @@ impl HealthMonitor {
         }
 
         let is_confirmed = self.cross_checks.is_confirmed(id);
-        for instance in self
-            .catalog
-            .services_of(target)
-            .filter_map(|service| service.config.vip.as_ref())
-        {
-            if is_confirmed
-                || self
-                    .verdict(target, self.anycast.contains_key(instance))
-                    .fails_only_here
-            {
+        for service in self.catalog.services_of(target) {
+            let Some(instance) = &service.config.vip else {
+                continue;
+            };
+
+            let anycast = self.anycast.contains_key(instance);
+            if is_confirmed || self.verdict(target, anycast).fails_only_here {
                 self.local_failures
                     .entry(instance.clone())
                     .or_default()
@@ -597,17 +628,22 @@ impl HealthMonitor {
                 .desired
                 .as_ref()
                 .and_then(|desired| desired.get(&group));
-            if current.is_none_or(|current| {
+            let has_changed = current.is_none_or(|current| {
                 table
                     .iter()
                     .any(|(key, service)| current.get(key) != Some(service))
-            }) {
+            });
+            if has_changed {
                 updates.entry(group).or_default().extend(table);
             }
         }
+
         self.policy_deadline = self.service_deadlines.values().copied().min();
         match &mut self.desired {
-            None => actions.push(Action::SetServices(self.desired.insert(updates).clone())),
+            None => {
+                self.desired = Some(updates.clone());
+                actions.push(Action::SetServices(updates));
+            }
             Some(_) if updates.is_empty() => {}
             Some(desired) => {
                 for (group, table) in &updates {
@@ -631,6 +667,7 @@ impl HealthMonitor {
             .servers()
             .map(|server| self.server_input(service, server))
             .collect();
+
         let had_quorum = self.policies[index].has_quorum();
         let Evaluation {
             table,
@@ -639,6 +676,7 @@ impl HealthMonitor {
             deadline,
         } = self.policies[index].evaluate(now, name, config, &inputs);
         actions.extend(changes.into_iter().map(Action::Notify));
+
         let change = |server, up, reason| {
             Action::Changed(HealthChange {
                 service: name.to_owned(),
@@ -649,16 +687,23 @@ impl HealthMonitor {
             })
         };
         let policy = &self.policies[index];
-        for server in service
-            .servers()
-            .filter(|server| changed_servers.contains(&server.index))
-        {
+        for server in service.servers() {
+            if !changed_servers.contains(&server.index) {
+                continue;
+            }
+
             let is_down = policy.is_down(server.index);
-            let reason = is_down.then(|| self.failure_reason(server)).flatten();
+            let reason = if is_down {
+                self.failure_reason(server)
+            } else {
+                None
+            };
             actions.push(change(Some(server.config.address), !is_down, reason));
         }
-        actions
-            .extend((policy.has_quorum() != had_quorum).then(|| change(None, !had_quorum, None)));
+        if policy.has_quorum() != had_quorum {
+            actions.push(change(None, !had_quorum, None));
+        }
+
         match deadline {
             Some(deadline) => self.service_deadlines.insert(index, deadline),
             None => self.service_deadlines.remove(&index),
@@ -707,7 +752,9 @@ impl HealthMonitor {
                 degraded.contains(instance),
             ));
         }
-        if mem::replace(&mut self.degraded, degraded) != self.degraded {
+
+        if degraded != self.degraded {
+            self.degraded = degraded;
             self.mark_assignment();
         }
     }
@@ -727,11 +774,10 @@ impl HealthMonitor {
                 .map(|target| self.checks[*target].as_ref());
             checks.all(|check| has_peer_results && check.is_some_and(has_result))
         };
-        actions.extend(
-            self.unready
-                .extract_if(.., is_ready)
-                .map(Action::ServicesReady),
-        );
+
+        for instance in self.unready.extract_if(.., is_ready) {
+            actions.push(Action::ServicesReady(instance));
+        }
     }
 
     fn publish_heartbeat(&mut self, now: Duration, actions: &mut Vec<Action>) {
@@ -739,13 +785,13 @@ impl HealthMonitor {
             self.heartbeat += 1;
             self.next_heartbeat = now + HEARTBEAT_INTERVAL;
         }
+
         // A node without a heartbeat is not chosen as an observer.
         let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat);
-        if mem::replace(&mut self.published_heartbeat, heartbeat) != heartbeat {
-            actions.push(Action::Publish(
-                HEARTBEAT_KEY.to_owned(),
-                heartbeat.map(|count| count.to_string()),
-            ));
+        if heartbeat != self.published_heartbeat {
+            self.published_heartbeat = heartbeat;
+            let value = heartbeat.map(|count| count.to_string());
+            actions.push(Action::Publish(HEARTBEAT_KEY.to_owned(), value));
         }
     }
 
@@ -754,19 +800,20 @@ impl HealthMonitor {
         let Some(check) = &mut self.checks[target] else {
             return;
         };
+
         let was_rising = check.is_rising();
-        let started = check
-            .probe_started()
-            .filter(|_| !matches!(report.result, CheckResult::Skipped(_)));
+        let was_skipped = matches!(report.result, CheckResult::Skipped(_));
+        let started = check.probe_started();
         let changed = check.record(now, report);
-        self.schedule
-            .extend(check.next_probe().map(|due| (due, target)));
+        if let Some(due) = check.next_probe() {
+            self.schedule.insert((due, target));
+        }
 
         // A target that stops rising needs a new cross-check.
         if changed || was_rising != check.is_rising() {
             self.mark_target(target);
         }
-        if let Some(started) = started {
+        if !was_skipped && let Some(started) = started {
             self.advance_cross_checks(now, target, started);
         }
     }
@@ -801,8 +848,9 @@ impl HealthMonitor {
         let due = now + self.result_age(target);
         if let Some(check) = &mut self.checks[target] {
             check.probe_by(due);
-            self.schedule
-                .extend(check.next_probe().map(|due| (due, target)));
+            if let Some(due) = check.next_probe() {
+                self.schedule.insert((due, target));
+            }
         }
     }
 
@@ -826,45 +874,41 @@ impl HealthMonitor {
                 && self.bfd_sessions.get(name) != Some(result)
             {
                 check.start_probe(now);
-                self.record_result(
-                    now,
-                    target,
-                    CheckReport {
-                        result: result.clone(),
-                        elapsed: Duration::ZERO,
-                    },
-                );
+                self.record_bfd_result(now, target, result.clone());
             }
         }
+
         self.bfd_sessions = sessions;
     }
 
+    fn record_bfd_result(&mut self, now: Duration, target: TargetIndex, result: CheckResult) {
+        let report = CheckReport {
+            result,
+            elapsed: Duration::ZERO,
+        };
+        self.record_result(now, target, report);
+    }
+
     fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        while let Some(&(due, index)) = self.schedule.first().filter(|(due, _)| *due <= now) {
+        while let Some(&(due, index)) = self.schedule.first()
+            && due <= now
+        {
             self.schedule.pop_first();
-            let Some(check) = self.checks[index]
-                .as_mut()
-                .filter(|check| check.next_probe() == Some(due))
-            else {
+            let Some(check) = &mut self.checks[index] else {
                 continue;
             };
+            if check.next_probe() != Some(due) {
+                continue;
+            }
+
             check.start_probe(now);
             let entry = &self.catalog.targets()[index];
             if let Probe::Bfd(name) = &entry.target.check.probe {
-                let starting = || CheckResult::Skipped("the BFD session is starting".to_owned());
-                let result = self
-                    .bfd_sessions
-                    .get(name)
-                    .cloned()
-                    .unwrap_or_else(starting);
-                self.record_result(
-                    now,
-                    index,
-                    CheckReport {
-                        result,
-                        elapsed: Duration::ZERO,
-                    },
-                );
+                let result = match self.bfd_sessions.get(name) {
+                    Some(result) => result.clone(),
+                    None => CheckResult::Skipped("the BFD session is starting".to_owned()),
+                };
+                self.record_bfd_result(now, index, result);
             } else {
                 actions.push(Action::RunCheck(entry.id, entry.target.clone()));
             }
@@ -873,12 +917,14 @@ impl HealthMonitor {
 
     /// Combines the results for all targets of a server.
     fn server_input(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerInput {
-        let (configured, anycast) = (server.config.weight, service.config.anycast);
+        let configured = server.config.weight;
+        let anycast = service.config.anycast;
         let weights: Vec<_> = server
             .targets
             .iter()
             .map(|target| self.target_weight(*target, configured, anycast))
             .collect();
+
         let overrides = self.overrides.get(service.name);
         ServerInput {
             state: self.combined_state(server, anycast),
@@ -900,12 +946,9 @@ impl HealthMonitor {
     }
 
     fn is_unrunnable_script(&self, target: TargetIndex) -> bool {
-        self.local_check(target)
-            .is_some_and(CheckState::was_always_skipped)
-            && matches!(
-                self.catalog.targets()[target].target.check.probe,
-                Probe::Script { .. }
-            )
+        let probe = &self.catalog.targets()[target].target.check.probe;
+        let check = self.local_check(target);
+        check.is_some_and(CheckState::was_always_skipped) && matches!(probe, Probe::Script { .. })
     }
 
     fn local_check(&self, target: TargetIndex) -> Option<&CheckState> {
@@ -933,13 +976,14 @@ impl HealthMonitor {
         if anycast {
             return self.cluster_tally(target).majority_weight(configured);
         }
-        let local = self
-            .local_check(target)
-            .filter(|check| check.state().is_some())
-            .map(CheckState::weight);
-        local.unwrap_or_else(|| {
-            self.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
-        })
+
+        if let Some(check) = self.local_check(target)
+            && check.state().is_some()
+        {
+            return check.weight();
+        }
+
+        self.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
     }
 
     /// Returns the state of all services, with their counters taken from `stats`.
@@ -952,15 +996,16 @@ impl HealthMonitor {
         servers: bool,
     ) -> Vec<ServiceStatus> {
         let service_status = |service| {
-            let listed = ServiceEntry::servers(service).take_while(|_| servers);
-            self.service_status(
-                service,
-                listed
+            let listed = if servers {
+                ServiceEntry::servers(service)
                     .map(|server| self.server_status(service, server, names))
-                    .collect(),
-                stats,
-            )
+                    .collect()
+            } else {
+                Vec::new()
+            };
+            self.service_status(service, listed, stats)
         };
+
         self.catalog.services().map(service_status).collect()
     }
 
@@ -974,6 +1019,7 @@ impl HealthMonitor {
         stats: &TableStats,
     ) -> Option<ServicePage> {
         let service = self.catalog.find_service(name)?;
+
         let mut matches = Vec::new();
         for server in service.servers() {
             let state = self.server_state(service, server);
@@ -982,14 +1028,17 @@ impl HealthMonitor {
                     .targets
                     .iter()
                     .any(|target| self.is_reported_down(*target));
-                matches.push(((state != ServerState::Down, !is_reported_down), server));
+                let rank = (state != ServerState::Down, !is_reported_down);
+                matches.push((rank, server));
             }
         }
+
         matches.sort_by_key(|(rank, _)| *rank);
         let page = matches.iter().skip(query.offset).take(query.limit);
         let servers = page
             .map(|(_, server)| self.server_status(service, *server, names))
             .collect();
+
         Some(ServicePage {
             service: self.service_status(service, servers, stats),
             matched: matches.len(),
@@ -1015,6 +1064,7 @@ impl HealthMonitor {
         let sorry_weight = config
             .sorry_server
             .and_then(|(address, _)| self.effective_weight(config, address));
+
         ServiceStatus::new(
             name,
             config,
@@ -1032,9 +1082,11 @@ impl HealthMonitor {
         server: ServerEntry<'_>,
         names: &NodeNames,
     ) -> ServerStatus {
-        let (address, configured) = (server.config.address, server.config.weight);
+        let address = server.config.address;
+        let configured = server.config.weight;
         let input = self.server_input(service, server);
         let results = self.results_by_director(server);
+
         let checks = || {
             server
                 .targets
@@ -1042,6 +1094,7 @@ impl HealthMonitor {
                 .filter_map(|target| self.local_check(*target))
         };
         let response_time = checks().filter_map(CheckState::response_time).max();
+
         let observations = results.iter().map(|(node, results)| ObservationStatus {
             director: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
             state: results.state(),
@@ -1049,6 +1102,7 @@ impl HealthMonitor {
                 .then(|| combine_weights(configured, &results.weights)),
             reason: results.reason.map(str::to_owned),
         });
+
         ServerStatus {
             address,
             weight: input.weight,
@@ -1104,23 +1158,24 @@ impl HealthMonitor {
             results.weights.push(weight);
             results.reason = results.reason.or(reason);
         };
+
         for &target in server.targets {
             let id = self.catalog.targets()[target].id;
             for (node, Observation { state, weight }) in self.peers.observations(id) {
-                let reason = (state == TargetState::Down)
-                    .then(|| self.peers.failure_reason(node, id))
-                    .flatten();
+                let reason = if state == TargetState::Down {
+                    self.peers.failure_reason(node, id)
+                } else {
+                    None
+                };
                 add(node, Some(state), weight, reason);
             }
+
             if let Some(check) = self.local_check(target) {
-                add(
-                    self.node,
-                    check.state(),
-                    check.weight(),
-                    check.down_reason().or(check.last_error()),
-                );
+                let reason = check.down_reason().or(check.last_error());
+                add(self.node, check.state(), check.weight(), reason);
             }
         }
+
         directors
     }
 
@@ -1130,18 +1185,24 @@ impl HealthMonitor {
         if self.combined_state(server, true).is_none() {
             return self.explain_state(server, &BTreeMap::new());
         }
+
         let checks = server.targets.iter().map(|target| {
-            let Verdict {
-                state,
-                fails_only_here,
-            } = self.verdict(*target, true);
-            (
-                state == Some(TargetState::Down),
-                fails_only_here,
-                self.cluster_tally(*target).counts(),
-            )
+            let verdict = self.verdict(*target, true);
+            let (down, total) = self.cluster_tally(*target).counts();
+            MajorityResult {
+                is_down: verdict.state == Some(TargetState::Down),
+                fails_only_here: verdict.fails_only_here,
+                down,
+                total,
+            }
         });
-        let (is_down, fails_only_here, (down, total)) = checks.max().unwrap_or_default();
+        let MajorityResult {
+            is_down,
+            fails_only_here,
+            down,
+            total,
+        } = checks.max().unwrap_or_default();
+
         let up = total - down;
         match (is_down, fails_only_here) {
             (true, _) => format!("down on {down} of {total} directors; the majority decides"),
@@ -1157,29 +1218,25 @@ impl HealthMonitor {
         server: ServerEntry<'_>,
         results: &BTreeMap<NodeId, DirectorResults<'_>>,
     ) -> String {
+        if server.targets.is_empty() {
+            return "no checks configured".to_owned();
+        }
+
         let peers = results
             .iter()
             .filter(|(node, _)| **node != self.node)
             .map(|(_, results)| results.state());
-        let (total, down) = (
-            peers.clone().count(),
-            peers.filter(|state| *state == ServerState::Down).count(),
-        );
-        let (up, required) = (
-            total - down,
-            self.catalog.settings().min_agreement.min(total),
-        );
-        match results
+        let total = peers.clone().count();
+        let down = peers.filter(|state| *state == ServerState::Down).count();
+        let up = total - down;
+        let required = self.catalog.settings().min_agreement.min(total);
+
+        let local = results
             .get(&self.node)
-            .map_or(ServerState::Unknown, DirectorResults::state)
-        {
-            _ if server.targets.is_empty() => "no checks configured".to_owned(),
-            ServerState::Down
-                if server
-                    .targets
-                    .iter()
-                    .any(|target| self.verdict(*target, false).fails_only_here) =>
-            {
+            .map_or(ServerState::Unknown, DirectorResults::state);
+        let fails_only_here = |target: &TargetIndex| self.verdict(*target, false).fails_only_here;
+        match local {
+            ServerState::Down if server.targets.iter().any(fails_only_here) => {
                 format!(
                     "down here, but up on {up} of {total} other directors: check the network path"
                 )
@@ -1189,14 +1246,13 @@ impl HealthMonitor {
             }
             ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
             ServerState::Unknown if total == 0 => {
-                format!(
-                    "no result yet: assumed {}",
-                    if server.config.alpha { "down" } else { "up" }
-                )
+                let assumed = if server.config.alpha { "down" } else { "up" };
+                format!("no result yet: assumed {assumed}")
             }
             ServerState::Unknown => {
                 format!(
-                    "no local result; down on {down} of {total} other directors ({required} required)"
+                    "no local result; down on {down} of {total} other directors \
+                     ({required} required)"
                 )
             }
         }

@@ -57,19 +57,24 @@ impl Peers {
         mut nodes: BTreeMap<NodeId, Arc<Facts>>,
     ) -> Vec<ObservationChange> {
         nodes.retain(|_, facts| facts.contains_key(HEARTBEAT_KEY));
+
         let mut changes = Vec::new();
-        for (node, mut peer) in self.0.extract_if(.., |node, _| !nodes.contains_key(node)) {
+        let departed = self.0.extract_if(.., |node, _| !nodes.contains_key(node));
+        for (node, mut peer) in departed {
             changes.extend(peer.decode(node, Arc::default()));
         }
+
         for (node, facts) in nodes {
             let peer = self.0.entry(node).or_default();
             if Arc::ptr_eq(&peer.facts, &facts) {
                 continue;
             }
+
             if peer.facts.get(HEARTBEAT_KEY) != facts.get(HEARTBEAT_KEY) {
                 peer.expires = now + HEARTBEAT_TIMEOUT;
             }
             peer.facts = facts.clone();
+
             let current = if now < peer.expires {
                 facts
             } else {
@@ -77,6 +82,7 @@ impl Peers {
             };
             changes.extend(peer.decode(node, current));
         }
+
         changes
     }
 

@@ -63,6 +63,119 @@ pub(super) struct Evaluation {
     pub(super) deadline: Option<Duration>,
 }
 
+/// The IPVS entries of a service's servers.
+struct Pool {
+    servers: BTreeMap<ipvs::Endpoint, ipvs::RealServer>,
+    eviction: ipvs::Eviction,
+    /// The earliest time at which an entry changes without new input.
+    deadline: Option<Duration>,
+}
+
+impl Pool {
+    fn new(service: &ServiceConfig) -> Self {
+        let eviction = ipvs::Eviction {
+            expires_flows: service.protocol == ipvs::Protocol::Udp && !service.one_packet,
+            ..ipvs::Eviction::default()
+        };
+
+        Self {
+            servers: BTreeMap::new(),
+            eviction,
+            deadline: None,
+        }
+    }
+
+    /// Adds `server`, unless its health or an override keeps it out of the table.
+    fn add_server(
+        &mut self,
+        now: Duration,
+        service: &ServiceConfig,
+        server: &RealServerConfig,
+        input: &ServerInput,
+        history: &ServerHistory,
+        use_sorry_server: bool,
+    ) {
+        let would_stay = server.inhibit_on_failure || history.draining_since.is_some();
+        if self.eviction.expires_flows
+            && would_stay
+            && let Some(since) = history.failed_since
+            && now < since + FLOW_EXPIRY_TIME
+        {
+            self.add_deadline(since + FLOW_EXPIRY_TIME);
+            return;
+        }
+        if input.admin_override == Some(RealServerOverride::Disable) {
+            return;
+        }
+
+        let failed = history.failed_since.is_some();
+        let weight = if let Some(since) = history.draining_since {
+            let end = service.drain.map(|timeout| since + timeout);
+            // Persistence would keep sending clients to a failed server, even at weight 0.
+            let strands_clients =
+                failed && !server.inhibit_on_failure && service.persistence.is_some();
+            if strands_clients || end.is_some_and(|end| now >= end) {
+                return;
+            }
+
+            if let Some(end) = end {
+                self.add_deadline(end);
+            }
+            0
+        } else if failed || use_sorry_server {
+            if !server.inhibit_on_failure {
+                return;
+            }
+            0
+        } else if let Some(start) = history.restored_at
+            && now < start + service.slow_start
+        {
+            self.add_deadline(now + service.slow_start / SLOW_START_STEPS);
+            let elapsed = now.saturating_sub(start);
+            slow_start_weight(full_weight(input), elapsed, service.slow_start)
+        } else {
+            full_weight(input)
+        };
+
+        if service.persistence.is_some() {
+            if failed {
+                self.eviction.failed_servers.insert(server.address.into());
+            } else if history.draining_since.is_some() || full_weight(input) == 0 {
+                self.eviction.has_drained_server = true;
+            }
+        }
+
+        let entry = ipvs::RealServer {
+            forwarding: server.forwarding,
+            weight,
+            upper_threshold: server.upper_threshold,
+            lower_threshold: server.lower_threshold,
+        };
+        self.servers.insert(server.address.into(), entry);
+    }
+
+    fn add_sorry_server(&mut self, service: &ServiceConfig, is_in_use: bool) {
+        let Some((address, forwarding)) = service.sorry_server else {
+            return;
+        };
+
+        if is_in_use {
+            self.eviction.failed_servers.remove(&address.into());
+            let entry = ipvs::RealServer::new(forwarding, sorry_server_weight(service));
+            self.servers.insert(address.into(), entry);
+        } else if service.sorry_server_inhibit {
+            // The sorry server may also be a regular server, which then keeps its weight.
+            self.servers
+                .entry(address.into())
+                .or_insert(ipvs::RealServer::new(forwarding, 0));
+        }
+    }
+
+    fn add_deadline(&mut self, time: Duration) {
+        self.deadline = Some(self.deadline.map_or(time, |earliest| earliest.min(time)));
+    }
+}
+
 impl ServicePolicy {
     /// Infers the server states from the previous run's IPVS service. They apply until the checks
     /// have results.
@@ -76,6 +189,7 @@ impl ServicePolicy {
                 ..ServerHistory::default()
             })
         };
+
         self.servers = service.servers.iter().map(infer).collect();
     }
 
@@ -112,6 +226,7 @@ impl ServicePolicy {
         inputs: &[ServerInput],
     ) -> Evaluation {
         let (mut changes, changed_servers) = self.update_servers(now, name, service, inputs);
+
         let available = inputs
             .iter()
             .enumerate()
@@ -119,109 +234,29 @@ impl ServicePolicy {
         // If this many servers fail at once, the check is probably broken, so all of them stay in
         // the pool.
         let fail_open = available.clone().count() < service.min_up;
+
         let total_weight = available
             .map(|(_, input)| u64::from(full_weight(input)))
             .sum();
         changes.extend(self.update_quorum(name, service, total_weight, fail_open));
         let use_sorry_server = service.sorry_server.is_some() && !self.has_quorum();
 
-        let mut pool = BTreeMap::new();
-        let mut deadline = None;
-        let expires_flows = service.protocol == ipvs::Protocol::Udp && !service.one_packet;
-        let mut eviction = ipvs::Eviction {
-            expires_flows,
-            ..ipvs::Eviction::default()
-        };
+        let mut pool = Pool::new(service);
         for ((server, input), history) in service.servers.iter().zip(inputs).zip(&mut self.servers)
         {
             let Some(history) = history else { continue };
             let failed = !history.up && !fail_open;
             history.failed_since = failed.then(|| history.failed_since.unwrap_or(now));
 
-            let would_stay = server.inhibit_on_failure || history.draining_since.is_some();
-            if expires_flows
-                && would_stay
-                && let Some(since) = history.failed_since
-                && now < since + FLOW_EXPIRY_TIME
-            {
-                deadline = deadline.into_iter().chain([since + FLOW_EXPIRY_TIME]).min();
-                continue;
-            }
-
-            let (weight, next_change) = if input.admin_override == Some(RealServerOverride::Disable)
-            {
-                continue;
-            } else if let Some(since) = history.draining_since {
-                let end = service.drain.map(|timeout| since + timeout);
-                // Persistence would keep sending clients to a failed server, even at weight 0.
-                let strands_clients =
-                    failed && !server.inhibit_on_failure && service.persistence.is_some();
-                if strands_clients || end.is_some_and(|end| now >= end) {
-                    continue;
-                }
-                (0, end)
-            } else if failed || use_sorry_server {
-                if !server.inhibit_on_failure {
-                    continue;
-                }
-                (0, None)
-            } else if let Some(start) = history
-                .restored_at
-                .filter(|start| now < *start + service.slow_start)
-            {
-                let weight = slow_start_weight(
-                    full_weight(input),
-                    now.saturating_sub(start),
-                    service.slow_start,
-                );
-                (weight, Some(now + service.slow_start / SLOW_START_STEPS))
-            } else {
-                (full_weight(input), None)
-            };
-            deadline = next_change.into_iter().chain(deadline).min();
-
-            if service.persistence.is_some() {
-                if failed {
-                    eviction.failed_servers.insert(server.address.into());
-                } else if history.draining_since.is_some() || full_weight(input) == 0 {
-                    eviction.has_drained_server = true;
-                }
-            }
-
-            let RealServerConfig {
-                forwarding,
-                upper_threshold,
-                lower_threshold,
-                ..
-            } = *server;
-            pool.insert(
-                server.address.into(),
-                ipvs::RealServer {
-                    forwarding,
-                    weight,
-                    upper_threshold,
-                    lower_threshold,
-                },
-            );
+            pool.add_server(now, service, server, input, history, use_sorry_server);
         }
-        if let Some((address, forwarding)) = service.sorry_server {
-            if use_sorry_server {
-                eviction.failed_servers.remove(&address.into());
-                pool.insert(
-                    address.into(),
-                    ipvs::RealServer::new(forwarding, sorry_server_weight(service)),
-                );
-            } else if service.sorry_server_inhibit {
-                // The sorry server may also be a regular server, which then keeps its weight.
-                pool.entry(address.into())
-                    .or_insert(ipvs::RealServer::new(forwarding, 0));
-            }
-        }
+        pool.add_sorry_server(service, use_sorry_server);
+
         Evaluation {
-            table: table(service, Arc::new(pool), &eviction),
+            table: table(service, Arc::new(pool.servers), &pool.eviction),
             changes,
             changed_servers,
-            deadline,
+            deadline: pool.deadline,
         }
     }
 
@@ -232,18 +267,25 @@ impl ServicePolicy {
         weight: u64,
         fail_open: bool,
     ) -> Option<ServiceChange> {
-        let (quorum, hysteresis) = (u64::from(service.quorum), u64::from(service.hysteresis));
-        let (lower, upper) = (quorum.saturating_sub(hysteresis), quorum + hysteresis);
-        let up = fail_open || weight >= if self.has_quorum() { lower } else { upper };
+        let quorum = u64::from(service.quorum);
+        let hysteresis = u64::from(service.hysteresis);
+        let lower = quorum.saturating_sub(hysteresis);
+        let upper = quorum + hysteresis;
+
+        let required = if self.has_quorum() { lower } else { upper };
+        let up = fail_open || weight >= required;
+        let previous = self.quorum.replace(up);
+
         // Like keepalived, report the initial quorum: scripts that announce the service wait for
         // it.
-        let summary = match (self.quorum.replace(up), up) {
+        let summary = match (previous, up) {
             (None, true) => "Starting with quorum up",
             (None, false) if service.sorry_server.is_some() => "Starting with quorum down",
             (Some(false), true) => "Gained quorum",
             (Some(true), false) => "Lost quorum",
             _ => return None,
         };
+
         // keepalived prints `+` and `<=` in both directions.
         let threshold = if up { upper } else { lower };
         Some(quorum_change(name, service, up, || {
@@ -258,13 +300,12 @@ impl ServicePolicy {
         name: &str,
         service: &ServiceConfig,
     ) -> Vec<ServiceChange> {
-        let quorum = self
-            .has_quorum()
-            .then(|| quorum_change(name, service, false, || SHUTDOWN_REASON.to_owned()));
-        self.servers_removed(name, service, &[])
-            .into_iter()
-            .chain(quorum)
-            .collect()
+        let mut changes = self.servers_removed(name, service, &[]);
+        if self.has_quorum() {
+            let change = quorum_change(name, service, false, || SHUTDOWN_REASON.to_owned());
+            changes.push(change);
+        }
+        changes
     }
 
     /// Returns the "down" notifications for the healthy servers that are not in `remaining`.
@@ -276,13 +317,13 @@ impl ServicePolicy {
     ) -> Vec<ServiceChange> {
         let remaining: BTreeSet<SocketAddr> =
             remaining.iter().map(|server| server.address).collect();
-        let up = service
+
+        service
             .servers
             .iter()
             .zip(&self.servers)
-            .filter(|(_, history)| history.is_some_and(|history| history.up));
-        let removed = up.filter(|(server, _)| !remaining.contains(&server.address));
-        removed
+            .filter(|(_, history)| history.is_some_and(|history| history.up))
+            .filter(|(server, _)| !remaining.contains(&server.address))
             .map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON))
             .collect()
     }
@@ -298,8 +339,10 @@ impl ServicePolicy {
         service: &ServiceConfig,
         inputs: &[ServerInput],
     ) -> (Vec<ServiceChange>, BTreeSet<usize>) {
-        let (mut changes, mut changed_servers) = (Vec::new(), BTreeSet::new());
         self.servers.resize(service.servers.len(), None);
+
+        let mut changes = Vec::new();
+        let mut changed_servers = BTreeSet::new();
         for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
             let result = input.state.map(|state| state == TargetState::Up);
             let initial = ServerHistory {
@@ -307,21 +350,24 @@ impl ServicePolicy {
                 ..ServerHistory::default()
             };
             let history = self.servers[index].get_or_insert(initial);
+
             // A reload that removes all checks resets the server to its initial state.
-            let up = result.unwrap_or(if server.checks.is_empty() {
-                !server.alpha
-            } else {
-                history.up
-            });
+            let up = match result {
+                Some(up) => up,
+                None if server.checks.is_empty() => !server.alpha,
+                None => history.up,
+            };
             let changed = up != history.up;
             if changed {
                 history.up = up;
                 history.restored_at = up.then_some(now);
             }
+
             // As in keepalived, the first result is reported if it is a failure or the server has
             // `alpha`.
             let first_result = result.is_some() && !history.has_result;
             history.has_result |= result.is_some();
+
             // The first success of a server with `alpha` is not a recovery.
             if (first_result && !up) || (changed && !first_result) {
                 changed_servers.insert(index);
@@ -334,17 +380,18 @@ impl ServicePolicy {
                 };
                 changes.push(server_change(name, service, server, up, text));
             }
-            match (
-                input.admin_override == Some(RealServerOverride::Drain),
-                history.draining_since,
-            ) {
+
+            let is_draining = input.admin_override == Some(RealServerOverride::Drain);
+            match (is_draining, history.draining_since) {
                 (true, None) => history.draining_since = Some(now),
                 (false, Some(_)) => {
-                    (history.draining_since, history.restored_at) = (None, Some(now))
+                    history.draining_since = None;
+                    history.restored_at = Some(now);
                 }
                 (true, Some(_)) | (false, None) => {}
             }
         }
+
         (changes, changed_servers)
     }
 }
@@ -361,6 +408,7 @@ fn quorum_change(
         &service.quorum_down
     };
     let mail = service.mail.then(text);
+
     ServiceChange {
         service: service.keepalived_name(name),
         server: None,
@@ -385,6 +433,7 @@ fn server_change(
     let title =
         config::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
     let mail = server.mail.then(|| text.to_owned());
+
     ServiceChange {
         service: service.keepalived_name(name),
         server: Some(title),
@@ -436,15 +485,16 @@ fn maglev_layout(
         .iter()
         .map(|server| (server.address.into(), server.weight.max(1)))
         .collect();
-    let entries = pool.iter().map(|(endpoint, server)| match server.weight {
-        0 => (
-            *endpoint,
-            configured
+
+    let entries = pool.iter().map(|(endpoint, server)| {
+        let weight = match server.weight {
+            0 => configured
                 .get(endpoint)
                 .copied()
                 .unwrap_or_else(|| sorry_server_weight(service)),
-        ),
-        weight => (*endpoint, weight),
+            weight => weight,
+        };
+        (*endpoint, weight)
     });
     ipvs::MaglevLayout(entries.collect())
 }
@@ -465,23 +515,22 @@ fn table(
             granularity,
             engine,
         });
-        let (flags, one_packet) = (service.flags, service.one_packet);
         let settings = ipvs::Settings {
             scheduler: service.scheduler.to_owned(),
-            flags,
-            one_packet,
+            flags: service.flags,
+            one_packet: service.one_packet,
             persistence,
         };
-        (
-            *key,
-            ipvs::Service {
-                settings,
-                servers: servers.clone(),
-                layout: layout.clone(),
-                eviction: eviction.clone(),
-            },
-        )
+
+        let programmed = ipvs::Service {
+            settings,
+            servers: servers.clone(),
+            layout: layout.clone(),
+            eviction: eviction.clone(),
+        };
+        (*key, programmed)
     };
+
     service.listen.iter().map(entry).collect()
 }
 

@@ -59,16 +59,15 @@ impl ServerCounts {
 
 impl FromIterator<ServerState> for ServerCounts {
     fn from_iter<I: IntoIterator<Item = ServerState>>(states: I) -> Self {
-        states
-            .into_iter()
-            .fold(Self::default(), |mut counts, state| {
-                match state {
-                    ServerState::Up => counts.up += 1,
-                    ServerState::Down => counts.down += 1,
-                    ServerState::Unknown => counts.unknown += 1,
-                }
-                counts
-            })
+        let mut counts = Self::default();
+        for state in states {
+            match state {
+                ServerState::Up => counts.up += 1,
+                ServerState::Down => counts.down += 1,
+                ServerState::Unknown => counts.unknown += 1,
+            }
+        }
+        counts
     }
 }
 
@@ -189,6 +188,7 @@ impl ServiceStatus {
                 }
             }
         }
+
         let listen = service.listen.iter().map(|key| match key {
             ServiceKey::Address(_, endpoint) => endpoint.to_string(),
             ServiceKey::Mark(mark, _) => format!("fwmark {mark}"),

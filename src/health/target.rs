@@ -19,8 +19,9 @@ pub struct Target {
 impl Target {
     pub(crate) fn new(server: SocketAddr, check: Arc<Check>) -> Self {
         let ip = check.connect.address.unwrap_or(server.ip());
+        let port = check.connect.port.unwrap_or(server.port());
         Self {
-            address: SocketAddr::new(ip, check.connect.port.unwrap_or(server.port())),
+            address: SocketAddr::new(ip, port),
             check,
         }
     }

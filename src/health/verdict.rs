@@ -56,6 +56,7 @@ impl Tally {
             total if self.down >= min_agreement.min(total) => Some(TargetState::Down),
             _ => Some(TargetState::Up),
         };
+
         let fails_only_here = local == Some(TargetState::Down) && peers == Some(TargetState::Up);
         Verdict {
             state: local.or(peers),
@@ -74,6 +75,7 @@ impl Tally {
             total if self.down > total / 2 => Some(TargetState::Down),
             _ => Some(TargetState::Up),
         };
+
         Verdict {
             state,
             fails_only_here: local == Some(TargetState::Down) && state == Some(TargetState::Up),
@@ -96,23 +98,23 @@ impl Tally {
         if self.weights.is_empty() {
             return ObservedWeight::default();
         }
+
         let unadjusted = self.total.saturating_sub(self.down + self.weights.len());
         let mut weights: Vec<_> = self.weights.values().copied().collect();
         weights.extend(std::iter::repeat_n(ObservedWeight::default(), unadjusted));
         weights.sort_by_key(|weight| combine_weights(configured, &[*weight]));
-        weights
-            .get(min_agreement.min(weights.len()).saturating_sub(1))
-            .copied()
-            .unwrap_or_default()
+
+        let index = min_agreement.min(weights.len()).saturating_sub(1);
+        weights.get(index).copied().unwrap_or_default()
     }
 }
 
 impl FromIterator<(NodeId, Observation)> for Tally {
     fn from_iter<I: IntoIterator<Item = (NodeId, Observation)>>(observations: I) -> Self {
         let mut tally = Self::default();
-        observations
-            .into_iter()
-            .for_each(|(node, observation)| tally.add(node, observation));
+        for (node, observation) in observations {
+            tally.add(node, observation);
+        }
         tally
     }
 }
@@ -137,20 +139,20 @@ pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u3
         WeightAdjustment::Absolute(weight) => i64::from(weight) - i64::from(configured),
         WeightAdjustment::Configured => 0,
     });
+
     // Peers can send arbitrary values.
     let sum = deltas.fold(i64::from(configured), i64::saturating_add);
     let weight = u32::try_from(sum.max(0))
         .unwrap_or(u32::MAX)
         .min(MAX_WEIGHT);
+
     let percent = weights
         .iter()
         .map(|weight| weight.percent)
         .min()
         .unwrap_or(100);
-    u32::try_from(u64::from(weight) * u64::from(percent) / 100)
-        .unwrap_or(weight)
-        .max(1)
-        .min(weight)
+    let scaled = u64::from(weight) * u64::from(percent) / 100;
+    u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
 }
 
 #[cfg(test)]

@@ -135,14 +135,14 @@ impl Cluster {
                         );
                     }
                     Action::Publish(key, None) => {
-                        drop(self.facts.entry(node).or_default().remove(&key))
+                        self.facts.entry(node).or_default().remove(&key);
                     }
                     Action::SetServices(desired) => drop(self.desired.insert(node, desired)),
                     Action::UpdateServices(updates) => {
-                        update_services(self.desired.get_mut(&node).unwrap(), updates)
+                        update_services(self.desired.get_mut(&node).unwrap(), updates);
                     }
                     Action::Notify(ServiceChange { script, mail, .. }) => {
-                        assert_eq!((script, mail), (None, None))
+                        assert_eq!((script, mail), (None, None));
                     }
                     Action::Changed(change) => self.changes.entry(node).or_default().push(change),
                     Action::ServicesReady(_) => drop(self.ready.insert(node)),
@@ -1004,7 +1004,7 @@ fn every_director_reports_a_failure_and_a_recovery_once_with_the_reason() {
             (true, true, None),
             (false, true, None),
         ];
-        assert_eq!(Vec::from_iter(changes), expected, "{node}");
+        assert_eq!(changes.collect::<Vec<_>>(), expected, "{node}");
     }
 }
 
@@ -1042,7 +1042,7 @@ fn page_lists_failed_servers_first_and_counts_all() {
             .servers
             .iter()
             .map(|server| server.address.ip().to_string().replace("10.0.5.", ""));
-        (Vec::from_iter(hosts).join(" "), matched)
+        (hosts.collect::<Vec<_>>().join(" "), matched)
     };
     assert_eq!(page(None, "", 0), ("11 7 1".to_owned(), 12));
     assert_eq!(page(None, "", 10), ("10 12".to_owned(), 12));

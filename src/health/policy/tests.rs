@@ -523,11 +523,10 @@ fn anycast_layout_is_unchanged_by_failures_and_drains() {
             .table;
         assert_eq!(format_pool(&table), pool);
         let layout = &table[&service.listen[0]].layout.as_ref().unwrap().0;
-        let layout = Vec::from_iter(
-            layout
-                .iter()
-                .map(|(endpoint, weight)| (last_octet(endpoint.ip), *weight)),
-        );
+        let layout: Vec<_> = layout
+            .iter()
+            .map(|(endpoint, weight)| (last_octet(endpoint.ip), *weight))
+            .collect();
         assert_eq!(layout, [(1, 1), (2, 2), (3, 3), (9, 3)]);
     }
 }

@@ -21,6 +21,7 @@ pub(super) async fn query(
         .send(&encode_query(id, name, record))
         .await
         .map_err(udp_error)?;
+
     loop {
         let mut response = [0; 512];
         let length = socket.recv(&mut response).await.map_err(udp_error)?;
@@ -38,6 +39,7 @@ pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), ProbeError>
     if response.len() < HEADER_LEN || [first, second] != id.to_be_bytes() || flags & 0x80 == 0 {
         return None;
     }
+
     let code = match code & 0x0f {
         0 => return Some(Ok(())),
         2 => "SERVFAIL",
@@ -52,11 +54,13 @@ pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), ProbeError>
 fn encode_query(id: u16, name: &str, record: DnsRecordType) -> Vec<u8> {
     let mut bytes = id.to_be_bytes().to_vec();
     bytes.extend([0x01, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+
     for label in name.split('.').filter(|label| !label.is_empty()) {
         // The configuration rejects labels longer than 63 bytes.
         bytes.extend(u8::try_from(label.len()));
         bytes.extend(label.as_bytes());
     }
+
     bytes.push(0);
     bytes.extend((record as u16).to_be_bytes());
     bytes.extend([0, 1]);

@@ -32,17 +32,19 @@ pub(super) async fn get(
     let Some(tls) = &http.tls else {
         return send_request(AbruptClose(stream), address, http).await;
     };
+
     // rustls sends no SNI for an IP address.
-    let name = tls
-        .server_name
-        .clone()
-        .map_or(Ok(ServerName::from(address.ip())), ServerName::try_from);
-    let name = name.map_err(ProbeError::skipped)?;
+    let name = match &tls.server_name {
+        Some(name) => ServerName::try_from(name.clone()).map_err(ProbeError::skipped)?,
+        None => ServerName::from(address.ip()),
+    };
     let client = client_config(tls).map_err(ProbeError::skipped)?;
+
     // Boxing keeps the large TLS state out of the futures of all other probes.
     let secure = Box::pin(TlsConnector::from(client).connect(name, stream)).await;
     let stream =
         secure.map_err(|error| ProbeError::Failed(format!("TLS: {}", ProbeError::from(error))))?;
+
     Box::pin(send_request(AbruptClose(stream), address, http)).await
 }
 
@@ -94,28 +96,13 @@ async fn send_request(
         .handshake(TokioIo::new(stream))
         .await
         .map_err(http_error)?;
-    let host = http.host.clone().unwrap_or_else(|| address.to_string());
-    let request = Request::get(&http.path)
-        .header(HOST, host)
-        .header(USER_AGENT, "hamesh");
-    let request = match http.version {
-        HttpVersion::Http10 => request.version(Version::HTTP_10),
-        HttpVersion::Http10Close => request
-            .version(Version::HTTP_10)
-            .header(CONNECTION, "close"),
-        HttpVersion::Http11 => request.header(CONNECTION, "close"),
-    };
-    let request = request.body(Empty::<Bytes>::new());
-    let request = request.map_err(|error| {
-        ProbeError::skipped(format!("invalid request for {}: {error}", http.path))
-    })?;
+
+    let request = build_request(address, http)?;
     let response = async {
-        check_response(
-            sender.send_request(request).await.map_err(http_error)?,
-            http,
-        )
-        .await
+        let response = sender.send_request(request).await.map_err(http_error)?;
+        check_response(response, http).await
     };
+
     // The connection is polled here instead of in its own task, so it ends when the probe is
     // cancelled.
     tokio::pin!(response, connection);
@@ -128,32 +115,60 @@ async fn send_request(
     }
 }
 
+fn build_request(
+    address: SocketAddr,
+    http: &HttpProbe,
+) -> Result<Request<Empty<Bytes>>, ProbeError> {
+    let host = http.host.clone().unwrap_or_else(|| address.to_string());
+    let request = Request::get(&http.path)
+        .header(HOST, host)
+        .header(USER_AGENT, "hamesh");
+
+    let request = match http.version {
+        HttpVersion::Http10 => request.version(Version::HTTP_10),
+        HttpVersion::Http10Close => request
+            .version(Version::HTTP_10)
+            .header(CONNECTION, "close"),
+        HttpVersion::Http11 => request.header(CONNECTION, "close"),
+    };
+
+    request
+        .body(Empty::new())
+        .map_err(|error| ProbeError::skipped(format!("invalid request for {}: {error}", http.path)))
+}
+
 async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Result<(), ProbeError> {
     let code = response.status().as_u16();
     if !http.status.iter().any(|range| range.contains(&code)) {
         return Err(ProbeError::Failed(format!("HTTP status {code}")));
     }
-    let (digest, has_patterns) = (
-        &http.digest,
-        http.regex.is_some() || http.no_regex.is_some(),
-    );
-    if digest.is_none() && !has_patterns {
+
+    let has_patterns = http.regex.is_some() || http.no_regex.is_some();
+    if http.digest.is_none() && !has_patterns {
         return Ok(());
     }
-    let (mut body, mut hasher, mut length, mut prefix) =
-        (response.into_body(), md5::Context::new(), 0, Vec::new());
+
+    check_body(response.into_body(), http).await
+}
+
+async fn check_body(mut body: Incoming, http: &HttpProbe) -> Result<(), ProbeError> {
+    let mut hasher = md5::Context::new();
+    let mut length = 0;
+    let mut prefix = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(http_error)?;
         let Some(data) = frame.data_ref() else {
             continue;
         };
+
         length += data.len();
         prefix.extend(data.iter().take(MAX_MATCH_LEN - prefix.len()));
-        if digest.is_some() {
+        if http.digest.is_some() {
             hasher.consume(data);
         } else if prefix.len() == MAX_MATCH_LEN {
             break;
         }
+
         if length > MAX_BODY_LEN {
             return Err(ProbeError::Failed(format!(
                 "the body exceeds {} MiB",
@@ -161,26 +176,25 @@ async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Resul
             )));
         }
     }
-    if let Some(digest) = digest {
+
+    if let Some(digest) = &http.digest {
         let actual = hasher.finalize();
         if actual.0 != *digest {
             return Err(ProbeError::Failed(format!("unexpected digest {actual:x}")));
         }
     }
-    if http
-        .regex
-        .as_ref()
-        .is_some_and(|pattern| !pattern.is_match(&prefix))
+
+    if let Some(pattern) = &http.regex
+        && !pattern.is_match(&prefix)
     {
         return Err(ProbeError::failed("the body does not match"));
     }
-    if http
-        .no_regex
-        .as_ref()
-        .is_some_and(|pattern| pattern.is_match(&prefix))
+    if let Some(pattern) = &http.no_regex
+        && pattern.is_match(&prefix)
     {
         return Err(ProbeError::failed("the body matches a forbidden pattern"));
     }
+
     Ok(())
 }
 
@@ -188,10 +202,11 @@ fn http_error(error: hyper::Error) -> ProbeError {
     if error.is_parse() || error.is_parse_too_large() {
         return ProbeError::failed("invalid HTTP response");
     }
+
     let cause =
         std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
-    cause.map_or_else(
-        || ProbeError::failed(&error),
-        |cause| ProbeError::failed(cause.kind()),
-    )
+    match cause {
+        Some(cause) => ProbeError::failed(cause.kind()),
+        None => ProbeError::failed(&error),
+    }
 }

@@ -23,10 +23,8 @@ pub(super) async fn script(
     time_limit: Duration,
     dynamic: bool,
 ) -> Result<WeightAdjustment, ProbeError> {
-    match privsep::run_script(Job::new(command.clone(), time_limit, Output::Discard))
-        .await
-        .outcome
-    {
+    let job = Job::new(command.clone(), time_limit, Output::Discard);
+    match privsep::run_script(job).await.outcome {
         Outcome::Exited(0) => Ok(WeightAdjustment::Configured),
         Outcome::Exited(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(
             u32::try_from(code - 2).unwrap_or(0),
@@ -48,6 +46,7 @@ pub(super) async fn file(
     let number = run_serialised(path, move || read_number(&file))
         .await
         .map_err(ProbeError::skipped)?;
+
     match (weight, number) {
         (0, number) if (number == 0) != reverse => Ok(WeightAdjustment::Configured),
         (0, number) => Err(ProbeError::Failed(format!("the file contains {number}"))),
@@ -76,6 +75,7 @@ async fn run_serialised<T: Send + 'static>(
 fn path_lock(path: &Path) -> Arc<Mutex<()>> {
     static LOCKS: std::sync::Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> =
         std::sync::Mutex::new(BTreeMap::new());
+
     let mut locks = thread::lock(&LOCKS);
     locks.retain(|_, lock| Arc::strong_count(lock) > 1);
     locks.entry(path.to_owned()).or_default().clone()
@@ -88,12 +88,13 @@ fn read_number(path: &Path) -> io::Result<i64> {
         Err(error) if error.raw_os_error().is_some() => return Ok(0),
         Err(error) => return Err(error),
     };
+
     let mut text = Vec::new();
-    let read = file.take(MAX_FILE_LEN).read_to_end(&mut text);
-    Ok(read
-        .ok()
-        .and_then(|_| parse_number(&String::from_utf8_lossy(&text)))
-        .unwrap_or(0))
+    if file.take(MAX_FILE_LEN).read_to_end(&mut text).is_err() {
+        return Ok(0);
+    }
+
+    Ok(parse_number(&String::from_utf8_lossy(&text)).unwrap_or(0))
 }
 
 /// Parses the leading integer like keepalived, which uses strtol(3) with base 0: `1 maintenance` is
@@ -114,6 +115,7 @@ pub fn parse_number(text: &str) -> Option<i64> {
         None if digits.starts_with('0') => (8, digits),
         None => (10, digits),
     };
+
     let end = digits
         .find(|c: char| !c.is_digit(base))
         .unwrap_or(digits.len());
@@ -123,10 +125,10 @@ pub fn parse_number(text: &str) -> Option<i64> {
 
 /// Succeeds if a process with this name is running.
 pub(super) async fn process(name: &str) -> Result<(), ProbeError> {
-    let is_running = !list_command_lines(name).await?.is_empty();
-    is_running
-        .then_some(())
-        .ok_or_else(|| ProbeError::Failed(format!("process {name} is not running")))
+    if list_command_lines(name).await?.is_empty() {
+        return Err(ProbeError::Failed(format!("process {name} is not running")));
+    }
+    Ok(())
 }
 
 /// Counts the running processes with the name and arguments of `process`.
@@ -139,24 +141,25 @@ pub async fn count_processes(process: &TrackProcess) -> Result<u32, ProbeError> 
 }
 
 async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, ProbeError> {
-    let (lock_key, name) = (format!("/proc/{name}"), name.to_owned());
-    let result = run_serialised(lock_key.as_ref(), move || {
-        privsep::list_command_lines(&name)
-    })
-    .await;
-    result.map_err(|error| ProbeError::Skipped(format!("cannot list processes: {error}")))
+    let lock_key = format!("/proc/{name}");
+    let name = name.to_owned();
+    let list = move || privsep::list_command_lines(&name);
+
+    run_serialised(lock_key.as_ref(), list)
+        .await
+        .map_err(|error| ProbeError::Skipped(format!("cannot list processes: {error}")))
 }
 
 /// `command` is a NUL-separated command line, starting with the program.
 fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
-    let expected = process.command[1..].iter().map(String::as_bytes);
+    let expected: Vec<&[u8]> = process.command[1..].iter().map(String::as_bytes).collect();
     let actual: Vec<&[u8]> = command
         .strip_suffix(&[0])
         .unwrap_or(command)
         .split(|byte| *byte == 0)
         .skip(1)
         .collect();
-    let expected: Vec<&[u8]> = expected.collect();
+
     match (process.arguments, expected.split_last()) {
         (ArgumentMatch::Any, _) => true,
         (ArgumentMatch::Exact, _) => actual == expected,

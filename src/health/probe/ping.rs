@@ -20,6 +20,7 @@ pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<()
         .and_then(|socket| UdpSocket::from_std(socket.into()))
         .map_err(ProbeError::skipped)?;
     socket.connect(SocketAddr::new(address, 0)).await?;
+
     let mut message = [0; HEADER_LEN + PAYLOAD_LEN];
     message[4..].fill_with(|| fastrand::u8(..));
     message[0] = if address.is_ipv4() { 8 } else { 128 };
@@ -28,7 +29,9 @@ pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<()
         let sum = checksum::plain(&message);
         message[2..4].copy_from_slice(&sum.to_be_bytes());
     }
+
     socket.send(&message).await?;
+
     loop {
         let mut buffer = [0; 512];
         let length = socket.recv(&mut buffer).await?;
@@ -46,6 +49,7 @@ pub fn is_reply(is_ipv6: bool, request: &[u8], packet: &[u8]) -> bool {
         Some(_) => (0, 129),
         None => return false,
     };
+
     let icmp = packet.get(header_len..).unwrap_or_default();
     icmp.first() == Some(&reply_type)
         && icmp
@@ -59,9 +63,12 @@ fn open(address: IpAddr, options: &ConnectOptions) -> Result<Socket, Error> {
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
     };
     let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
+
     set_interface_and_mark(SockRef::from(&socket), options)?;
     if options.source.is_some() {
-        socket.bind(&SocketAddr::new(source_address(address, options).ip(), 0).into())?;
+        let source = source_address(address, options).ip();
+        socket.bind(&SocketAddr::new(source, 0).into())?;
     }
+
     Ok(socket)
 }

@@ -19,22 +19,18 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
         timeout: time_limit,
         ..
     } = check;
+
     // The larger futures are boxed, so that they do not determine the size of every TCP probe.
     let future = async {
         match probe {
             Probe::Tcp => socket::test_tcp(address, options).await?,
             Probe::Http(http) => Box::pin(http::get(address, options, http)).await?,
             Probe::Udp { payload, reply } => {
-                Box::pin(udp::exchange(
-                    address,
-                    options,
-                    payload.as_deref(),
-                    reply.as_ref(),
-                ))
-                .await?;
+                let exchange = udp::exchange(address, options, payload.as_deref(), reply.as_ref());
+                Box::pin(exchange).await?;
             }
             Probe::Dns { name, record } => {
-                Box::pin(dns::query(address, options, name, *record)).await?
+                Box::pin(dns::query(address, options, name, *record)).await?;
             }
             Probe::Smtp { helo } => Box::pin(smtp::greet(address, options, helo)).await?,
             Probe::Ping => Box::pin(ping::echo(address.ip(), options)).await?,
@@ -51,12 +47,14 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
         }
         Ok(WeightAdjustment::Configured)
     };
+
     // A script enforces the timeout itself, separately for lookup, execution and termination.
     let outer_limit = if matches!(probe, Probe::Script { .. }) {
         3 * *time_limit
     } else {
         *time_limit
     };
+
     // Moving the future into `timeout` would double the size of each of thousands of tasks.
     let future = pin!(future);
     let result = match (timeout(outer_limit, future).await, probe) {
@@ -73,6 +71,7 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
         }
         (Err(_), _) => CheckResult::Down(format!("no response within {time_limit:?}")),
     };
+
     CheckReport {
         result,
         elapsed: start.elapsed(),

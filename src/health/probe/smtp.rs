@@ -17,10 +17,12 @@ pub(super) async fn greet(
 ) -> Result<(), ProbeError> {
     let mut stream = connect_tcp(address, options).await?;
     expect(&mut stream, "the greeting", 220).await?;
+
     stream
         .write_all(format!("HELO {helo}\r\n").as_bytes())
         .await?;
     expect(&mut stream, "HELO", 250).await?;
+
     stream.write_all(b"QUIT\r\n").await?;
     expect(&mut stream, "QUIT", 221).await
 }
@@ -35,13 +37,15 @@ async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<()
             return Err(ProbeError::Failed(format!("connection closed at {stage}")));
         }
         reply.extend_from_slice(&buffer[..length]);
-        return Err(ProbeError::Failed(match parse_reply_code(&reply) {
+
+        let reason = match parse_reply_code(&reply) {
             Some(Some(code)) if code == expected => return Ok(()),
             Some(Some(code)) => format!("SMTP code {code} at {stage}"),
             Some(None) => "invalid SMTP reply".to_owned(),
             None if reply.len() > MAX_REPLY_LEN => format!("SMTP reply too long at {stage}"),
             None => continue,
-        }));
+        };
+        return Err(ProbeError::Failed(reason));
     }
 }
 
@@ -49,18 +53,20 @@ async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<()
 ///
 /// The result is `None` if the reply is incomplete, and `Some(None)` if a line has no code.
 pub fn parse_reply_code(reply: &[u8]) -> Option<Option<u16>> {
-    for line in reply
+    let complete_lines = reply
         .split_inclusive(|byte| *byte == b'\n')
-        .filter(|line| line.ends_with(b"\n"))
-    {
+        .filter(|line| line.ends_with(b"\n"));
+
+    for line in complete_lines {
         let code = line
             .get(..3)
-            .filter(|code| code.iter().all(u8::is_ascii_digit));
-        let code = code.and_then(|code| str::from_utf8(code).ok()?.parse().ok());
+            .filter(|code| code.iter().all(u8::is_ascii_digit))
+            .and_then(|code| str::from_utf8(code).ok()?.parse().ok());
         if code.is_none() || line.get(3) != Some(&b'-') {
             return Some(code);
         }
     }
+
     None
 }
 

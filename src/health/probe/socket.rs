@@ -28,6 +28,7 @@ pub(super) async fn test_tcp(
 ) -> Result<(), ProbeError> {
     let socket = start_connect(address, options)?;
     yield_now().await;
+
     // `getpeername` succeeds only if the handshake is complete and the connection has not been
     // reset.
     if socket.peer_addr().is_ok() {
@@ -39,25 +40,25 @@ pub(super) async fn test_tcp(
 
 /// Sends the SYN.
 fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, ProbeError> {
-    let open = || -> Result<Socket, Error> {
-        let socket = Socket::new(
-            Domain::for_address(address),
-            Type::STREAM.nonblocking().cloexec(),
-            None,
-        )?;
-        socket.set_linger(Some(Duration::ZERO))?;
-        set_interface_and_mark(SockRef::from(&socket), options)?;
-        if options.source.is_some() || options.source_port != 0 {
-            socket.set_reuse_address(true)?;
-            socket.bind(&source_address(address.ip(), options).into())?;
-        }
-        Ok(socket)
-    };
-    let socket = open().map_err(ProbeError::skipped)?;
+    let socket = open_tcp(address, options).map_err(ProbeError::skipped)?;
     match socket.connect(&address.into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(connect_error(error)),
         Ok(()) | Err(_) => Ok(socket),
     }
+}
+
+fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Error> {
+    let kind = Type::STREAM.nonblocking().cloexec();
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    socket.set_linger(Some(Duration::ZERO))?;
+    set_interface_and_mark(SockRef::from(&socket), options)?;
+
+    if options.source.is_some() || options.source_port != 0 {
+        socket.set_reuse_address(true)?;
+        socket.bind(&source_address(address.ip(), options).into())?;
+    }
+
+    Ok(socket)
 }
 
 /// Waits for the end of the handshake.
@@ -67,6 +68,7 @@ async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpS
         stream.writable().await?;
         stream.take_error()?.map_or(Ok(stream), Err)
     };
+
     match options.timeout {
         None => connected.await.map_err(connect_error),
         Some(time_limit) => match timeout(time_limit, connected).await {
@@ -82,20 +84,20 @@ pub(super) async fn connect_udp(
     address: SocketAddr,
     options: &ConnectOptions,
 ) -> Result<UdpSocket, ProbeError> {
-    let open = || {
-        let socket = Socket::new(
-            Domain::for_address(address),
-            Type::DGRAM.nonblocking().cloexec(),
-            None,
-        )?;
-        // A link-local address can only be bound after the interface is set.
-        set_interface_and_mark(SockRef::from(&socket), options)?;
-        socket.bind(&source_address(address.ip(), options).into())?;
-        UdpSocket::from_std(socket.into())
-    };
-    let socket = open().map_err(ProbeError::skipped)?;
+    let socket = open_udp(address, options).map_err(ProbeError::skipped)?;
     socket.connect(address).await.map_err(connect_error)?;
     Ok(socket)
+}
+
+fn open_udp(address: SocketAddr, options: &ConnectOptions) -> Result<UdpSocket, Error> {
+    let kind = Type::DGRAM.nonblocking().cloexec();
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+
+    // A link-local address can only be bound after the interface is set.
+    set_interface_and_mark(SockRef::from(&socket), options)?;
+    socket.bind(&source_address(address.ip(), options).into())?;
+
+    UdpSocket::from_std(socket.into())
 }
 
 pub(super) fn set_interface_and_mark(
@@ -105,9 +107,10 @@ pub(super) fn set_interface_and_mark(
     if let Some(interface) = &options.interface {
         socket.bind_device(Some(interface.as_bytes()))?;
     }
-    options
-        .mark
-        .map_or(Ok(()), |mark| socket.set_mark(mark.get()))
+    if let Some(mark) = options.mark {
+        socket.set_mark(mark.get())?;
+    }
+    Ok(())
 }
 
 /// The configured source, or the wildcard address of the destination's family.

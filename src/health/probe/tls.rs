@@ -18,8 +18,10 @@ pub(super) fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls
     if let Some((_, client)) = cache.iter().find(|(material, _)| *material == tls.material) {
         return Ok(client.clone());
     }
+
     // Evict the entries of configurations that a reload has dropped.
     cache.retain(|(material, _)| Arc::strong_count(material) > 1);
+
     let client = Arc::new(build_client(&tls.material)?);
     cache.push((tls.material.clone(), client.clone()));
     Ok(client)
@@ -29,22 +31,25 @@ fn build_client(material: &TlsMaterial) -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()?;
+
     let builder = match &material.roots {
         Some(certificates) => {
             let mut roots = RootCertStore::empty();
-            certificates
-                .iter()
-                .try_for_each(|certificate| roots.add(certificate.clone()))?;
+            for certificate in certificates {
+                roots.add(certificate.clone())?;
+            }
             builder.with_root_certificates(roots)
         }
         None => builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
     };
+
     let mut client = match &material.client {
         Some((chain, key)) => builder.with_client_auth_cert(chain.clone(), key.clone_key())?,
         None => builder.with_no_client_auth(),
     };
+
     // Every probe must exercise the full handshake.
     client.resumption = Resumption::disabled();
     Ok(client)

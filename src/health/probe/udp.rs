@@ -20,25 +20,29 @@ pub(super) async fn exchange(
         .send(payload.unwrap_or(&random))
         .await
         .map_err(udp_error)?;
+
     let mut datagram = vec![0; usize::from(u16::MAX)];
     let length = socket.recv(&mut datagram).await.map_err(udp_error)?;
-    match reply {
-        Some(reply) if !matches_reply(reply, &datagram[..length]) => Err(ProbeError::Failed(
-            format!("unexpected reply of {length} bytes"),
-        )),
-        Some(_) | None => Ok(()),
+    if reply.is_some_and(|reply| !matches_reply(reply, &datagram[..length])) {
+        let reason = format!("unexpected reply of {length} bytes");
+        return Err(ProbeError::Failed(reason));
     }
+
+    Ok(())
 }
 
 /// The prefix is hexadecimal, and `X` matches any digit.
 fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
+    let fits = u16::try_from(datagram.len()).is_ok_and(|length| reply.length.contains(&length));
+    if !fits || datagram.len() * 2 < reply.prefix.len() {
+        return false;
+    }
+
     let digits = datagram.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
     let expected = reply.prefix.chars().map(|digit| digit.to_digit(16));
-    let fits = u16::try_from(datagram.len()).is_ok_and(|length| reply.length.contains(&length));
-    fits && datagram.len() * 2 >= reply.prefix.len()
-        && expected
-            .zip(digits)
-            .all(|(digit, actual)| digit.is_none_or(|digit| digit == u32::from(actual)))
+    expected
+        .zip(digits)
+        .all(|(digit, actual)| digit.is_none_or(|digit| digit == u32::from(actual)))
 }
 
 /// The kernel reports ICMP "port unreachable" as `ECONNREFUSED`.
