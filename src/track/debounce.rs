@@ -45,6 +45,7 @@ impl Debounce {
         let Some(delays) = self.delays.get(name) else {
             return up;
         };
+
         let object = self.objects.entry(name.to_owned()).or_insert(ObjectState {
             up,
             pending_until: None,
@@ -53,13 +54,16 @@ impl Debounce {
             object.pending_until = None;
             return up;
         }
+
         let delay = if up { delays.up } else { delays.down };
-        if now.reached(*object.pending_until.get_or_insert(now + delay)) {
+        let deadline = *object.pending_until.get_or_insert(now + delay);
+        if now.reached(deadline) {
             *object = ObjectState {
                 up,
                 pending_until: None,
             };
         }
+
         object.up
     }
 

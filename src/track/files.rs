@@ -62,25 +62,34 @@ impl FileWatcher {
     pub fn start(paths: Vec<PathBuf>) -> Self {
         let (sender, readings) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
-        if !paths.is_empty() {
-            let inotify = open_inotify()
-                .inspect_err(
-                    |error| tracing::warn!(%error, "inotify unavailable; polling tracked files"),
-                )
-                .ok();
-            let changed = watch::Sender::new(());
-            for path in &paths {
-                tasks.spawn(follow_file(
-                    path.clone(),
-                    inotify.clone(),
-                    changed.subscribe(),
-                    sender.clone(),
-                ));
-            }
-            if let Some(inotify) = inotify {
-                tasks.spawn(forward_events(inotify, paths, changed));
-            }
+        if paths.is_empty() {
+            return Self {
+                readings,
+                _tasks: tasks,
+            };
         }
+
+        let inotify = match open_inotify() {
+            Ok(inotify) => Some(inotify),
+            Err(error) => {
+                tracing::warn!(%error, "inotify unavailable; polling tracked files");
+                None
+            }
+        };
+
+        let changed = watch::Sender::new(());
+        for path in &paths {
+            tasks.spawn(follow_file(
+                path.clone(),
+                inotify.clone(),
+                changed.subscribe(),
+                sender.clone(),
+            ));
+        }
+        if let Some(inotify) = inotify {
+            tasks.spawn(forward_events(inotify, paths, changed));
+        }
+
         Self {
             readings,
             _tasks: tasks,
@@ -95,7 +104,8 @@ impl FileWatcher {
 }
 
 fn open_inotify() -> io::Result<Arc<AsyncFd<OwnedFd>>> {
-    register_descriptor(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?).map(Arc::new)
+    let descriptor = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
+    register_descriptor(descriptor).map(Arc::new)
 }
 
 /// Signals `changed` for every inotify event, except those for other files in a watched directory.
@@ -108,9 +118,11 @@ async fn forward_events(
         .iter()
         .filter_map(|path| Some(path.file_name()?.as_bytes()))
         .collect();
+
     let mut buffer = [MaybeUninit::uninit(); 4096];
     while let Ok(mut ready) = inotify.readable().await {
         sleep(EVENT_BATCH_WINDOW).await;
+
         let mut events = inotify::Reader::new(inotify.get_ref(), &mut buffer);
         while let Ok(event) = events.next() {
             if event
@@ -120,6 +132,7 @@ async fn forward_events(
                 changed.send_replace(());
             }
         }
+
         ready.clear_ready();
     }
 }
@@ -131,7 +144,8 @@ async fn follow_file(
     readings: mpsc::Sender<Reading>,
 ) {
     loop {
-        let (file, inotify) = (path.clone(), inotify.clone());
+        let file = path.clone();
+        let inotify = inotify.clone();
         // The file may have been replaced. Renew the watches before reading, so that no change is
         // missed.
         let read = spawn_blocking(move || {
@@ -142,6 +156,7 @@ async fn follow_file(
         let Ok((watched, value)) = read.await else {
             return;
         };
+
         // The tracker needs further readings to time out an empty file, and an error may be
         // transient.
         let interval = if watched && matches!(value, Ok(Some(_))) {
@@ -149,9 +164,10 @@ async fn follow_file(
         } else {
             POLL_INTERVAL
         };
-        let Ok(()) = readings.send((path.clone(), value)).await else {
+        if readings.send((path.clone(), value)).await.is_err() {
             return;
-        };
+        }
+
         tokio::select! {
             Ok(()) = changed.changed() => {}
             () = sleep(interval) => {}
@@ -162,27 +178,31 @@ async fn follow_file(
 /// Watches the directory for replacement of the file, and the file for writes. Fails if the file
 /// must be polled.
 fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
-    let add = |path: &Path, flags| -> io::Result<()> {
-        if path.ancestors().any(Path::is_symlink)
-            || !LOCAL_FILE_SYSTEMS.contains(&statfs::statfs(path)?.filesystem_type())
-        {
-            return Err(ErrorKind::Unsupported.into());
-        }
-        inotify::add_watch(inotify, path, flags)?;
-        Ok(())
-    };
     let directory = path.parent().ok_or(ErrorKind::NotFound)?;
-    add(
-        directory,
-        WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MOVE_SELF,
-    )?;
-    match add(
-        path,
-        WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::ATTRIB,
-    ) {
+    let replacements =
+        WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MOVE_SELF;
+    add_watch(inotify, directory, replacements)?;
+
+    let writes = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::ATTRIB;
+    match add_watch(inotify, path, writes) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
     }
+}
+
+/// Fails with [`ErrorKind::Unsupported`] where inotify would miss changes.
+fn add_watch(inotify: &OwnedFd, path: &Path, flags: WatchFlags) -> io::Result<()> {
+    if path.ancestors().any(Path::is_symlink) {
+        return Err(ErrorKind::Unsupported.into());
+    }
+
+    let file_system = statfs::statfs(path)?.filesystem_type();
+    if !LOCAL_FILE_SYSTEMS.contains(&file_system) {
+        return Err(ErrorKind::Unsupported.into());
+    }
+
+    inotify::add_watch(inotify, path, flags)?;
+    Ok(())
 }
 
 /// Returns the integer at the start of the file: 0 if the file is missing, and `None` if it is
@@ -192,8 +212,10 @@ fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(0)),
         result => result?,
     };
+
     let mut bytes = Vec::new();
     file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
+
     // The number may be followed by a comment in any encoding.
     match String::from_utf8_lossy(&bytes).trim() {
         "" => Ok(None),

@@ -3,7 +3,7 @@
 use super::files::FileWatcher;
 use super::tracker::{Action, Event, TrackStatus, Tracker};
 use crate::bfd::SessionStatus;
-use crate::config::{Config, TrackTarget};
+use crate::config::{Config, TrackCheck, TrackScript, TrackTarget};
 use crate::health::CheckResult;
 use crate::health::probe::{self, local};
 use crate::kernel::process::{Job, Output};
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::sleep;
 
 /// The connections of the tracking thread to the rest of the daemon.
@@ -63,6 +63,7 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
         tracker: Arc::new(Mutex::new(tracker)),
         is_stopped: Arc::default(),
     };
+
     let task = TrackTask {
         inputs,
         tracker: handle.clone(),
@@ -70,6 +71,7 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
         runs: BTreeMap::new(),
     };
     thread::spawn("track", move || task.run())?;
+
     Ok(handle)
 }
 
@@ -87,6 +89,7 @@ impl TrackTask {
     async fn run(mut self) {
         let mut files = self.watch_targets();
         self.handle(Event::Tick);
+
         loop {
             let timeout = self
                 .tracker
@@ -94,30 +97,51 @@ impl TrackTask {
                 .next_deadline()
                 .map(|deadline| LeaseInstant::now().wait_time(deadline));
             tokio::select! {
-                Some(result) = self.checks.join_next_with_id() => match result {
-                    Ok((id, Event::RunFinished(target, _))) if self.runs[&target].id() != id => {}
-                    Ok((_, event)) => self.handle(event),
-                    Err(error) if error.is_cancelled() => {}
-                    Err(error) => tracing::error!(%error, "tracking task failed"),
-                },
+                Some(result) = self.checks.join_next_with_id() => self.finish_check(result),
                 Some((path, result)) = files.next() => self.handle(Event::FileRead(path, result)),
-                Ok(()) = self.inputs.interfaces.changed() => {
-                    let interfaces = self.inputs.interfaces.borrow_and_update().clone();
-                    interfaces.into_iter().for_each(|(name, up)| self.handle(Event::Interface(name, up)));
-                }
-                Ok(()) = self.inputs.bfd.changed() => {
-                    let sessions = self.inputs.bfd.borrow_and_update().clone();
-                    for SessionStatus { name, up, reason, .. } in sessions {
-                        let Some(up) = up else { continue };
-                        self.handle(Event::Bfd { name, up, reason });
-                    }
-                }
+                Ok(()) = self.inputs.interfaces.changed() => self.update_interfaces(),
+                Ok(()) = self.inputs.bfd.changed() => self.update_bfd_sessions(),
                 changed = self.inputs.config.changed() => {
-                    let Ok(()) = changed else { return };
+                    if changed.is_err() {
+                        return;
+                    }
+
                     self.reconfigure();
                     files = self.watch_targets();
                 }
-                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => self.handle(Event::Tick),
+                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
+                    self.handle(Event::Tick);
+                }
+            }
+        }
+    }
+
+    fn finish_check(&mut self, result: Result<(Id, Event), JoinError>) {
+        match result {
+            // A later run has replaced this one.
+            Ok((id, Event::RunFinished(target, _))) if self.runs[&target].id() != id => {}
+            Ok((_, event)) => self.handle(event),
+            Err(error) if error.is_cancelled() => {}
+            Err(error) => tracing::error!(%error, "tracking task failed"),
+        }
+    }
+
+    fn update_interfaces(&mut self) {
+        let interfaces = self.inputs.interfaces.borrow_and_update().clone();
+        for (name, up) in interfaces {
+            self.handle(Event::Interface(name, up));
+        }
+    }
+
+    fn update_bfd_sessions(&mut self) {
+        let sessions = self.inputs.bfd.borrow_and_update().clone();
+        for session in sessions {
+            if let Some(up) = session.up {
+                self.handle(Event::Bfd {
+                    name: session.name,
+                    up,
+                    reason: session.reason,
+                });
             }
         }
     }
@@ -137,6 +161,7 @@ impl TrackTask {
     fn watch_targets(&mut self) -> FileWatcher {
         self.inputs.interfaces.mark_changed();
         self.inputs.bfd.mark_changed();
+
         let path = |target: &TrackTarget| {
             if let TrackTarget::File(path) = target {
                 Some(path.clone())
@@ -161,6 +186,7 @@ impl TrackTask {
         let task = self
             .checks
             .spawn(async move { Event::RunFinished(target, run.await) });
+
         if let Some(previous) = self.runs.insert(key, task) {
             previous.abort();
         }
@@ -170,27 +196,14 @@ impl TrackTask {
         if self.tracker.is_stopped.load(Ordering::Relaxed) {
             return;
         }
+
         for action in actions {
             match action {
                 Action::RunScript(name, script) => {
-                    self.start_run(TrackTarget::Script(name), async move {
-                        privsep::run_script(Job::new(
-                            script.command.clone(),
-                            script.timeout,
-                            Output::Capture,
-                        ))
-                        .await
-                        .into_result()
-                    })
+                    self.start_run(TrackTarget::Script(name), run_script(script));
                 }
                 Action::RunCheck(tracked) => {
-                    self.start_run(TrackTarget::Check(tracked.clone()), async move {
-                        match probe::run(tracked.address, &tracked.check).await.result {
-                            CheckResult::Up(_) => Ok(()),
-                            // The result is about this host, so a local problem is a failure too.
-                            CheckResult::Down(reason) | CheckResult::Skipped(reason) => Err(reason),
-                        }
-                    })
+                    self.start_run(TrackTarget::Check(tracked.clone()), run_check(tracked));
                 }
                 Action::CountProcesses(process) => {
                     self.checks.spawn(async move {
@@ -199,20 +212,37 @@ impl TrackTask {
                     });
                 }
                 Action::Report(instance, effect) => {
-                    for TrackStatus {
-                        object,
-                        state,
-                        priority_delta,
-                        fault,
-                        reason,
-                        ..
-                    } in self.tracker.status(&instance)
-                    {
-                        tracing::info!(%instance, object, %state, priority_delta, fault, reason, "tracker status");
-                    }
+                    self.log_status(&instance);
                     (self.inputs.report)(instance, effect);
                 }
             }
         }
+    }
+
+    fn log_status(&self, instance: &str) {
+        for status in self.tracker.status(instance) {
+            tracing::info!(
+                %instance,
+                object = status.object,
+                state = %status.state,
+                priority_delta = status.priority_delta,
+                fault = status.fault,
+                reason = status.reason,
+                "tracker status"
+            );
+        }
+    }
+}
+
+async fn run_script(script: TrackScript) -> Result<(), String> {
+    let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
+    privsep::run_script(job).await.into_result()
+}
+
+async fn run_check(tracked: Box<TrackCheck>) -> Result<(), String> {
+    match probe::run(tracked.address, &tracked.check).await.result {
+        CheckResult::Up(_) => Ok(()),
+        // The result is about this host, so a local problem is a failure too.
+        CheckResult::Down(reason) | CheckResult::Skipped(reason) => Err(reason),
     }
 }

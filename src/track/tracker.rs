@@ -152,32 +152,43 @@ impl Tracker {
             started: now,
             ..Self::default()
         };
-        for (name, config) in instances
-            .iter()
-            .filter(|(_, config)| !config.track.is_empty())
-        {
-            let Some(base_priority) = config.priority else {
-                continue;
-            };
-            let instance = TrackingInstance {
-                base_priority,
-                tracks: config.track.clone(),
-                reported: None,
-            };
-            tracker.instances.insert(name.clone(), instance);
-            tracker.targets.extend(
-                config
-                    .track
-                    .iter()
-                    .map(|track| (track.target.clone(), TargetState::default())),
-            );
+        for (name, config) in instances {
+            tracker.add_instance(name, config);
         }
+        tracker.prepare_targets(scripts);
+
+        tracker
+    }
+
+    fn add_instance(&mut self, name: &InstanceName, config: &InstanceConfig) {
+        if config.track.is_empty() {
+            return;
+        }
+        let Some(base_priority) = config.priority else {
+            return;
+        };
+
+        let instance = TrackingInstance {
+            base_priority,
+            tracks: config.track.clone(),
+            reported: None,
+        };
+        self.instances.insert(name.clone(), instance);
+
+        for track in &config.track {
+            self.targets
+                .insert(track.target.clone(), TargetState::default());
+        }
+    }
+
+    /// Sets up the schedules, the process polling and the initial states of the targets.
+    fn prepare_targets(&mut self, scripts: &BTreeMap<String, TrackScript>) {
         let mut delays = BTreeMap::new();
-        for (target, state) in &mut tracker.targets {
+        for (target, state) in &mut self.targets {
             match target {
                 TrackTarget::Interface(_) | TrackTarget::Bfd(_) | TrackTarget::File(_) => {}
                 TrackTarget::Process(process) => {
-                    tracker.next_process_poll = Some(Duration::ZERO);
+                    self.next_process_poll = Some(Duration::ZERO);
                     delays.insert(debounce_key(process), process.delays);
                 }
                 TrackTarget::Script(name) => {
@@ -185,25 +196,26 @@ impl Tracker {
                         continue;
                     };
                     if config.init_fail {
-                        (state.value, state.assumed) = (Some(0), true);
+                        state.value = Some(0);
+                        state.assumed = true;
                         state.reason = Some("no successful run yet".to_owned());
                     }
+
                     let run = Action::RunScript(name.clone(), config.clone());
                     let schedule = Schedule::new(run, config.interval, config.rise, config.fall);
-                    tracker.schedules.insert(target.clone(), schedule);
+                    self.schedules.insert(target.clone(), schedule);
                 }
                 TrackTarget::Check(tracked) => {
-                    let (run, check) = (Action::RunCheck(tracked.clone()), &tracked.check);
+                    let run = Action::RunCheck(tracked.clone());
+                    let check = &tracked.check;
                     let schedule =
                         Schedule::new(run, check.interval, check.rise.into(), check.fall.into());
-                    tracker.schedules.insert(target.clone(), schedule);
+                    self.schedules.insert(target.clone(), schedule);
                 }
             }
         }
-        Self {
-            process_debounce: Debounce::new(&delays),
-            ..tracker
-        }
+
+        self.process_debounce = Debounce::new(&delays);
     }
 
     /// Replaces the configuration and reports all known effects again. Objects that are still
@@ -217,18 +229,21 @@ impl Tracker {
         let previous = std::mem::replace(self, Self::new(self.started, instances, scripts));
         self.process_debounce =
             std::mem::take(&mut self.process_debounce).with_state_of(previous.process_debounce);
+
         for (target, state) in previous.targets {
-            self.targets.entry(target).and_modify(|new| *new = state);
+            if let Some(new) = self.targets.get_mut(&target) {
+                *new = state;
+            }
         }
+
         for (target, schedule) in previous.schedules {
-            if let Some(new) = self
-                .schedules
-                .get_mut(&target)
-                .filter(|new| new.action == schedule.action)
+            if let Some(new) = self.schedules.get_mut(&target)
+                && new.action == schedule.action
             {
                 *new = schedule;
             }
         }
+
         self.handle(now, Event::Tick)
     }
 
@@ -238,25 +253,27 @@ impl Tracker {
 
     /// Processes an event. Events for objects that are not tracked are ignored.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
+        self.record_event(now, event);
+
+        let mut actions = self.report_changed_effects();
+        self.start_due_checks(now.since(self.started), &mut actions);
+        actions
+    }
+
+    fn record_event(&mut self, now: LeaseInstant, event: Event) {
         match event {
             Event::RunFinished(target, result) => self.record_run(target, result),
-            Event::FileRead(path, result) => {
-                let file = TrackTarget::File(path);
-                match result {
-                    Ok(None) if self.is_within_empty_grace(now, &file) => {}
-                    Ok(value) => self.record(&file, value.unwrap_or(0), None),
-                    Err(error) => self.record(&file, 0, Some(error.to_string())),
-                }
-            }
+            Event::FileRead(path, result) => self.record_file(now, path, result),
             Event::Interface(name, up) => {
                 let reason = (!up).then(|| "link down or no carrier".to_owned());
                 self.record(&TrackTarget::Interface(name), up.into(), reason);
             }
             Event::Bfd { name, up, reason } => {
-                self.record(&TrackTarget::Bfd(name), up.into(), reason.filter(|_| !up))
+                let reason = if up { None } else { reason };
+                self.record(&TrackTarget::Bfd(name), up.into(), reason);
             }
             Event::ProcessesCounted(process, Ok(count)) => {
-                self.record_process_count(now, process, count)
+                self.record_process_count(now, process, count);
             }
             // A failure to list processes leaves the state unchanged.
             Event::ProcessesCounted(process, Err(error)) => {
@@ -266,15 +283,19 @@ impl Tracker {
             }
             Event::Tick => {}
         }
+    }
+
+    fn report_changed_effects(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         for (name, instance) in &mut self.instances {
             if let Some(effect) = instance.effect(&self.targets)
-                && instance.reported.replace(effect) != Some(effect)
+                && instance.reported != Some(effect)
             {
+                instance.reported = Some(effect);
                 actions.push(Action::Report(name.clone(), effect));
             }
         }
-        self.start_due_checks(now.since(self.started), &mut actions);
+
         actions
     }
 
@@ -285,45 +306,21 @@ impl Tracker {
             .values()
             .filter(|schedule| !schedule.running)
             .map(|schedule| schedule.next_run);
+
         runs.chain(self.next_process_poll)
             .min()
             .map(|offset| self.started + offset)
     }
 
     pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
-        let status = |track: &Track| {
-            let state = &self.targets[&track.target];
-            let delta = state
-                .value
-                .map_or(Some(0), |value| priority_delta(track, value));
-            TrackStatus {
-                object: match &track.target {
-                    TrackTarget::Interface(name) => format!("interface {name}"),
-                    TrackTarget::Script(name) => format!("script {name}"),
-                    TrackTarget::File(path) => format!("file {}", path.display()),
-                    TrackTarget::Bfd(name) => format!("bfd {name}"),
-                    TrackTarget::Process(process) => format!("process {process}"),
-                    TrackTarget::Check(check) => format!("check {check}"),
-                },
-                state: match (&track.target, state.value) {
-                    (_, None) => TrackState::Unknown,
-                    (TrackTarget::File(_), Some(value)) => TrackState::Value(value),
-                    (_, Some(0)) => TrackState::Down,
-                    (_, Some(_)) => TrackState::Up,
-                },
-                priority_delta: delta.unwrap_or(0),
-                fault: delta.is_none(),
-                failing: delta.is_none_or(|delta| {
-                    delta < 0 || (delta == 0 && has_other_state_bonus(track, state))
-                }),
-                reason: state.reason.clone(),
-            }
+        let Some(instance) = self.instances.get(instance) else {
+            return Vec::new();
         };
-        self.instances
-            .get(instance)
-            .into_iter()
-            .flat_map(|instance| &instance.tracks)
-            .map(status)
+
+        instance
+            .tracks
+            .iter()
+            .map(|track| track_status(track, &self.targets[&track.target]))
             .collect()
     }
 
@@ -337,12 +334,41 @@ impl Tracker {
         }
     }
 
+    fn record_file(
+        &mut self,
+        now: LeaseInstant,
+        path: PathBuf,
+        result: Result<Option<i64>, FileError>,
+    ) {
+        let file = TrackTarget::File(path);
+        match result {
+            Ok(Some(value)) => self.record(&file, value, None),
+            Ok(None) => self.record_empty_file(now, &file),
+            Err(error) => self.record(&file, 0, Some(error.to_string())),
+        }
+    }
+
+    /// Records 0, but keeps a previous non-zero value for [`EMPTY_FILE_GRACE`].
+    fn record_empty_file(&mut self, now: LeaseInstant, file: &TrackTarget) {
+        if let Some(state) = self.targets.get_mut(file)
+            && state.value.is_some_and(|value| value != 0)
+        {
+            let empty_since = *state.empty_since.get_or_insert(now);
+            if now.since(empty_since) < EMPTY_FILE_GRACE {
+                return;
+            }
+        }
+
+        self.record(file, 0, None);
+    }
+
     fn record_process_count(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
         let in_range =
             count >= process.min_count && process.max_count.is_none_or(|max| count <= max);
         let up = self
             .process_debounce
             .update(now, &debounce_key(&process), in_range);
+
         let reason = (!up).then(|| match process.max_count {
             Some(max) => format!("{count} running, expected {} to {max}", process.min_count),
             None => format!("{count} running, expected at least {}", process.min_count),
@@ -355,8 +381,11 @@ impl Tracker {
         let Some(schedule) = self.schedules.get_mut(&target) else {
             return;
         };
+
         let state = self.targets.entry(target).or_default();
-        (schedule.running, state.assumed) = (false, false);
+        schedule.running = false;
+        state.assumed = false;
+
         let (value, threshold) = if result.is_ok() {
             (1, schedule.rise)
         } else {
@@ -364,35 +393,26 @@ impl Tracker {
         };
         schedule.streak += 1;
         if state.value.is_none_or(|current| current == value) || schedule.streak >= threshold {
-            (state.value, schedule.streak) = (Some(value), 0);
+            state.value = Some(value);
+            schedule.streak = 0;
         }
+
         // While the object is rising, keep the reason for its last failure.
         if result.is_err() || state.value == Some(1) {
             state.reason = result.err();
         }
     }
 
-    /// Starts [`EMPTY_FILE_GRACE`] if necessary, and returns whether it is still running.
-    fn is_within_empty_grace(&mut self, now: LeaseInstant, file: &TrackTarget) -> bool {
-        let state = self
-            .targets
-            .get_mut(file)
-            .filter(|state| state.value.is_some_and(|value| value != 0));
-        state.is_some_and(|state| {
-            now.since(*state.empty_since.get_or_insert(now)) < EMPTY_FILE_GRACE
-        })
-    }
-
     /// Runs of one script or check never overlap, and missed runs are skipped.
     fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
-        for schedule in self
-            .schedules
-            .values_mut()
-            .filter(|schedule| !schedule.running && schedule.next_run <= elapsed)
-        {
-            (schedule.running, schedule.next_run) = (true, elapsed + schedule.interval);
-            actions.push(schedule.action.clone());
+        for schedule in self.schedules.values_mut() {
+            if !schedule.running && schedule.next_run <= elapsed {
+                schedule.running = true;
+                schedule.next_run = elapsed + schedule.interval;
+                actions.push(schedule.action.clone());
+            }
         }
+
         if self.next_process_poll.is_some_and(|due| due <= elapsed) {
             self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
             for target in self.targets.keys() {
@@ -413,7 +433,10 @@ impl TrackingInstance {
     )]
     fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
         let mut priority = i64::from(self.base_priority);
-        let (mut incomplete, mut provisional, mut assumed_fault) = (false, false, false);
+        let mut incomplete = false;
+        let mut provisional = false;
+        let mut assumed_fault = false;
+
         for track in &self.tracks {
             let state = &targets[&track.target];
             match (state.value, &track.target) {
@@ -425,7 +448,7 @@ impl TrackingInstance {
                 // As in keepalived, a weighted script starts without effect, and a weighted BFD
                 // session starts down.
                 (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => {
-                    provisional = true
+                    provisional = true;
                 }
                 (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
                     priority += priority_delta(track, 0).unwrap_or(0);
@@ -434,32 +457,72 @@ impl TrackingInstance {
                 (None, _) => incomplete = true,
             }
         }
+
+        if incomplete {
+            return None;
+        }
+        if assumed_fault {
+            return Some(TrackEffect::Fault);
+        }
+
         let priority = match self.base_priority {
             OWNER_PRIORITY => OWNER_PRIORITY,
             _ => u8::try_from(priority.clamp(1, 254)).unwrap_or(1),
         };
-        let effect = if provisional {
-            TrackEffect::Provisional(priority)
+        if provisional {
+            Some(TrackEffect::Provisional(priority))
         } else {
-            TrackEffect::Priority(priority)
-        };
-        (!incomplete).then_some(if assumed_fault {
-            TrackEffect::Fault
-        } else {
-            effect
-        })
+            Some(TrackEffect::Priority(priority))
+        }
+    }
+}
+
+fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
+    let object = match &track.target {
+        TrackTarget::Interface(name) => format!("interface {name}"),
+        TrackTarget::Script(name) => format!("script {name}"),
+        TrackTarget::File(path) => format!("file {}", path.display()),
+        TrackTarget::Bfd(name) => format!("bfd {name}"),
+        TrackTarget::Process(process) => format!("process {process}"),
+        TrackTarget::Check(check) => format!("check {check}"),
+    };
+
+    let delta = match state.value {
+        Some(value) => priority_delta(track, value),
+        None => Some(0),
+    };
+    let failing = match delta {
+        None | Some(..0) => true,
+        Some(0) => has_other_state_bonus(track, state),
+        Some(1..) => false,
+    };
+
+    TrackStatus {
+        object,
+        state: match (&track.target, state.value) {
+            (_, None) => TrackState::Unknown,
+            (TrackTarget::File(_), Some(value)) => TrackState::Value(value),
+            (_, Some(0)) => TrackState::Down,
+            (_, Some(_)) => TrackState::Up,
+        },
+        priority_delta: delta.unwrap_or(0),
+        fault: delta.is_none(),
+        failing,
+        reason: state.reason.clone(),
     }
 }
 
 /// Whether an object that is up or down would raise the priority if it were in the opposite state.
 fn has_other_state_bonus(track: &Track, state: &TargetState) -> bool {
-    let opposite = state
-        .value
-        .filter(|_| !matches!(track.target, TrackTarget::File(_)))
-        .map(|value| 1 - value);
-    opposite
-        .and_then(|value| priority_delta(track, value))
-        .is_some_and(|delta| delta > 0)
+    if matches!(track.target, TrackTarget::File(_)) {
+        return false;
+    }
+    let Some(value) = state.value else {
+        return false;
+    };
+
+    let opposite = 1 - value;
+    priority_delta(track, opposite).is_some_and(|delta| delta > 0)
 }
 
 fn debounce_key(process: &TrackProcess) -> String {
@@ -468,8 +531,10 @@ fn debounce_key(process: &TrackProcess) -> String {
 
 /// The amount that `track` adds to the priority when its object has `value`, or `None` for FAULT.
 pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
-    let weight = i64::from(track.weight) * if track.reverse { -1 } else { 1 };
+    let sign = if track.reverse { -1 } else { 1 };
+    let weight = sign * i64::from(track.weight);
     let up = value != 0;
+
     match (&track.target, track.weight) {
         (TrackTarget::File(_), 0) => ((value == 0) != track.reverse).then_some(0),
         (TrackTarget::File(_), _) => {
