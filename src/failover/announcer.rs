@@ -35,38 +35,85 @@ impl Queue {
             self.current.is_none() && self.first_rounds.is_empty() && self.later_rounds.is_empty();
         (!empty).then_some(self.ready_at)
     }
+
+    /// Queues `burst` instead of any that waits for the same addresses, with the higher number of
+    /// rounds. It keeps the place of a first round.
+    fn replace(&mut self, mut burst: Burst) {
+        burst.absorb_from(&mut self.later_rounds);
+        match burst.absorb_from(&mut self.first_rounds) {
+            Some(position) => self.first_rounds.insert(position, burst),
+            None => self.first_rounds.push_back(burst),
+        }
+    }
+
+    fn pop(&mut self) -> Option<Burst> {
+        self.current
+            .take()
+            .or_else(|| self.first_rounds.pop_front())
+            .or_else(|| self.later_rounds.pop_front())
+    }
+
+    fn send_next(
+        &mut self,
+        now: LeaseInstant,
+        mut send: impl FnMut(&Announcement, IpAddr) -> bool,
+    ) {
+        let Some(mut burst) = self.pop() else { return };
+        let addresses = &burst.announcement.addresses;
+        let count = addresses.len();
+
+        if send(&burst.announcement, addresses[burst.next_address]) {
+            burst.consecutive_drops = 0;
+        } else {
+            burst.consecutive_drops += 1;
+        }
+
+        // A few drops indicate a full transmit queue. A whole round of them indicates a closed
+        // gate.
+        if burst.consecutive_drops >= count {
+            return;
+        }
+
+        self.ready_at = now + burst.announcement.interval;
+        burst.next_address = (burst.next_address + 1) % count;
+        if burst.next_address > 0 {
+            self.current = Some(burst);
+        } else if burst.announcement.rounds > 1 {
+            burst.announcement.rounds -= 1;
+            self.later_rounds.push_back(burst);
+        }
+    }
+}
+
+impl Burst {
+    /// Removes the burst for the same addresses from `waiting`, and returns its position.
+    fn absorb_from(&mut self, waiting: &mut VecDeque<Self>) -> Option<usize> {
+        let position = waiting
+            .iter()
+            .position(|other| other.announcement.addresses == self.announcement.addresses)?;
+        let replaced = waiting.remove(position)?;
+        self.announcement.rounds = self.announcement.rounds.max(replaced.announcement.rounds);
+        Some(position)
+    }
 }
 
 impl Announcer {
     pub(super) fn push(&mut self, announcement: Announcement) {
-        let paced = !announcement.interval.is_zero();
-        let queue = self
-            .queues
-            .entry(paced.then(|| announcement.queue.clone()))
-            .or_default();
-        let mut burst = Burst {
+        let is_paced = !announcement.interval.is_zero();
+        let name = is_paced.then(|| announcement.queue.clone());
+        let queue = self.queues.entry(name).or_default();
+
+        let burst = Burst {
             announcement,
             next_address: 0,
             consecutive_drops: 0,
         };
-        let mut position = None;
-        // A paced queue could grow without bound, so a burst replaces any that waits for the same
-        // addresses.
-        for waiting in [&mut queue.later_rounds, &mut queue.first_rounds]
-            .into_iter()
-            .filter(|_| paced)
-        {
-            position = waiting
-                .iter()
-                .position(|other| other.announcement.addresses == burst.announcement.addresses);
-            if let Some(replaced) = position.and_then(|position| waiting.remove(position)) {
-                burst.announcement.rounds =
-                    burst.announcement.rounds.max(replaced.announcement.rounds);
-            }
+        if is_paced {
+            // A paced queue could otherwise grow without bound.
+            queue.replace(burst);
+        } else {
+            queue.first_rounds.push_back(burst);
         }
-        queue
-            .first_rounds
-            .insert(position.unwrap_or(queue.first_rounds.len()), burst);
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -83,36 +130,9 @@ impl Announcer {
         now: LeaseInstant,
         mut send: impl FnMut(&Announcement, IpAddr) -> bool,
     ) {
-        for queue in self
-            .queues
-            .values_mut()
-            .filter(|queue| now.reached(queue.ready_at))
-        {
-            let next = queue
-                .current
-                .take()
-                .or_else(|| queue.first_rounds.pop_front());
-            let Some(mut burst) = next.or_else(|| queue.later_rounds.pop_front()) else {
-                continue;
-            };
-            let count = burst.announcement.addresses.len();
-            let sent = send(
-                &burst.announcement,
-                burst.announcement.addresses[burst.next_address],
-            );
-            burst.consecutive_drops = if sent { 0 } else { burst.consecutive_drops + 1 };
-            // A few drops indicate a full transmit queue. A whole round of them indicates a closed
-            // gate.
-            if burst.consecutive_drops >= count {
-                continue;
-            }
-            queue.ready_at = now + burst.announcement.interval;
-            burst.next_address = (burst.next_address + 1) % count;
-            if burst.next_address > 0 {
-                queue.current = Some(burst);
-            } else if burst.announcement.rounds > 1 {
-                burst.announcement.rounds -= 1;
-                queue.later_rounds.push_back(burst);
+        for queue in self.queues.values_mut() {
+            if now.reached(queue.ready_at) {
+                queue.send_next(now, &mut send);
             }
         }
     }

@@ -32,17 +32,19 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
     if config.node.guard {
         return Ok(());
     }
+
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
     let mut vips = config.vips();
     // A reload may have been interrupted before it removed an address.
     vips.extend(ruleset.stale_addresses(&[])?);
-    let removed = addresses.remove_everywhere(&Vec::from_iter(vips)).await;
+    let vips: Vec<_> = vips.into_iter().collect();
+
+    // Each step runs even if an earlier one has failed.
     let routes = Routes::new(links);
-    let removed = removed.and(routes.set_local(&localnode_addresses(config)).await);
-    Ok(routes
-        .remove_all_except(&config.statics.routing)
-        .await
-        .and(removed)?)
+    let addresses_removed = addresses.remove_everywhere(&vips).await;
+    let local_routes_set = routes.set_local(&localnode_addresses(config)).await;
+    routes.remove_all_except(&config.statics.routing).await?;
+    Ok(addresses_removed.and(local_routes_set)?)
 }
 
 /// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.
@@ -51,8 +53,9 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
 /// `None` if they may belong to a guarded keepalived. After an error, the gate stays in place.
 pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
     let mut ruleset = Gate::acquire()?;
-    let mut released = BTreeSet::from_iter(ruleset.stale_addresses(&[])?);
+    let mut released: BTreeSet<_> = ruleset.stale_addresses(&[])?.into_iter().collect();
     let devices = ruleset.stale_devices(&GateConfig::default())?;
+
     let runtime = Builder::new_current_thread()
         .enable_io()
         .build()
@@ -61,8 +64,9 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
         let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
         // This also finds the addresses of a gate that has been flushed.
         released.extend(addresses.added_by_hamesh().await?);
-        let vips = Vec::from_iter(released.iter().copied());
+        let vips: Vec<_> = released.iter().copied().collect();
         addresses.remove_everywhere(&vips).await?;
+
         if let Some(data_dir) = data_dir {
             lvs::remove_stale_services(data_dir)?;
             for device in &devices {
@@ -74,8 +78,10 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
                 released.remove(&assigned.vip.address);
             }
         }
+
         delete_nat_mappings(&released)
     })?;
+
     Ok(ruleset.remove()?)
 }
 

@@ -38,9 +38,11 @@ impl CpuBudget {
     pub(super) fn charge(&mut self, work: Work, started: LeaseInstant, now: LeaseInstant) {
         let elapsed = now.since(started);
         let cost = elapsed * 100 / work.share();
+        let balanced_at = self.balanced_at.later(started) + cost;
+
         // Lease work is never paused, so limit the debt that it adds.
-        self.balanced_at =
-            (self.balanced_at.later(started) + cost).earlier(now + MAX_BURST + (cost - elapsed));
+        let limit = now + MAX_BURST + (cost - elapsed);
+        self.balanced_at = balanced_at.earlier(limit);
     }
 
     /// How long further VRRP work must wait.

@@ -26,22 +26,24 @@ pub enum FailoverError {
     #[error(transparent)]
     Reload(#[from] ReloadError),
     #[error(
-        "{0} is already on this host, and another process has a VRRP socket open. Stop keepalived first, or set \
-         `guard = true` in [node]. If keepalived is not running, run `ip address del {0} dev INTERFACE`"
+        "{0} is already on this host, and another process has a VRRP socket open. Stop \
+         keepalived first, or set `guard = true` in [node]. If keepalived is not running, run \
+         `ip address del {0} dev INTERFACE`"
     )]
     OtherMaster(Vip),
     #[error(
-        "{address} is this host's own address on {device}, so it cannot become a VIP. Choose another address, or remove \
-         it from {device} first"
+        "{address} is this host's own address on {device}, so it cannot become a VIP. Choose \
+         another address, or remove it from {device} first"
     )]
     AddressTaken { address: IpAddr, device: String },
     #[error(
-        "the interface {0} already exists and hamesh did not create it. Give the virtual MAC device another name"
+        "the interface {0} already exists and hamesh did not create it. Give the virtual MAC \
+         device another name"
     )]
     DeviceTaken(String),
     #[error(
-        "guard mode needs Linux 5.16 or newer: this kernel cannot block keepalived's gratuitous ARP. keepalived is left \
-         unguarded"
+        "guard mode needs Linux 5.16 or newer: this kernel cannot block keepalived's gratuitous \
+         ARP. keepalived is left unguarded"
     )]
     GuardUnsupported,
     #[error("the lease thread has stopped")]

@@ -88,6 +88,7 @@ impl EventLoop {
             ConnectionTiming::LEASE,
         )?;
         handles.mesh.attach(&endpoint);
+
         Ok(Self {
             lease_connectivity: endpoint.connectivity(),
             executor,
@@ -109,12 +110,14 @@ impl EventLoop {
         self.on_view();
         self.on_raft_status();
         self.on_connectivity();
+
         loop {
             self.do_work();
             if self.timeout(LeaseInstant::now()).is_zero() {
                 // The QUIC endpoint and the packet readers are tasks of this thread.
                 tokio::task::yield_now().await;
             }
+
             let now = LeaseInstant::now();
             let timeout = self.timeout(now);
             tokio::select! {
@@ -142,10 +145,12 @@ impl EventLoop {
         while let Ok(command) = self.commands.try_recv() {
             self.on_command(command);
         }
+
         self.leases.poll_timer(LeaseInstant::now());
         if let Some(executor) = &mut self.executor {
             executor.run_slice(&self.leases, &mut self.reports);
         }
+
         self.reports.poll(LeaseInstant::now());
         if !self.is_gate_stuck()
             && let Some(watchdog) = &mut self.watchdog
@@ -156,19 +161,21 @@ impl EventLoop {
 
     /// The heartbeats also wake the thread often enough to feed a watchdog.
     fn timeout(&self, now: LeaseInstant) -> Duration {
-        let timeouts = [
-            self.leases
-                .next_deadline()
-                .map(|deadline| now.until(deadline)),
-            self.executor
-                .as_ref()
-                .and_then(|executor| executor.timeout(now)),
-            Some(now.until(self.next_view_at)).filter(|remaining| !remaining.is_zero()),
-        ];
-        timeouts
-            .into_iter()
-            .flatten()
-            .fold(self.reports.timeout(now), Ord::min)
+        let mut timeout = self.reports.timeout(now);
+        if let Some(deadline) = self.leases.next_deadline() {
+            timeout = timeout.min(now.until(deadline));
+        }
+        if let Some(executor) = &self.executor
+            && let Some(until_work) = executor.timeout(now)
+        {
+            timeout = timeout.min(until_work);
+        }
+
+        let until_next_view = now.until(self.next_view_at);
+        if !until_next_view.is_zero() {
+            timeout = timeout.min(until_next_view);
+        }
+        timeout
     }
 
     /// True if a session has ended and the gate could not be closed. The watchdog is then left to
@@ -199,17 +206,20 @@ impl EventLoop {
         if let Some(executor) = &mut self.executor {
             executor.on_view(&self.leases, view);
         }
+
         self.do_work();
         self.next_view_at = started + LeaseInstant::now().since(started) * 2;
     }
 
     fn on_raft_status(&mut self) {
         let leadership = self.raft_status.borrow_and_update().leading;
+
         // The grantor must have the state that a new leader has applied before it acts as that
         // leader.
         if self.view.has_changed().unwrap_or(false) {
             self.on_view();
         }
+
         self.leases
             .run_grantor(grantor::Event::LeadershipChanged(leadership));
         self.on_replication();
@@ -222,21 +232,24 @@ impl EventLoop {
             matched,
             mut responsive,
         } = self.replication.borrow_and_update().clone();
+
         responsive.insert(self.leases.node());
         self.leases
             .run_grantor(grantor::Event::ReachableNodes(responsive));
-        self.leases
-            .run_grantor(grantor::Event::Progress(LogProgress {
-                appended: last_log_index,
-                applied,
-                matched,
-            }));
+
+        let progress = LogProgress {
+            appended: last_log_index,
+            applied,
+            matched,
+        };
+        self.leases.run_grantor(grantor::Event::Progress(progress));
     }
 
     fn on_connectivity(&mut self) {
         let connected = PeerConnectivity::connected_peers(&self.lease_connectivity.borrow());
-        self.lease_peers
-            .send_if_modified(|peers| std::mem::replace(peers, connected) != *peers);
+        if *self.lease_peers.borrow() != connected {
+            self.lease_peers.send_replace(connected);
+        }
     }
 
     fn on_command(&mut self, command: Command) {
@@ -254,22 +267,34 @@ impl EventLoop {
             },
             Command::Status(reply) => drop(reply.send(self.status())),
             Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
-            Command::Stop(reply) => {
-                if !self.is_gate_stuck()
-                    && let Some(Err(error)) = self.watchdog.take().map(Watchdog::disarm)
-                {
-                    tracing::error!(%error, "cannot disarm the watchdog; it will reset this machine");
-                }
-                match &mut self.executor {
-                    Some(executor) => executor.stop(reply),
-                    None => drop(reply.send(None)),
-                }
-            }
+            Command::Stop(reply) => self.stop(reply),
+        }
+    }
+
+    fn stop(&mut self, reply: oneshot::Sender<Option<Gate>>) {
+        if !self.is_gate_stuck() {
+            self.disarm_watchdog();
+        }
+
+        match &mut self.executor {
+            Some(executor) => executor.stop(reply),
+            None => drop(reply.send(None)),
+        }
+    }
+
+    fn disarm_watchdog(&mut self) {
+        let Some(watchdog) = self.watchdog.take() else {
+            return;
+        };
+        if let Err(error) = watchdog.disarm() {
+            tracing::error!(%error, "cannot disarm the watchdog; it will reset this machine");
         }
     }
 
     fn status(&self) -> FailoverStatus {
-        let (now, executor) = (LeaseInstant::now(), self.executor.as_ref());
+        let now = LeaseInstant::now();
+        let executor = self.executor.as_ref();
+
         FailoverStatus {
             director: executor
                 .map(|executor| executor.director().status(now))

@@ -86,9 +86,12 @@ impl Executor {
             response_sender.clone(),
             outputs.interface_states.clone(),
         );
-        let (ttl, gate) = (config.lease.ttl, host.gate.as_ref());
+
+        let ttl = config.lease.ttl;
+        let gate = host.gate.as_ref();
         let off_lan = off_lan_file::open(&config.node.data_dir);
         let tie_breaker = TieBreakerDriver::new(handles, config.clone(), outputs.takeover.clone());
+
         let setup = Setup {
             identity: Identity {
                 node: handles.node,
@@ -110,6 +113,7 @@ impl Executor {
             off_lan: off_lan.borrow().clone(),
             mode,
         };
+
         let mut executor = Self {
             director: Director::new(LeaseInstant::now(), wall_now(), setup),
             tie_breaker,
@@ -131,6 +135,7 @@ impl Executor {
             reload_replies: VecDeque::new(),
             stop_reply: None,
         };
+
         for (link, sockets) in host.links {
             executor.replace_sockets(link.interface.name, Some(sockets));
         }
@@ -168,7 +173,7 @@ impl Executor {
         message: Option<Message>,
     ) {
         self.with_tie_breaker(leases, |driver, parts| {
-            driver.on_datagram(parts, from, message.as_ref())
+            driver.on_datagram(parts, from, message.as_ref());
         });
         if let Some(message) = message {
             self.handle_event(Event::Message(from, message));
@@ -180,14 +185,12 @@ impl Executor {
         leases: &LeaseService,
         step: impl FnOnce(&mut TieBreakerDriver, Parts<'_>),
     ) {
-        step(
-            &mut self.tie_breaker,
-            Parts {
-                leases,
-                lan: self.director.lan_view(),
-                transmitter: &self.transmitter,
-            },
-        );
+        let parts = Parts {
+            leases,
+            lan: self.director.lan_view(),
+            transmitter: &self.transmitter,
+        };
+        step(&mut self.tie_breaker, parts);
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
@@ -213,27 +216,32 @@ impl Executor {
     /// The time until [`Self::run_slice`] has work to do. The CPU budget never postpones lease
     /// work.
     pub(super) fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
-        let director = if self.preempted {
-            Some(now)
-        } else {
-            self.director.next_deadline()
+        let earliest = |deadlines: [Option<LeaseInstant>; 2]| {
+            deadlines
+                .into_iter()
+                .flatten()
+                .map(|deadline| now.until(deadline))
+                .min()
         };
-        let work = director
-            .into_iter()
-            .chain(self.announcer.next_deadline())
-            .map(|deadline| now.until(deadline))
-            .min();
+
         let pause = self.budget.required_pause(now);
-        // Packets may arrive during a pause, so its end is a deadline too.
-        let work = if pause.is_zero() { work } else { Some(pause) };
-        let lease_work = self
-            .director
-            .lease_deadline()
-            .into_iter()
-            .chain(self.tie_breaker.next_deadline());
-        work.into_iter()
-            .chain(lease_work.map(|deadline| now.until(deadline)))
-            .min()
+        let work = if !pause.is_zero() {
+            // Packets may arrive during a pause, so its end is a deadline too.
+            Some(pause)
+        } else if self.preempted {
+            earliest([Some(now), self.announcer.next_deadline()])
+        } else {
+            earliest([
+                self.director.next_deadline(),
+                self.announcer.next_deadline(),
+            ])
+        };
+
+        let lease_work = earliest([
+            self.director.lease_deadline(),
+            self.tie_breaker.next_deadline(),
+        ]);
+        work.into_iter().chain(lease_work).min()
     }
 
     /// Waits for one input from the kernel or the LAN. Cancel safe.
@@ -243,7 +251,9 @@ impl Executor {
             biased;
             () = self.gate_driver.maintain() => {}
             Some(response) = self.responses.recv() => self.handle_response(response),
-            Some(packet) = self.packets.recv(), if !throttled => deliver(&mut self.director, &mut self.tie_breaker, packet),
+            Some(packet) = self.packets.recv(), if !throttled => {
+                deliver(&mut self.director, &mut self.tie_breaker, packet);
+            }
         }
     }
 
@@ -267,52 +277,59 @@ impl Executor {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
         }
+
         let started = LeaseInstant::now();
-        let is_due = |now: LeaseInstant, deadline: Option<LeaseInstant>| {
-            deadline.is_some_and(|deadline| now.reached(deadline))
-        };
-        if !self.budget.required_pause(started).is_zero()
-            && !is_due(started, self.director.lease_deadline())
-        {
+        let is_throttled = !self.budget.required_pause(started).is_zero();
+        if is_throttled && !is_due(started, self.director.lease_deadline()) {
             return;
         }
+
         for packet in self.packets.take_batch() {
             deliver(&mut self.director, &mut self.tie_breaker, packet);
         }
         if is_due(started, self.director.next_deadline()) {
             self.director.handle_event(Event::Tick);
         }
-        let (mut now, end) = (started, started + TIME_SLICE);
+
+        let end = started + TIME_SLICE;
+        let mut now = started;
         self.preempted = false;
-        while !self.preempted
-            && let Some(action) = self.director.poll_action(now, wall_now())
-        {
+        while !self.preempted {
+            let Some(action) = self.director.poll_action(now, wall_now()) else {
+                break;
+            };
             self.perform(action, leases, reports);
             now = LeaseInstant::now();
             self.preempted = now.reached(end);
         }
         self.transmitter.flush();
 
-        // Pending lease work may be a release, and an address that is being released must not be
-        // announced.
-        let end = end.later(now + MIN_ANNOUNCE_SLICE);
-        while is_due(now, self.announcer.next_deadline())
-            && !now.reached(end)
-            && !is_due(now, self.director.lease_deadline())
-        {
+        self.send_announcements(now, end.later(now + MIN_ANNOUNCE_SLICE));
+        self.budget
+            .charge(self.packets.take_work(), started, LeaseInstant::now());
+    }
+
+    /// Sends the announcements that are due, until `end`.
+    fn send_announcements(&mut self, mut now: LeaseInstant, end: LeaseInstant) {
+        while is_due(now, self.announcer.next_deadline()) && !now.reached(end) {
+            // Pending lease work may be a release, and an address that is being released must not
+            // be announced.
+            if is_due(now, self.director.lease_deadline()) {
+                return;
+            }
+
             self.announcer.poll(now, |burst, address| {
                 self.gate_driver.may_announce(address) && self.transmitter.announce(burst, address)
             });
             now = LeaseInstant::now();
         }
-        self.budget
-            .charge(self.packets.take_work(), started, LeaseInstant::now());
     }
 
     fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
         if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
             self.transmitter.flush();
         }
+
         match action {
             Action::Fence(op) => {
                 let result = self.gate_driver.apply(&op);
@@ -324,9 +341,9 @@ impl Executor {
             }
             Action::Start(id, operation) => self.start(id, operation),
             Action::DisableServices(groups) => {
-                groups
-                    .into_iter()
-                    .for_each(|group| self.outputs.lvs.disable(group));
+                for group in groups {
+                    self.outputs.lvs.disable(group);
+                }
                 kill_point("release", 3);
             }
             Action::WatchLinks(set) => self.netlink.watch_links(set),
@@ -353,7 +370,7 @@ impl Executor {
             }
             Action::Propose(command) => leases.propose(None, command),
             Action::Publish(instance, state) => {
-                drop(self.outputs.link_states.send((instance, state)))
+                self.outputs.link_states.send((instance, state)).ok();
             }
             Action::AllowRefresh(deadline) => self.netlink.set_lease_deadline(deadline),
             Action::Notify(event) => reports.send(&Report::Event(event)),
@@ -361,24 +378,28 @@ impl Executor {
             Action::SaveAddressLists(lists) => self
                 .address_list_file
                 .write(self.gate_driver.format_level(), &lists),
-            Action::SaveOffLan(verdicts) => drop(self.off_lan.send_replace(verdicts)),
-            Action::ReloadFinished(result) => drop(
-                self.reload_replies
-                    .pop_front()
-                    .map(|reply| reply.send(result)),
-            ),
-            Action::Stopped { remove_gate } => {
-                if let Some(reply) = self.stop_reply.take() {
-                    reply
-                        .send(if remove_gate {
-                            self.gate_driver.take_gate()
-                        } else {
-                            None
-                        })
-                        .ok();
+            Action::SaveOffLan(verdicts) => {
+                self.off_lan.send_replace(verdicts);
+            }
+            Action::ReloadFinished(result) => {
+                if let Some(reply) = self.reload_replies.pop_front() {
+                    reply.send(result).ok();
                 }
             }
+            Action::Stopped { remove_gate } => self.finish_stop(remove_gate),
         }
+    }
+
+    fn finish_stop(&mut self, remove_gate: bool) {
+        let Some(reply) = self.stop_reply.take() else {
+            return;
+        };
+        let gate = if remove_gate {
+            self.gate_driver.take_gate()
+        } else {
+            None
+        };
+        reply.send(gate).ok();
     }
 
     fn start(&mut self, id: OperationId, operation: Operation) {
@@ -395,7 +416,7 @@ impl Executor {
             }
             Operation::AddAddresses(..) => kill_point("claim", 1),
             Operation::OpenLink(interface, _) => {
-                drop(self.opening.insert(interface.name.clone(), id))
+                self.opening.insert(interface.name.clone(), id);
             }
             Operation::RemoveAddresses(_)
             | Operation::RefreshAddresses(..)
@@ -404,6 +425,7 @@ impl Executor {
             | Operation::CreateVmac { .. }
             | Operation::DeleteVmac(_) => {}
         }
+
         self.netlink.send(Request::Perform(id, operation));
     }
 
@@ -430,6 +452,7 @@ impl Executor {
                 self.packets.spawn_readers(&interface, sockets),
             );
         }
+
         if let Some(old) = self.transmitter.replace_sockets(interface, sockets) {
             tokio::spawn(async move {
                 old_readers.shutdown().await;
@@ -437,6 +460,10 @@ impl Executor {
             });
         }
     }
+}
+
+fn is_due(now: LeaseInstant, deadline: Option<LeaseInstant>) -> bool {
+    deadline.is_some_and(|deadline| now.reached(deadline))
 }
 
 fn deliver(director: &mut Director, tie_breaker: &mut TieBreakerDriver, packet: Event) {

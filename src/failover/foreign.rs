@@ -2,8 +2,8 @@
 
 use super::error::FailoverError;
 use crate::config::{Config, InstanceConfig};
-use crate::kernel::address::AssignedAddress;
-use crate::kernel::link;
+use crate::kernel::address::{Addresses, AssignedAddress};
+use crate::kernel::link::{self, Links};
 use crate::kernel::ownership::Origin;
 use crate::model::address::Vip;
 use hamesh_raft::command::{Family, Role};
@@ -20,13 +20,20 @@ pub async fn check_nothing_is_taken(old: &Config, new: &Config) -> Result<(), Fa
     if new.node.role != Role::Director || new.node.guard {
         return Ok(());
     }
-    let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
 
-    let known = BTreeSet::from_iter(local_instances(old).flat_map(InstanceConfig::macvlans));
-    for device in local_instances(new)
+    let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+    check_new_devices(old, new, &links).await?;
+    check_new_addresses(old, new, &addresses).await
+}
+
+async fn check_new_devices(old: &Config, new: &Config, links: &Links) -> Result<(), FailoverError> {
+    let known: BTreeSet<_> = local_instances(old)
         .flat_map(InstanceConfig::macvlans)
-        .filter(|device| !known.contains(device))
-    {
+        .collect();
+    for device in local_instances(new).flat_map(InstanceConfig::macvlans) {
+        if known.contains(&device) {
+            continue;
+        }
         if links
             .is_name_taken(device.name, device.parent, device.mac)
             .await?
@@ -34,16 +41,25 @@ pub async fn check_nothing_is_taken(old: &Config, new: &Config) -> Result<(), Fa
             return Err(FailoverError::DeviceTaken(device.name.to_owned()));
         }
     }
+    Ok(())
+}
 
-    let added = Vec::from_iter(&new.vips() - &old.vips());
+async fn check_new_addresses(
+    old: &Config,
+    new: &Config,
+    addresses: &Addresses,
+) -> Result<(), FailoverError> {
+    let added: Vec<_> = new.vips().difference(&old.vips()).copied().collect();
     if added.is_empty() {
         return Ok(());
     }
+
     for (index, AssignedAddress { vip, origin, .. }) in addresses.find_everywhere(&added).await? {
         // An error means that the device has just been deleted.
         let Ok(device) = if_indextoname(index) else {
             continue;
         };
+
         let device = device.to_string_lossy().into_owned();
         if origin == Origin::Foreign && !is_deliberate_copy(new, vip, &device) {
             return Err(FailoverError::AddressTaken {
@@ -85,21 +101,22 @@ pub(super) fn left_by_keepalived(
     sends_adverts: bool,
 ) -> Vec<Vip> {
     let scope = |address: IpAddr| {
-        (
-            Family::of(address),
-            matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()),
-        )
+        let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        (Family::of(address), is_link_local)
     };
+
     let (copies, others): (Vec<&AssignedAddress>, Vec<_>) = assigned
         .iter()
         .partition(|found| vips.contains(&found.vip.address));
-    let own_scopes = BTreeSet::from_iter(others.iter().map(|found| scope(found.vip.address)));
+    let own_scopes: BTreeSet<_> = others
+        .iter()
+        .map(|found| scope(found.vip.address))
+        .collect();
 
-    let permanent = copies
+    copies
         .into_iter()
         .filter(|found| found.lifetime.is_none())
-        .map(|found| found.vip);
-    permanent
+        .map(|found| found.vip)
         .filter(|vip| !sends_adverts || own_scopes.contains(&scope(vip.address)))
         .collect()
 }

@@ -52,12 +52,14 @@ struct MonitoredGate {
 
 impl GateDriver {
     pub(super) fn new(gate: Option<Gate>, record: RecordFile) -> io::Result<Self> {
-        let status = gate
-            .as_ref()
-            .map_or(GateStatus::Disabled, |gate| GateStatus::Enabled {
+        let status = match &gate {
+            Some(gate) => GateStatus::Enabled {
                 persistent: gate.is_persistent(),
                 fences_packet_sockets: gate.fences_packet_sockets(),
-            });
+            },
+            None => GateStatus::Disabled,
+        };
+
         Ok(Self {
             gate: gate.map(MonitoredGate::new).transpose()?,
             status,
@@ -109,7 +111,7 @@ impl GateDriver {
             }
             FenceOp::CloseAll => self.update(Gate::close)?,
             FenceOp::Amend { before, after } => {
-                self.update(|gate| gate.amend(before, &after.definitions))?
+                self.update(|gate| gate.amend(before, &after.definitions))?;
             }
             FenceOp::Configure(configs) => {
                 let configs: Vec<&Config> = configs.iter().map(AsRef::as_ref).collect();
@@ -132,9 +134,10 @@ impl GateDriver {
         &mut self,
         change: impl FnOnce(&mut Gate) -> Result<(), GateError>,
     ) -> Result<(), HostError> {
-        self.gate.as_mut().map_or(Ok(()), |monitored| {
-            change(&mut monitored.gate).map_err(HostError::new)
-        })
+        match &mut self.gate {
+            Some(monitored) => change(&mut monitored.gate).map_err(HostError::new),
+            None => Ok(()),
+        }
     }
 
     /// Before Linux 5.16 the gate does not see announcements, so the lease is checked here before
@@ -171,11 +174,13 @@ impl GateDriver {
         else {
             return std::future::pending().await;
         };
+
         let ruleset_event = async {
             let (monitor, descriptor) = ruleset.as_mut()?;
             descriptor.readable().await.ok()?.clear_ready();
             Some(monitor)
         };
+
         tokio::select! {
             Ok(mut ready) = clock_step.readable() => {
                 ready.clear_ready();
@@ -188,21 +193,27 @@ impl GateDriver {
                     *repair_at = repair(gate);
                 }
             }
-            () = sleep_until(repair_at.unwrap_or_else(Instant::now)), if repair_at.is_some() => *repair_at = repair(gate),
+            () = sleep_until(repair_at.unwrap_or_else(Instant::now)), if repair_at.is_some() => {
+                *repair_at = repair(gate);
+            }
         }
     }
 }
 
 impl MonitoredGate {
     fn new(gate: Gate) -> io::Result<Self> {
-        let subscribe = || {
+        let clock_step = register_descriptor(gate.wall_clock().try_clone_to_owned()?)?;
+        let ruleset = if gate.is_persistent() {
+            None
+        } else {
             let monitor = RulesetMonitor::new()?;
-            register_descriptor(monitor.as_fd().try_clone_to_owned()?)
-                .map(|descriptor| (monitor, descriptor))
+            let descriptor = register_descriptor(monitor.as_fd().try_clone_to_owned()?)?;
+            Some((monitor, descriptor))
         };
+
         Ok(Self {
-            clock_step: register_descriptor(gate.wall_clock().try_clone_to_owned()?)?,
-            ruleset: (!gate.is_persistent()).then(subscribe).transpose()?,
+            clock_step,
+            ruleset,
             // The ruleset may have changed before the subscription.
             repair_at: Some(Instant::now()),
             gate,
@@ -218,12 +229,13 @@ fn repair(gate: &mut Gate) -> Option<Instant> {
         Ok(false) => gate.repair(),
         Err(error) => Err(error),
     };
+
     match result {
         Ok(()) => {
-            tracing::warn!("gate restored after another process changed the nftables ruleset")
+            tracing::warn!("gate restored after another process changed the nftables ruleset");
         }
         Err(GateError::Late) => {
-            tracing::warn!("gate restored; it stays closed until the next renewal")
+            tracing::warn!("gate restored; it stays closed until the next renewal");
         }
         Err(error) => {
             tracing::error!(%error, "cannot restore the gate; retrying");
@@ -251,25 +263,11 @@ fn is_open(
 
 /// The interfaces, endpoints and marks that the gate needs in order to guard all of `configs`.
 pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
-    let guard_mode = configs.iter().any(|config| config.node.guard);
     let instances = || configs.iter().flat_map(|config| config.instances.values());
-    let interfaces: BTreeSet<_> = instances()
+    let vrrp_interfaces: BTreeSet<_> = instances()
         .filter(|instance| instance.uses_vrrp())
         .flat_map(InstanceConfig::required_interfaces)
         .collect();
-    let (mut service_marks, mut service_endpoints) = (BTreeSet::new(), BTreeSet::new());
-    for service in configs.iter().flat_map(|config| leased_services(config)) {
-        for key in &service.listen {
-            match *key {
-                ServiceKey::Mark(mark, _) => drop(service_marks.insert(mark.get())),
-                ServiceKey::Address(protocol, endpoint) if service.vip.is_none() => {
-                    service_endpoints.insert((protocol as u8, (endpoint.ip, endpoint.port).into()));
-                }
-                // The rules for its VIP cover this service.
-                ServiceKey::Address(..) => {}
-            }
-        }
-    }
     let virtual_macs = instances()
         .filter(|instance| instance.priority.is_some())
         .flat_map(|instance| {
@@ -278,17 +276,35 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
                 .into_iter()
                 .map(|device| (instance.definition(), device.name.to_owned()))
         });
+    let mesh_endpoints = configs
+        .iter()
+        .flat_map(|config| config.node.address.listen())
+        .flat_map(|mesh| [mesh, lease_address(mesh)]);
+
+    let mut service_marks = BTreeSet::new();
+    let mut service_endpoints = BTreeSet::new();
+    for service in configs.iter().flat_map(|config| leased_services(config)) {
+        for key in &service.listen {
+            match *key {
+                ServiceKey::Mark(mark, _) => {
+                    service_marks.insert(mark.get());
+                }
+                ServiceKey::Address(protocol, endpoint) if service.vip.is_none() => {
+                    service_endpoints.insert((protocol as u8, (endpoint.ip, endpoint.port).into()));
+                }
+                // The rules for its VIP cover this service.
+                ServiceKey::Address(..) => {}
+            }
+        }
+    }
+
     GateConfig {
-        mesh_endpoints: configs
-            .iter()
-            .flat_map(|config| config.node.address.listen())
-            .flat_map(|mesh| [mesh, lease_address(mesh)])
-            .collect(),
+        mesh_endpoints: mesh_endpoints.collect(),
         service_marks,
         service_endpoints,
-        vrrp_interfaces: interfaces.into_iter().map(str::to_owned).collect(),
+        vrrp_interfaces: vrrp_interfaces.into_iter().map(str::to_owned).collect(),
         virtual_macs: virtual_macs.collect(),
-        guard_mode,
+        guard_mode: configs.iter().any(|config| config.node.guard),
         exempt_addresses: exempt_addresses(instances()),
     }
 }
@@ -315,6 +331,7 @@ fn exempt_addresses<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> 
         };
         addresses.extend(instance.definition().addresses);
     }
+
     &exempt - &fenced
 }
 

@@ -50,12 +50,11 @@ pub async fn recover(
 ) -> Result<Recovered, FailoverError> {
     let (commands, command_receiver) = mpsc::unbounded_channel();
     let (link_state_sender, link_states) = mpsc::unbounded_channel();
-    let (interface_states, lease_peers, scan_requests) = (
-        watch::Sender::default(),
-        watch::Sender::default(),
-        Arc::default(),
-    );
+    let interface_states = watch::Sender::default();
+    let lease_peers = watch::Sender::default();
     let takeover = watch::Sender::default();
+    let scan_requests = Arc::default();
+
     let failover = Failover {
         takeover: takeover.subscribe(),
         commands,
@@ -75,18 +74,20 @@ pub async fn recover(
         scan_requests: Arc::clone(&scan_requests),
         takeover,
     };
-    let ((prepared_sender, prepared), (exit_sender, exit)) =
-        (oneshot::channel(), oneshot::channel());
+
+    let (prepared_sender, prepared) = oneshot::channel();
     let run = async move || {
         let host = match config.node.role {
             Role::Director => Some(prepare_host(&config, &outputs.lvs).await?),
             Role::Witness => None,
         };
+
         let (handles_sender, handles) = oneshot::channel();
         prepared_sender.send(handles_sender).ok();
         let Ok(handles) = handles.await else {
             return Ok(());
         };
+
         let executor = host
             .map(|host| Executor::new(host, config, mode, &handles, outputs))
             .transpose()?;
@@ -95,20 +96,8 @@ pub async fn recover(
             .await;
         Ok(())
     };
-    let thread = std::thread::Builder::new()
-        .name("lease".to_owned())
-        .spawn(move || {
-            privsep::enable_realtime(realtime::LEASE_THREAD_PRIORITY);
-            let runtime = Builder::new_current_thread()
-                .max_blocking_threads(1)
-                .enable_all()
-                .build()
-                .map_err(FailoverError::io("create a runtime"));
-            if let Err(error) = runtime.and_then(|runtime| runtime.block_on(run())) {
-                exit_sender.send(error).ok();
-            }
-        });
-    thread.map_err(FailoverError::io("start the lease thread"))?;
+    let exit = spawn_lease_thread(run)?;
+
     match prepared.await {
         Ok(handles) => Ok(Recovered {
             failover,
@@ -119,6 +108,31 @@ pub async fn recover(
         }),
         Err(_) => Err(exit.await.unwrap_or(FailoverError::Stopped)),
     }
+}
+
+/// Runs `run` with real-time priority on a runtime of its own. The receiver yields its error.
+fn spawn_lease_thread(
+    run: impl AsyncFnOnce() -> Result<(), FailoverError> + Send + 'static,
+) -> Result<oneshot::Receiver<FailoverError>, FailoverError> {
+    let (exit_sender, exit) = oneshot::channel();
+    let body = move || {
+        privsep::enable_realtime(realtime::LEASE_THREAD_PRIORITY);
+        let runtime = Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .enable_all()
+            .build()
+            .map_err(FailoverError::io("create a runtime"));
+
+        if let Err(error) = runtime.and_then(|runtime| runtime.block_on(run())) {
+            exit_sender.send(error).ok();
+        }
+    };
+
+    std::thread::Builder::new()
+        .name("lease".to_owned())
+        .spawn(body)
+        .map_err(FailoverError::io("start the lease thread"))?;
+    Ok(exit)
 }
 
 /// A lease thread that has prepared the host and is waiting for Raft to start.
@@ -142,7 +156,7 @@ impl Recovered {
         let failover = self.failover.clone();
         let scanner = Scanner::new(handles.node, handles.config.clone(), handles.gossip.clone());
         tokio::spawn(scanner.run(self.scan_requests, move |targets| {
-            failover.send_event(Event::ProbeTargets(targets))
+            failover.send_event(Event::ProbeTargets(targets));
         }));
         tokio::spawn(publish_link_states(
             handles.gossip.clone(),
@@ -152,10 +166,10 @@ impl Recovered {
             handles.gossip.clone(),
             self.failover.clone(),
         ));
+
         self.handles.send(handles).ok();
-        (self.failover, async move {
-            self.exit.await.unwrap_or(FailoverError::Stopped)
-        })
+        let exited = async move { self.exit.await.unwrap_or(FailoverError::Stopped) };
+        (self.failover, exited)
     }
 }
 
@@ -173,20 +187,25 @@ async fn publish_link_states(
 }
 
 async fn forward_peer_links(gossip: Gossip, failover: Failover) {
-    let (mut facts, mut parsed, mut forwarded) =
-        (gossip.facts(), BTreeMap::new(), PeerLinks::default());
+    let mut parsed = BTreeMap::new();
+    let mut forwarded = PeerLinks::default();
+    let mut facts = gossip.facts();
     facts.mark_changed();
+
     while facts.changed().await.is_ok() {
         let live = live_facts(&facts.borrow_and_update());
         if live == parsed {
             continue;
         }
+
         let started = Instant::now();
         let links = PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)));
         if links != forwarded {
             failover.send_event(Event::Peers(links.clone()));
         }
-        (parsed, forwarded) = (live, links);
+        parsed = live;
+        forwarded = links;
+
         // With a thousand instances, each pass costs milliseconds here and on the lease thread.
         sleep((started.elapsed() * PEER_LINKS_IDLE_RATIO).min(MAX_PEER_LINKS_PAUSE)).await;
     }
@@ -209,6 +228,13 @@ struct StatusCache {
     /// Whether `status` is the response to the latest request.
     answered: bool,
     status: Arc<FailoverStatus>,
+}
+
+impl StatusCache {
+    fn next_request_at(&self) -> Instant {
+        let instances = u32::try_from(self.status.director.instances.len()).unwrap_or(u32::MAX);
+        self.requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances
+    }
 }
 
 impl Failover {
@@ -235,25 +261,21 @@ impl Failover {
     /// Returns a snapshot and whether it is current. Concurrent callers share one.
     async fn refresh_status(&self) -> (Arc<FailoverStatus>, bool) {
         let called_at = Instant::now();
-        let StatusCache {
-            requested_at,
-            pending,
-            answered,
-            status,
-        } = &mut *self.status_cache.lock().await;
-        if *pending || *requested_at <= called_at {
-            let instances = u32::try_from(status.director.instances.len()).unwrap_or(u32::MAX);
-            sleep_until(
-                *requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances,
-            )
-            .await;
-            (*requested_at, *pending, *answered) = (Instant::now(), true, false);
+        let mut cache = self.status_cache.lock().await;
+        if cache.pending || cache.requested_at <= called_at {
+            sleep_until(cache.next_request_at()).await;
+            cache.requested_at = Instant::now();
+            cache.pending = true;
+            cache.answered = false;
+
             if let Ok(Ok(snapshot)) = timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
-                (*status, *answered) = (Arc::new(snapshot), true);
+                cache.status = Arc::new(snapshot);
+                cache.answered = true;
             }
-            *pending = false;
+            cache.pending = false;
         }
-        (status.clone(), *answered)
+
+        (cache.status.clone(), cache.answered)
     }
 
     /// Reports the combined result of an instance's trackers.
@@ -320,7 +342,10 @@ impl Failover {
             Err(elapsed) => Err(FailoverError::io("release the VIPs")(elapsed.into())),
         };
         if let Err(error) = result {
-            tracing::error!(%error, "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`");
+            tracing::error!(
+                %error,
+                "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`"
+            );
         }
     }
 

@@ -67,6 +67,7 @@ impl LeaseService {
             .decode_request(bytes, DATAGRAM_LIMIT)
             .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
             .ok()?;
+
         match message {
             Message::Renew(_) | Message::SessionQuery(_) => {
                 let reply = self.run_voter(*from, &message)?;
@@ -76,7 +77,7 @@ impl LeaseService {
                 self.run_grantor(grantor::Event::ReportReceived(*from, report));
             }
             Message::Relay(proposals) => {
-                self.run_grantor(grantor::Event::Relayed(*from, proposals))
+                self.run_grantor(grantor::Event::Relayed(*from, proposals));
             }
             Message::SessionReport(_)
             | Message::Ack(_)
@@ -93,9 +94,11 @@ impl LeaseService {
             let bytes = WIRE.encode(self.endpoint.format_level(*node), message);
             log_send_error(self.endpoint.send(*node, bytes.into()));
         }
-        recipients
-            .get(&self.cluster.node)
-            .and_then(|node| self.run_voter(*node, message))
+
+        if !recipients.contains(&self.cluster.node) {
+            return None;
+        }
+        self.run_voter(self.cluster.node, message)
     }
 
     fn run_voter(&self, from: NodeId, message: &Message) -> Option<Message> {
@@ -144,21 +147,18 @@ impl LeaseService {
             for action in actions {
                 match action {
                     grantor::Action::Propose(leadership, command) => {
-                        self.propose(Some(leadership), command)
+                        self.propose(Some(leadership), command);
                     }
                     grantor::Action::SendQuery(voters, query) => {
-                        if let Some(Message::SessionReport(report)) =
-                            self.send(&voters, &Message::SessionQuery(query))
-                        {
-                            events.push_back(grantor::Event::ReportReceived(
-                                self.cluster.node,
-                                report,
-                            ));
+                        let own_reply = self.send(&voters, &Message::SessionQuery(query));
+                        if let Some(Message::SessionReport(report)) = own_reply {
+                            events.push_back(grantor::Event::ReportReceived(self.node(), report));
                         }
                     }
                 }
             }
         }
+
         self.grantor_deadline = lock(&self.cluster.grantor).next_deadline(LeaseInstant::now());
     }
 
@@ -167,9 +167,8 @@ impl LeaseService {
     }
 
     pub(super) fn poll_timer(&mut self, now: LeaseInstant) {
-        if self
-            .grantor_deadline
-            .is_some_and(|deadline| now.reached(deadline))
+        if let Some(deadline) = self.grantor_deadline
+            && now.reached(deadline)
         {
             let activities = lock(&self.cluster.voter).activities(LeaseInstant::now());
             self.run_grantor(grantor::Event::Tick(activities));

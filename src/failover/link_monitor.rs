@@ -26,76 +26,143 @@ pub(super) async fn run(
     mut watched: watch::Receiver<LinkWatchSet>,
     report: impl Fn(String, Option<Link>),
 ) {
-    let mut debounce = Debounce::default();
-    // The last reported index of each interface, or `None` if it was reported as missing.
-    let mut indices: BTreeMap<String, Option<u32>> = BTreeMap::new();
-    // The interfaces to look up, or `None` for all.
-    let mut affected: Option<BTreeSet<String>> = None;
+    let mut tracker = LinkTracker {
+        links,
+        debounce: Debounce::default(),
+        indices: BTreeMap::new(),
+        report,
+    };
+    let mut affected = Affected::All;
+
     loop {
-        let LinkWatchSet {
-            names,
-            vips,
-            delays,
-        } = watched.borrow().clone();
-        let (vips, mut failed) = (Vec::from_iter(vips), false);
-        debounce = Debounce::new(&delays).with_state_of(debounce);
-        indices.retain(|name, _| names.contains(name));
-        for name in affected.unwrap_or(names) {
-            match links.get(&name, &vips).await {
-                Ok(Some(link)) => {
-                    indices.insert(name.clone(), Some(link.interface.index));
-                    let up = debounce.update(LeaseInstant::now(), &name, link.up);
-                    report(name, Some(Link { up, ..link }));
-                }
-                Ok(None) => {
-                    if indices.insert(name.clone(), None) != Some(None) {
-                        tracing::warn!(interface = name, "interface does not exist");
-                    }
-                    debounce.remove(&name);
-                    report(name, None);
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "interface lookup failed; retrying");
-                    failed = true;
-                }
-            }
-        }
-        let debounce_ends = debounce
-            .next_deadline()
-            .map(|deadline| LeaseInstant::now().until(deadline));
-        let timeout = debounce_ends
-            .into_iter()
-            .chain(failed.then_some(RETRY_INTERVAL))
-            .min();
+        let set = watched.borrow().clone();
+        let failed = tracker.look_up(set, affected).await.is_err();
+
+        let timeout = tracker.timeout(failed);
         let first = tokio::select! {
             biased;
             changed = watched.changed() => changed.ok().map(|()| LinkChange::Overrun),
-            () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => Some(LinkChange::Overrun),
+            () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
+                Some(LinkChange::Overrun)
+            }
             change = monitor.next() => change,
         };
         let Some(first) = first else {
             return tracing::debug!("link monitor stopped");
         };
+
         sleep(EVENT_BATCH_WINDOW).await;
-        let changes: Vec<_> =
-            std::iter::successors(Some(first), |_| monitor.next().now_or_never()?).collect();
-        let was_removed = |index| changes.contains(&LinkChange::Removed(index));
-        for (name, _) in indices.extract_if(.., |_, index| index.is_some_and(was_removed)) {
-            debounce.remove(&name);
-            report(name, None);
+        let mut changes = vec![first];
+        while let Some(change) = monitor.next().now_or_never().flatten() {
+            changes.push(change);
         }
-        // Only an address change on a known interface is certain not to affect the others.
-        let interface_of = |change: &LinkChange| {
-            indices
-                .iter()
-                .find(|(_, index)| index.map(LinkChange::Address) == Some(*change))
-                .map(|(name, _)| name.clone())
-        };
+
+        tracker.report_removals(&changes);
         affected = if failed {
-            None
+            Affected::All
         } else {
-            changes.iter().map(interface_of).collect()
+            tracker.affected_by(&changes)
         };
+    }
+}
+
+/// The interfaces to look up.
+enum Affected {
+    All,
+    Only(BTreeSet<String>),
+}
+
+/// The cause has been logged.
+struct LookupFailed;
+
+struct LinkTracker<F> {
+    links: Links,
+    debounce: Debounce,
+    /// The last reported index of each interface, or `None` if it was reported as missing.
+    indices: BTreeMap<String, Option<u32>>,
+    report: F,
+}
+
+impl<F: Fn(String, Option<Link>)> LinkTracker<F> {
+    /// Reports the `affected` interfaces of `set`, and continues after a failure.
+    async fn look_up(&mut self, set: LinkWatchSet, affected: Affected) -> Result<(), LookupFailed> {
+        self.debounce =
+            Debounce::new(&set.delays).with_state_of(std::mem::take(&mut self.debounce));
+        self.indices.retain(|name, _| set.names.contains(name));
+
+        let vips: Vec<_> = set.vips.into_iter().collect();
+        let names = match affected {
+            Affected::All => set.names,
+            Affected::Only(names) => names,
+        };
+
+        let mut result = Ok(());
+        for name in names {
+            match self.links.get(&name, &vips).await {
+                Ok(Some(link)) => self.report_present(name, link),
+                Ok(None) => self.report_missing(name),
+                Err(error) => {
+                    tracing::warn!(%error, "interface lookup failed; retrying");
+                    result = Err(LookupFailed);
+                }
+            }
+        }
+        result
+    }
+
+    fn report_present(&mut self, name: String, link: Link) {
+        self.indices
+            .insert(name.clone(), Some(link.interface.index));
+        let up = self.debounce.update(LeaseInstant::now(), &name, link.up);
+        (self.report)(name, Some(Link { up, ..link }));
+    }
+
+    fn report_missing(&mut self, name: String) {
+        let was_missing = self.indices.get(&name).is_some_and(Option::is_none);
+        if !was_missing {
+            tracing::warn!(interface = name, "interface does not exist");
+        }
+
+        self.indices.insert(name.clone(), None);
+        self.debounce.remove(&name);
+        (self.report)(name, None);
+    }
+
+    fn report_removals(&mut self, changes: &[LinkChange]) {
+        let was_removed = |index| changes.contains(&LinkChange::Removed(index));
+        for (name, _) in self
+            .indices
+            .extract_if(.., |_, index| index.is_some_and(was_removed))
+        {
+            self.debounce.remove(&name);
+            (self.report)(name, None);
+        }
+    }
+
+    /// The time until all interfaces are looked up again, even without a notification.
+    fn timeout(&self, failed: bool) -> Option<Duration> {
+        let debounce = self
+            .debounce
+            .next_deadline()
+            .map(|deadline| LeaseInstant::now().until(deadline));
+        let retry = failed.then_some(RETRY_INTERVAL);
+        debounce.into_iter().chain(retry).min()
+    }
+
+    /// Only an address change on a known interface is certain not to affect the others.
+    fn affected_by(&self, changes: &[LinkChange]) -> Affected {
+        let mut names = BTreeSet::new();
+        for change in changes {
+            let known = self
+                .indices
+                .iter()
+                .find(|(_, index)| index.map(LinkChange::Address) == Some(*change));
+            let Some((name, _)) = known else {
+                return Affected::All;
+            };
+            names.insert(name.clone());
+        }
+        Affected::Only(names)
     }
 }
 
@@ -117,9 +184,9 @@ mod tests {
             (LinkMonitor::start().unwrap(), mpsc::unbounded_channel());
         tokio::spawn(async move {
             run(monitor, links, watched.subscribe(), move |_, link| {
-                drop(sender.send(link))
+                drop(sender.send(link));
             })
-            .await
+            .await;
         });
         reports
     }

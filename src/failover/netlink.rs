@@ -53,6 +53,7 @@ impl Netlink {
     ) -> io::Result<Self> {
         let lease_runtime = Handle::current();
         let (ready, started) = std::sync::mpsc::channel();
+
         kernel::thread::spawn("netlink", move || async move {
             privsep::enable_realtime(realtime::NETLINK_THREAD_PRIORITY);
             let run = async {
@@ -60,17 +61,12 @@ impl Netlink {
                 let watched = handle.watched.subscribe();
                 let report = move |name: String, link: Option<Link>| {
                     let up = link.as_ref().is_some_and(|link| link.up);
-                    interface_states.send_if_modified(|states| {
-                        let changed = states.insert(name.clone(), up) != Some(up);
-                        if states.len() > watched.borrow().names.len() {
-                            states.retain(|name, _| watched.borrow().names.contains(name));
-                        }
-                        changed
-                    });
+                    publish_state(&interface_states, &watched, &name, up);
                     responses
                         .send(Response::Event(Event::Link(name, link)))
                         .ok();
                 };
+
                 // A netlink socket supports one dump at a time, so the monitor has its own.
                 let (links, _) = link::connect()?;
                 tokio::spawn(link_monitor::run(
@@ -79,6 +75,7 @@ impl Netlink {
                     handle.watched.subscribe(),
                     report,
                 ));
+
                 ready.send(Ok(handle)).ok();
                 worker.run().await;
                 io::Result::Ok(())
@@ -87,6 +84,7 @@ impl Netlink {
                 ready.send(Err(error)).ok();
             }
         })?;
+
         started.recv().map_err(io::Error::other)?
     }
 
@@ -103,6 +101,22 @@ impl Netlink {
     pub(super) fn set_lease_deadline(&self, deadline: LeaseInstant) {
         self.lease_deadline.send_replace(deadline);
     }
+}
+
+/// Sets the state of the interface `name`, and forgets the interfaces that are no longer watched.
+fn publish_state(
+    states: &watch::Sender<BTreeMap<String, bool>>,
+    watched: &watch::Receiver<LinkWatchSet>,
+    name: &str,
+    up: bool,
+) {
+    states.send_if_modified(|states| {
+        let previous = states.insert(name.to_owned(), up);
+        if states.len() > watched.borrow().names.len() {
+            states.retain(|name, _| watched.borrow().names.contains(name));
+        }
+        previous != Some(up)
+    });
 }
 
 struct Worker {
@@ -124,61 +138,62 @@ impl Worker {
         lease_runtime: Handle,
         responses: mpsc::UnboundedSender<Response>,
     ) -> io::Result<(Netlink, Self)> {
-        let ((links, addresses), (sender, requests)) =
-            (link::connect()?, mpsc::unbounded_channel());
+        let (links, addresses) = link::connect()?;
+        let (sender, requests) = mpsc::unbounded_channel();
+
         let handle = Netlink {
             requests: sender,
             watched: watch::Sender::default(),
             lease_deadline: watch::Sender::default(),
         };
-        let (lease_deadline, refresh) = (handle.lease_deadline.subscribe(), Refresh::default());
-        let rejected = BTreeSet::new();
         let worker = Self {
             requests,
             responses,
-            lease_deadline,
+            lease_deadline: handle.lease_deadline.subscribe(),
             lease_runtime,
             guard_mode,
             links,
             addresses,
-            refresh,
-            rejected,
+            refresh: Refresh::default(),
+            rejected: BTreeSet::new(),
         };
         Ok((handle, worker))
     }
 
     async fn run(mut self) {
         loop {
-            if self.requests.is_empty()
-                && let Some(placement) = self.refresh.remaining.pop()
-            {
-                if self.is_lease_valid()
-                    && let Err(error) = self
-                        .refresh_addresses(&placement, self.refresh.lifetime)
-                        .await
+            while self.requests.is_empty() {
+                let Some(placement) = self.refresh.remaining.pop() else {
+                    break;
+                };
+                if !self.is_lease_valid() {
+                    continue;
+                }
+                if let Err(error) = self
+                    .refresh_addresses(&placement, self.refresh.lifetime)
+                    .await
                 {
                     tracing::error!(%error, "address refresh failed");
                 }
-                continue;
             }
+
             match self.requests.recv().await {
                 Some(Request::Perform(id, operation)) => {
                     let result = self.perform(id, operation).await.map_err(HostError::new);
-                    self.responses
-                        .send(Response::Event(Event::Completed(id, result)))
-                        .ok();
+                    self.send_event(Event::Completed(id, result));
                 }
-                Some(Request::VerifyConflict(suspect))
-                    if !is_local_mac(suspect.mac).unwrap_or(false) =>
-                {
-                    self.responses
-                        .send(Response::Event(Event::Conflict(suspect)))
-                        .ok();
+                Some(Request::VerifyConflict(suspect)) => {
+                    if !is_local_mac(suspect.mac).unwrap_or(false) {
+                        self.send_event(Event::Conflict(suspect));
+                    }
                 }
-                Some(Request::VerifyConflict(_)) => {}
                 None => return,
             }
         }
+    }
+
+    fn send_event(&self, event: Event) {
+        self.responses.send(Response::Event(event)).ok();
     }
 
     fn is_lease_valid(&self) -> bool {
@@ -196,23 +211,9 @@ impl Worker {
                 added.inspect_err(|error| tracing::warn!(%error, "addresses not added"))?;
                 self.add_routes(&set).await;
             }
-            Operation::RemoveAddresses(set) => {
-                let mut result = Ok(());
-                for routing in &set.routing {
-                    result = result.and(Routes::new(self.links.clone()).remove(routing).await);
-                }
-                for placement in &set.placements {
-                    self.refresh.exclude(placement);
-                    result = result.and(
-                        self.addresses
-                            .remove(&placement.interface, &placement.vips)
-                            .await,
-                    );
-                }
-                result?;
-            }
+            Operation::RemoveAddresses(set) => self.remove_addresses(&set).await?,
             Operation::RefreshAddresses(placements, lifetime) => {
-                self.refresh.restart(placements, lifetime)
+                self.refresh.restart(placements, lifetime);
             }
             Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
             Operation::RestoreAddresses(set, lifetime) => {
@@ -226,16 +227,17 @@ impl Worker {
             Operation::SetLocalRoutes(addresses) => {
                 Routes::new(self.links.clone())
                     .set_local(&addresses)
-                    .await?
+                    .await?;
             }
             Operation::CreateVmac { name, parent, mac } => {
-                drop(self.links.ensure_macvlan(&name, &parent, mac).await?)
+                self.links.ensure_macvlan(&name, &parent, mac).await?;
             }
             Operation::DeleteVmac(name) => self.links.remove(&name).await?,
             Operation::OpenLink(interface, spec) => {
                 if spec.vmac.is_some() {
                     self.links.set_up(&interface).await?;
                 }
+
                 let _runtime = self.lease_runtime.enter();
                 let sockets = LinkSockets::open(&interface, &spec, self.guard_mode)?;
                 self.responses
@@ -250,6 +252,25 @@ impl Worker {
         Ok(())
     }
 
+    /// Attempts every removal, and returns the first failure.
+    async fn remove_addresses(&mut self, set: &AddressSet) -> Result<(), KernelError> {
+        let mut result = Ok(());
+        for routing in &set.routing {
+            let removed = Routes::new(self.links.clone()).remove(routing).await;
+            result = result.and(removed);
+        }
+
+        for placement in &set.placements {
+            self.refresh.exclude(placement);
+            let removed = self
+                .addresses
+                .remove(&placement.interface, &placement.vips)
+                .await;
+            result = result.and(removed);
+        }
+        result
+    }
+
     /// Reports rejected addresses with an event, and fails for them only if none is left.
     async fn add_addresses(
         &mut self,
@@ -261,15 +282,15 @@ impl Worker {
             rejections.extend(self.addresses.set(interface, vips, lifetime).await?);
         }
 
-        let addresses = Vec::from_iter(
-            placements
-                .iter()
-                .flat_map(|placement| &placement.vips)
-                .map(|vip| vip.address),
-        );
+        let addresses: Vec<_> = placements
+            .iter()
+            .flat_map(|placement| &placement.vips)
+            .map(|vip| vip.address)
+            .collect();
         if rejections.len() == addresses.len() {
             return rejections.pop().map_or(Ok(()), |(_, error)| Err(error));
         }
+
         // The director forgets earlier rejections at each claim.
         for (address, _) in &rejections {
             self.rejected.remove(address);
@@ -297,7 +318,7 @@ impl Worker {
         attempted: impl IntoIterator<Item = IpAddr>,
         rejections: Vec<(IpAddr, KernelError)>,
     ) {
-        let mut rejections = BTreeMap::from_iter(rejections);
+        let mut rejections: BTreeMap<_, _> = rejections.into_iter().collect();
         let mut changes = BTreeMap::new();
         for address in attempted {
             let error = rejections.remove(&address);
@@ -310,10 +331,9 @@ impl Worker {
                 changes.insert(address, error.map(HostError::new));
             }
         }
+
         if !changes.is_empty() {
-            self.responses
-                .send(Response::Event(Event::Rejections(changes)))
-                .ok();
+            self.send_event(Event::Rejections(changes));
         }
     }
 
@@ -327,14 +347,11 @@ impl Worker {
         }
     }
 
-    async fn restore(
-        &self,
-        Placement {
+    async fn restore(&self, placement: Placement, lifetime: Duration) -> Result<(), KernelError> {
+        let Placement {
             interface,
             mut vips,
-        }: Placement,
-        lifetime: Duration,
-    ) -> Result<(), KernelError> {
+        } = placement;
         let assigned: BTreeSet<_> = self
             .addresses
             .list(&interface)
@@ -345,10 +362,17 @@ impl Worker {
         vips.retain(|vip| {
             !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address)
         });
+
         let Some(first) = vips.first() else {
             return Ok(());
         };
-        tracing::warn!(interface = interface.name, count = vips.len(), %first, "restoring deleted addresses");
+
+        tracing::warn!(
+            interface = interface.name,
+            count = vips.len(),
+            %first,
+            "restoring deleted addresses"
+        );
         self.addresses
             .set(&interface, &vips, lifetime)
             .await
@@ -367,25 +391,24 @@ struct Refresh {
 impl Refresh {
     /// Continues where an unfinished refresh stopped, so that the last addresses cannot starve.
     fn restart(&mut self, mut placements: Vec<Placement>, lifetime: Duration) {
-        if let Some(next) = placements
+        let next = self.remaining.last();
+        if let Some(index) = placements
             .iter()
-            .position(|placement| Some(placement) == self.remaining.last())
+            .position(|placement| Some(placement) == next)
         {
-            placements.rotate_left(next + 1);
+            placements.rotate_left(index + 1);
         }
-        *self = Self {
-            remaining: placements,
-            lifetime,
-        };
+
+        self.remaining = placements;
+        self.lifetime = lifetime;
     }
 
     /// Keeps the refresh from adding addresses again after their removal.
     fn exclude(&mut self, removed: &Placement) {
-        for placement in self
-            .remaining
-            .iter_mut()
-            .filter(|placement| placement.interface == removed.interface)
-        {
+        for placement in &mut self.remaining {
+            if placement.interface != removed.interface {
+                continue;
+            }
             placement
                 .vips
                 .retain(|vip| !removed.vips.iter().any(|other| other.is_same_address(vip)));

@@ -9,7 +9,7 @@ use crate::kernel::neighbour::NeighbourTables;
 use crate::model::InstanceName;
 use crate::model::address::Mac;
 use crate::vrrp::reachability::ProbeTargets;
-use hamesh_gossip::Gossip;
+use hamesh_gossip::{Facts, Gossip};
 use hamesh_raft::command::{Family, NodeId, Role};
 use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
@@ -65,11 +65,11 @@ impl Scanner {
         let mut failing = false;
         loop {
             let result = self.scan().await.map(&report);
-            if !std::mem::replace(&mut failing, result.is_err())
-                && let Err(error) = result
-            {
+            if !failing && let Err(error) = &result {
                 tracing::warn!(%error, "cannot list LAN hosts to probe; retrying");
             }
+            failing = result.is_err();
+
             sleep(MIN_SCAN_INTERVAL).await;
             timeout(IDLE_SCAN_INTERVAL, requests.notified()).await.ok();
         }
@@ -77,133 +77,163 @@ impl Scanner {
 
     async fn scan(&mut self) -> Result<BTreeMap<LanId, ProbeTargets>, FailoverError> {
         let config = self.config.borrow().clone();
+        let vips = config.vips();
         let own = spawn_blocking(own_addresses)
             .await
             .map_err(io::Error::from)
-            .flatten();
-        let (vips, own) = (
-            config.vips(),
-            own.map_err(FailoverError::io("list the host's addresses"))?,
-        );
-        let addresses = interleave(
-            &[own.iter().map(|own| own.address).collect()],
-            MAX_SHARED,
-            |own| !vips.contains(own),
-        );
+            .flatten()
+            .map_err(FailoverError::io("list the host's addresses"))?;
+
+        let addresses = own.iter().map(|own| own.address).collect();
+        let addresses = interleave(&[addresses], MAX_SHARED, |own| !vips.contains(own));
         self.gossip
             .set_fact(ADDRESSES_KEY, serde_json::json!(addresses).to_string());
         if config.node.role == Role::Witness {
             return Ok(BTreeMap::new());
         }
-        let tables =
-            NeighbourTables::read(&link::connect().map_err(FailoverError::netlink)?.0).await?;
+
+        let (links, _) = link::connect().map_err(FailoverError::netlink)?;
+        let tables = NeighbourTables::read(&links).await?;
         self.uplinks
             .retain(|port| tables.devices.contains_key(port));
+        let peers = PeerFacts::read(&self.gossip, self.node);
 
-        // Unreachable nodes are included: the last list from a holder that has lost the mesh is
-        // still useful.
-        let mut peers = self.gossip.facts().borrow().clone();
-        peers.remove(&self.node);
-        let values = |key: &str| -> Vec<&Arc<str>> {
-            peers
-                .values()
-                .filter_map(|peer| peer.values.get(key))
-                .collect()
-        };
-        let peer_hosts: Vec<SharedHosts> = values(HOSTS_KEY)
-            .into_iter()
-            .filter_map(|json| parse(json))
-            .collect();
-        let peer_addresses: Vec<Vec<IpAddr>> = values(ADDRESSES_KEY)
-            .into_iter()
-            .filter_map(|json| parse(json))
-            .collect();
-
-        let mut instances_by_lan: BTreeMap<LanId, Vec<&InstanceName>> = BTreeMap::new();
-        for (name, instance) in config
-            .instances
-            .iter()
-            .filter(|(_, instance)| instance.priority.is_some())
-        {
-            instances_by_lan
-                .entry((instance.interface.clone(), instance.family))
-                .or_default()
-                .push(name);
-        }
-        let (mut shared, mut targets) = (SharedHosts::new(), BTreeMap::new());
-        for ((interface, family), instances) in instances_by_lan {
-            let device = tables
-                .devices
-                .iter()
-                .find(|(_, device)| device.name == interface);
-            let Some((&index, _)) =
-                device.filter(|(_, device)| device.uses_arp && device.mac.is_some())
-            else {
+        let mut shared = SharedHosts::new();
+        let mut targets = BTreeMap::new();
+        for (lan, instances) in instances_by_lan(&config) {
+            let (interface, family) = &lan;
+            let Some(index) = find_arp_device(&tables, interface) else {
                 continue;
             };
-            let keys = Vec::from_iter(
-                instances
-                    .iter()
-                    .map(|name| format!("{}{name}", PeerLinkState::KEY_PREFIX)),
-            );
-            let states = peers
-                .values()
-                .filter_map(|peer| keys.iter().find_map(|key| peer.values.get(key)));
-            let director_macs = states
-                .filter_map(|json| parse::<PeerLinkState>(json)?.mac)
-                .collect();
-            let local_macs = local_macs(&tables, index, &director_macs, &mut self.uplinks);
-            let usable = |host: &IpAddr| {
-                Family::of(*host) == family
-                    && !vips.contains(host)
-                    && own.iter().all(|own| own.address != *host)
-            };
-            let gateways = tables
-                .gateways
-                .iter()
-                .filter(|(device, _)| *device == interface)
-                .map(|(_, gateway)| *gateway);
-            let neighbours = neighbours(&tables, index, &(&local_macs | &director_macs));
-            let known = interleave(&[gateways.collect(), neighbours], MAX_SHARED, usable);
-            shared.extend(
-                instances
-                    .first()
-                    .map(|&instance| (instance.clone(), known.clone())),
-            );
 
-            let same_lan = |name: &InstanceName| {
-                config
-                    .instances
-                    .get(name)
-                    .is_some_and(|other| other.interface == interface && other.family == family)
+            let director_macs = peers.director_macs(&instances);
+            let local_macs = local_macs(&tables, index, &director_macs, &mut self.uplinks);
+            let is_usable = |host: &IpAddr| {
+                let is_own = own.iter().any(|own| own.address == *host);
+                Family::of(*host) == *family && !vips.contains(host) && !is_own
             };
-            let on_link = |host: &IpAddr| {
-                own.iter()
-                    .any(|own| own.interface == interface && own.subnet.contains(host))
-            };
+
+            let neighbours = neighbours(&tables, index, &(&local_macs | &director_macs));
+            let known = interleave(
+                &[gateways(&tables, interface), neighbours],
+                MAX_SHARED,
+                is_usable,
+            );
+            if let Some(&instance) = instances.first() {
+                shared.insert(instance.clone(), known.clone());
+            }
+
             let mut lists = vec![known];
-            lists.extend(
-                peer_hosts
-                    .iter()
-                    .flatten()
-                    .filter(|(name, _)| same_lan(name))
-                    .map(|(_, list)| list.clone()),
-            );
-            lists.push(
-                peer_addresses
-                    .iter()
-                    .flatten()
-                    .copied()
-                    .filter(on_link)
-                    .collect(),
-            );
-            let hosts = interleave(&lists, MAX_TARGETS, usable);
-            targets.insert((interface, family), ProbeTargets { hosts, local_macs });
+            lists.extend(peers.host_lists(&config, &lan));
+            lists.push(peers.addresses_on(interface, &own));
+            let hosts = interleave(&lists, MAX_TARGETS, is_usable);
+            targets.insert(lan, ProbeTargets { hosts, local_macs });
         }
+
         self.gossip
             .set_fact(HOSTS_KEY, serde_json::json!(shared).to_string());
         Ok(targets)
     }
+}
+
+/// The gossip values of the other nodes.
+///
+/// Unreachable nodes are included: the last list from a holder that has lost the mesh is still
+/// useful.
+struct PeerFacts {
+    values: Vec<Arc<Facts>>,
+    hosts: Vec<SharedHosts>,
+    addresses: Vec<IpAddr>,
+}
+
+impl PeerFacts {
+    fn read(gossip: &Gossip, local: NodeId) -> Self {
+        let mut peers = gossip.facts().borrow().clone();
+        peers.remove(&local);
+
+        let mut facts = Self {
+            values: Vec::new(),
+            hosts: Vec::new(),
+            addresses: Vec::new(),
+        };
+        for peer in peers.into_values() {
+            if let Some(hosts) = peer.values.get(HOSTS_KEY).and_then(|json| parse(json)) {
+                facts.hosts.push(hosts);
+            }
+            if let Some(mut addresses) = peer.values.get(ADDRESSES_KEY).and_then(|json| parse(json))
+            {
+                facts.addresses.append(&mut addresses);
+            }
+            facts.values.push(peer.values);
+        }
+        facts
+    }
+
+    /// The MACs of the other directors on the LAN of `instances`.
+    fn director_macs(&self, instances: &[&InstanceName]) -> BTreeSet<Mac> {
+        let keys: Vec<_> = instances
+            .iter()
+            .map(|name| format!("{}{name}", PeerLinkState::KEY_PREFIX))
+            .collect();
+        self.values
+            .iter()
+            .filter_map(|values| keys.iter().find_map(|key| values.get(key)))
+            .filter_map(|json| parse::<PeerLinkState>(json)?.mac)
+            .collect()
+    }
+
+    /// The lists of hosts that the other directors know on a LAN.
+    fn host_lists(&self, config: &Config, (interface, family): &LanId) -> Vec<Vec<IpAddr>> {
+        let mut lists = Vec::new();
+        for (name, list) in self.hosts.iter().flatten() {
+            if let Some(instance) = config.instances.get(name)
+                && instance.interface == *interface
+                && instance.family == *family
+            {
+                lists.push(list.clone());
+            }
+        }
+        lists
+    }
+
+    /// The addresses of the other nodes that are in a subnet of `interface`.
+    fn addresses_on(&self, interface: &str, own: &[OwnAddress]) -> Vec<IpAddr> {
+        let is_on_link = |host: &IpAddr| {
+            own.iter()
+                .any(|own| own.interface == interface && own.subnet.contains(host))
+        };
+        self.addresses.iter().copied().filter(is_on_link).collect()
+    }
+}
+
+/// The instances that this node can hold.
+fn instances_by_lan(config: &Config) -> BTreeMap<LanId, Vec<&InstanceName>> {
+    let mut lans: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (name, instance) in &config.instances {
+        if instance.priority.is_some() {
+            let lan = (instance.interface.clone(), instance.family);
+            lans.entry(lan).or_default().push(name);
+        }
+    }
+    lans
+}
+
+/// Returns the index of `interface`, unless it is missing or cannot send probes.
+fn find_arp_device(tables: &NeighbourTables, interface: &str) -> Option<u32> {
+    let (index, device) = tables
+        .devices
+        .iter()
+        .find(|(_, device)| device.name == interface)?;
+    (device.uses_arp && device.mac.is_some()).then_some(*index)
+}
+
+fn gateways(tables: &NeighbourTables, interface: &str) -> Vec<IpAddr> {
+    tables
+        .gateways
+        .iter()
+        .filter(|(device, _)| device == interface)
+        .map(|(_, gateway)| *gateway)
+        .collect()
 }
 
 fn parse<T: serde::de::DeserializeOwned>(json: &str) -> Option<T> {
@@ -223,11 +253,17 @@ fn interleave(
             .iter()
             .filter_map(move |list| list.get(position).copied())
     });
-    let mut seen = BTreeSet::new();
-    hosts
-        .filter(|host| seen.insert(*host) && usable(host))
-        .take(limit)
-        .collect()
+
+    let mut selected = Vec::new();
+    for host in hosts {
+        if selected.len() == limit {
+            break;
+        }
+        if !selected.contains(&host) && usable(&host) {
+            selected.push(host);
+        }
+    }
+    selected
 }
 
 /// The neighbours of `interface` and of its virtual MAC devices, with the most likely to reply
@@ -237,19 +273,18 @@ fn neighbours(tables: &NeighbourTables, interface: u32, excluded: &BTreeSet<Mac>
         let device = tables.devices.get(&index);
         device.is_some_and(|device| device.is_macvlan && device.parent == Some(interface))
     };
-    let entries = tables
+    let mut entries: Vec<_> = tables
         .neighbours
         .iter()
-        .filter(|entry| entry.device == interface || is_virtual_mac(entry.device));
-    let mut entries: Vec<_> = entries
+        .filter(|entry| entry.device == interface || is_virtual_mac(entry.device))
         .filter(|entry| !excluded.contains(&entry.mac))
         .collect();
+
     // Reachable entries sort by address, which keeps the gossiped list stable.
     entries.sort_by_key(|entry| {
-        (
-            (!entry.reachable).then(|| (entry.address.is_some_and(is_link_local), entry.age)),
-            entry.address,
-        )
+        let staleness =
+            (!entry.reachable).then(|| (entry.address.is_some_and(is_link_local), entry.age));
+        (staleness, entry.address)
     });
     entries
         .into_iter()
@@ -278,12 +313,13 @@ fn local_macs(
             .get(&entry.device)
             .is_some_and(|port| port.is_virtual_port && port.bridge == Some(bridge))
     });
-    uplinks.extend(
-        entries
-            .clone()
-            .filter(|entry| director_macs.contains(&entry.mac))
-            .map(|entry| entry.device),
-    );
+
+    for entry in entries.clone() {
+        if director_macs.contains(&entry.mac) {
+            uplinks.insert(entry.device);
+        }
+    }
+
     let guests = entries
         .filter(|entry| !uplinks.contains(&entry.device))
         .map(|entry| entry.mac);
@@ -303,28 +339,26 @@ struct OwnAddress {
 
 /// Omits loopback and link-local addresses, which do not identify a LAN.
 fn own_addresses() -> io::Result<Vec<OwnAddress>> {
-    let ip = |address: SockaddrStorage| {
-        let ipv4 = address
-            .as_sockaddr_in()
-            .map(|address| IpAddr::V4(address.ip()));
-        ipv4.or_else(|| {
-            address
-                .as_sockaddr_in6()
-                .map(|address| IpAddr::V6(address.ip()))
-        })
-    };
     let addresses = getifaddrs()?.filter_map(|entry| {
-        let address = ip(entry.address?)?;
-        let subnet = IpNet::with_netmask(address, ip(entry.netmask?)?).ok()?;
+        let address = ip_address(entry.address?)?;
+        let subnet = IpNet::with_netmask(address, ip_address(entry.netmask?)?).ok()?;
         Some(OwnAddress {
             interface: entry.interface_name,
             address,
             subnet,
         })
     });
+
     Ok(addresses
         .filter(|own| !own.address.is_loopback() && !is_link_local(own.address))
         .collect())
+}
+
+fn ip_address(address: SockaddrStorage) -> Option<IpAddr> {
+    match address.as_sockaddr_in() {
+        Some(ipv4) => Some(ipv4.ip().into()),
+        None => Some(address.as_sockaddr_in6()?.ip().into()),
+    }
 }
 
 fn is_link_local(address: IpAddr) -> bool {

@@ -11,7 +11,7 @@ use super::gate_driver::gate_config;
 use super::sockets::LinkSockets;
 use super::{fault_injection, static_network};
 use crate::config::Config;
-use crate::director::{self, link_specs, localnode_addresses};
+use crate::director::{self, LinkSpec, link_specs, localnode_addresses};
 use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, Links};
 use crate::kernel::ownership::Origin;
@@ -21,6 +21,7 @@ use crate::mesh::pki::authority;
 use crate::model::InstanceName;
 use crate::model::address::{Interface, format_addresses};
 use crate::model::link::Link;
+use crate::model::route::Routing;
 use crate::privsep;
 use crate::vrrp::address_lists::AddressLists;
 use hamesh_fencing::gate::{Gate, GateError, LockedRuleset};
@@ -55,16 +56,15 @@ pub async fn check_no_other_master(config: &Config) -> Result<(), FailoverError>
     if !has_vrrp_socket() {
         return Ok(());
     }
+
     let (_, addresses) = link::connect().map_err(FailoverError::netlink)?;
-    let assigned = addresses
-        .find_everywhere(&Vec::from_iter(config.vips()))
-        .await?;
-    let foreign = assigned
-        .into_iter()
-        .find(|(_, address)| address.origin != Origin::Vip && address.lifetime.is_none());
-    foreign.map_or(Ok(()), |(_, address)| {
-        Err(FailoverError::OtherMaster(address.vip))
-    })
+    let vips: Vec<_> = config.vips().into_iter().collect();
+    for (_, address) in addresses.find_everywhere(&vips).await? {
+        if address.origin != Origin::Vip && address.lifetime.is_none() {
+            return Err(FailoverError::OtherMaster(address.vip));
+        }
+    }
+    Ok(())
 }
 
 /// True if any process in this network namespace has a raw VRRP socket.
@@ -75,6 +75,7 @@ fn has_vrrp_socket() -> bool {
             .nth(1)
             .is_some_and(|local| local.ends_with(":0070"))
     };
+
     let files = ["/proc/thread-self/net/raw", "/proc/thread-self/net/raw6"];
     files
         .iter()
@@ -84,10 +85,8 @@ fn has_vrrp_socket() -> bool {
 
 /// Whether a previous daemon has left a session that this one may be able to resume.
 pub fn has_lease_record(config: &Config) -> bool {
-    matches!(
-        RecordFile::in_directory(&privsep::reachable_path(&config.admin.runtime_dir())).read(),
-        Ok(Some(_))
-    )
+    let directory = privsep::reachable_path(&config.admin.runtime_dir());
+    matches!(RecordFile::in_directory(&directory).read(), Ok(Some(_)))
 }
 
 pub(super) async fn prepare_host(
@@ -105,48 +104,18 @@ pub(super) async fn prepare_host(
     // the failures.
     static_network::add_missing(&config.statics, &links, &addresses).await;
 
-    let (specs, vips) = (link_specs(config), Vec::from_iter(config.vips()));
-    let mut existing = BTreeMap::new();
-    for (name, _) in specs.iter().filter(|(_, spec)| spec.vmac.is_none()) {
-        existing.extend(
-            links
-                .get(name, &vips)
-                .await?
-                .map(|link| (name.as_str(), link)),
-        );
-    }
-    for (name, spec) in &specs {
-        if let Some((parent, mac)) = &spec.vmac
-            && let Some(parent) = existing.get(parent.as_str())
-        {
-            let interface = links.ensure_macvlan(name, &parent.interface, *mac).await?;
-            let (mac, forwards_ipv6) = (Some(*mac), parent.forwards_ipv6);
-            existing.insert(
-                name,
-                Link {
-                    interface,
-                    mac,
-                    up: true,
-                    forwards_ipv6,
-                    ..Link::absent(name)
-                },
-            );
-        }
-    }
+    let specs = link_specs(config);
+    let existing = find_links(config, &specs, &links).await?;
 
     let (gate, resumed) = if fault_injection::gate_disabled() {
         tracing::error!("gate disabled by fault injection");
         (None, None)
     } else {
-        let (gate, resumed) = take_over_gate(config, record, &links, &addresses).await?;
-        (
-            Some(if config.node.guard {
-                require_egress_hook(gate)?
-            } else {
-                gate
-            }),
-            resumed,
-        )
+        let (mut gate, resumed) = take_over_gate(config, record, &links, &addresses).await?;
+        if config.node.guard {
+            gate = require_egress_hook(gate)?;
+        }
+        (Some(gate), resumed)
     };
     match &resumed {
         Some(record) => tracing::info!(groups = record.grants.len(), "resuming the session"),
@@ -154,68 +123,23 @@ pub(super) async fn prepare_host(
             .write(None)
             .map_err(FailoverError::io("delete the lease record"))?,
     }
-    let grants = resumed.iter().flat_map(|record| &record.grants);
-    let kept: BTreeSet<_> = grants
-        .flat_map(|(group, _)| config.instances_of(group))
-        .collect();
-    Routes::new(links.clone())
-        .set_local(&localnode_addresses(config))
-        .await?;
-    lvs.start(
-        config,
-        resumed
-            .iter()
-            .flat_map(|record| director::resumed_services(config, record))
-            .collect(),
-    )?;
 
-    let mut routing = config.statics.routing.clone();
-    let mut stale: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();
-    for (name, instance) in &config.instances {
-        if kept.contains(name) {
-            routing
-                .routes
-                .extend(instance.routing.routes.iter().cloned());
-            routing.rules.extend(instance.routing.rules.iter().cloned());
-        } else {
-            for interface in instance
-                .macvlans()
-                .iter()
-                .map(|device| device.name)
-                .chain(instance.required_interfaces())
-            {
-                stale
-                    .entry(interface)
-                    .or_default()
-                    .extend(instance.definition().addresses);
-            }
-        }
-    }
-    let kept_addresses = resumed
-        .as_ref()
-        .map(|record| director::resumed_addresses(config, record))
-        .unwrap_or_default();
+    let routes = Routes::new(links.clone());
+    routes.set_local(&localnode_addresses(config)).await?;
+    let resumed_services = resumed
+        .iter()
+        .flat_map(|record| director::resumed_services(config, record));
+    lvs.start(config, resumed_services.collect())?;
+
+    let leftovers = Leftovers::new(config, resumed.as_ref());
     let mut open_links = Vec::new();
     for (name, link) in existing {
         if !config.node.guard {
-            // An earlier configuration may have put any VIP on this interface.
-            let is_stale = |address| {
-                vips.binary_search(&address).is_ok() && !kept_addresses.contains(&(name, address))
-            };
-            let inherited = stale.get(name).filter(|_| config.uses_keepalived_conf);
-            let sends_adverts = config
-                .instances
-                .values()
-                .any(|instance| instance.interface == name);
-            remove_stale_addresses(
-                &addresses,
-                &link.interface,
-                is_stale,
-                inherited,
-                sends_adverts,
-            )
-            .await?;
+            leftovers
+                .remove_stale_addresses(&addresses, name, &link.interface)
+                .await?;
         }
+
         // A virtual MAC device must not send anything before the gate is in place.
         if specs[name].vmac.is_some() {
             links.set_up(&link.interface).await?;
@@ -223,15 +147,136 @@ pub(super) async fn prepare_host(
         let sockets = LinkSockets::open(&link.interface, &specs[name], config.node.guard)?;
         open_links.push((link, sockets));
     }
-    Routes::new(links).remove_all_except(&routing).await?;
-    let address_list_file = AddressListFile(directory.join("address-lists"));
+    routes.remove_all_except(&leftovers.kept_routing).await?;
+
     Ok(PreparedHost {
         gate,
         resumed,
         record_file,
-        address_list_file,
+        address_list_file: AddressListFile(directory.join("address-lists")),
         links: open_links,
     })
+}
+
+/// Returns the interfaces of `specs` that exist. Creates each virtual MAC device that has a parent.
+async fn find_links<'a>(
+    config: &Config,
+    specs: &'a BTreeMap<String, LinkSpec>,
+    links: &Links,
+) -> Result<BTreeMap<&'a str, Link>, FailoverError> {
+    let vips: Vec<_> = config.vips().into_iter().collect();
+    let mut existing = BTreeMap::new();
+    for (name, spec) in specs {
+        if spec.vmac.is_none()
+            && let Some(link) = links.get(name, &vips).await?
+        {
+            existing.insert(name.as_str(), link);
+        }
+    }
+
+    for (name, spec) in specs {
+        if let Some((parent, mac)) = &spec.vmac
+            && let Some(parent) = existing.get(parent.as_str())
+        {
+            let link = Link {
+                interface: links.ensure_macvlan(name, &parent.interface, *mac).await?,
+                mac: Some(*mac),
+                up: true,
+                forwards_ipv6: parent.forwards_ipv6,
+                ..Link::absent(name)
+            };
+            existing.insert(name, link);
+        }
+    }
+    Ok(existing)
+}
+
+/// Divides the addresses and routes of the previous run into those to keep and those to remove.
+struct Leftovers<'a> {
+    config: &'a Config,
+    vips: BTreeSet<IpAddr>,
+    /// Of the resumed session, each with its interface.
+    kept_addresses: BTreeSet<(&'a str, IpAddr)>,
+    /// Of `[static]` and the resumed session.
+    kept_routing: Routing,
+    /// By interface: the VIPs that a keepalived may have left there.
+    inherited: BTreeMap<&'a str, BTreeSet<IpAddr>>,
+}
+
+impl<'a> Leftovers<'a> {
+    fn new(config: &'a Config, resumed: Option<&'a LeaseRecord>) -> Self {
+        let grants = resumed.iter().flat_map(|record| &record.grants);
+        let kept_instances: BTreeSet<_> = grants
+            .flat_map(|(group, _)| config.instances_of(group))
+            .collect();
+
+        let mut kept_routing = config.statics.routing.clone();
+        let mut inherited: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();
+        for (name, instance) in &config.instances {
+            if kept_instances.contains(name) {
+                kept_routing
+                    .routes
+                    .extend(instance.routing.routes.iter().cloned());
+                kept_routing
+                    .rules
+                    .extend(instance.routing.rules.iter().cloned());
+            } else if config.uses_keepalived_conf {
+                let devices = instance.macvlans().into_iter().map(|device| device.name);
+                for interface in devices.chain(instance.required_interfaces()) {
+                    let vips = inherited.entry(interface).or_default();
+                    vips.extend(instance.definition().addresses);
+                }
+            }
+        }
+
+        Self {
+            config,
+            vips: config.vips(),
+            kept_addresses: resumed
+                .map(|record| director::resumed_addresses(config, record))
+                .unwrap_or_default(),
+            kept_routing,
+            inherited,
+        }
+    }
+
+    /// `name` is the name of `interface` in the configuration.
+    async fn remove_stale_addresses(
+        &self,
+        addresses: &Addresses,
+        name: &str,
+        interface: &Interface,
+    ) -> Result<(), FailoverError> {
+        let assigned = addresses.list(interface).await?;
+        let sends_adverts = self
+            .config
+            .instances
+            .values()
+            .any(|instance| instance.interface == name);
+        let mut stale = match self.inherited.get(name) {
+            Some(vips) => left_by_keepalived(&assigned, vips, sends_adverts),
+            None => Vec::new(),
+        };
+        addresses.adopt(interface, stale.iter().copied());
+
+        // An earlier configuration may have put any VIP on this interface.
+        let own = assigned.iter().filter(|found| found.origin.is_own_vip());
+        stale.extend(own.map(|found| found.vip));
+        stale.retain(|vip| {
+            self.vips.contains(&vip.address) && !self.kept_addresses.contains(&(name, vip.address))
+        });
+
+        if let Some(first) = stale.first() {
+            tracing::info!(
+                interface = interface.name,
+                count = stale.len(),
+                %first,
+                "removing addresses of the previous run"
+            );
+            addresses.remove(interface, &stale).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Adopts the existing gate and returns its record if the session can be resumed. Otherwise
@@ -242,16 +287,22 @@ async fn take_over_gate(
     links: &Links,
     addresses: &Addresses,
 ) -> Result<(Gate, Option<LeaseRecord>), FailoverError> {
-    let (definitions, gate_config) = (config.definitions(), gate_config(&[config]));
+    let definitions = config.definitions();
+    let gate_config = gate_config(&[config]);
     let mut ruleset = lock_ruleset().await?;
+
     // The new gate will not guard addresses and devices that are no longer configured, so they are
     // removed first.
     if !config.node.guard {
         let stale = ruleset.stale_addresses(&definitions)?;
         if !stale.is_empty() {
-            tracing::info!(addresses = %format_addresses(&stale), "removing addresses that are no longer configured");
+            tracing::info!(
+                addresses = %format_addresses(&stale),
+                "removing addresses that are no longer configured"
+            );
             addresses.remove_everywhere(&stale).await?;
         }
+
         for device in ruleset.stale_devices(&gate_config)? {
             tracing::info!(
                 device,
@@ -260,6 +311,7 @@ async fn take_over_gate(
             links.remove(&device).await?;
         }
     }
+
     let id = gate_id(ruleset.existing_gate())?;
     if let Some(record) = record
         && let Some(recorded) = director::resumable(config, &record, id)
@@ -271,6 +323,7 @@ async fn take_over_gate(
         }
         ruleset = lock_ruleset().await?;
     }
+
     Ok((ruleset.install(id, &definitions, &gate_config)?, None))
 }
 
@@ -282,8 +335,10 @@ pub fn close_gate(config: &Config) -> Result<bool, FailoverError> {
         Err(GateError::Locked | GateError::Owned(_)) => return Ok(false),
         ruleset => ruleset?,
     };
+
     let id = gate_id(ruleset.existing_gate())?;
-    require_egress_hook(ruleset.install(id, &config.definitions(), &gate_config(&[config]))?)?;
+    let gate = ruleset.install(id, &config.definitions(), &gate_config(&[config]))?;
+    require_egress_hook(gate)?;
     Ok(true)
 }
 
@@ -310,40 +365,12 @@ async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
     for _ in 0..LOCK_RETRIES {
         match Gate::acquire() {
             Err(GateError::Locked | GateError::Owned(_)) => {
-                tokio::time::sleep(LOCK_RETRY_INTERVAL).await
+                tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
             }
             result => return result,
         }
     }
     Gate::acquire()
-}
-
-/// `inherited` are the VIPs that a keepalived may have left on the interface.
-async fn remove_stale_addresses(
-    addresses: &Addresses,
-    interface: &Interface,
-    is_stale: impl Fn(IpAddr) -> bool,
-    inherited: Option<&BTreeSet<IpAddr>>,
-    sends_adverts: bool,
-) -> Result<(), FailoverError> {
-    let assigned = addresses.list(interface).await?;
-    let mut vips = inherited
-        .map(|vips| left_by_keepalived(&assigned, vips, sends_adverts))
-        .unwrap_or_default();
-    addresses.adopt(interface, vips.iter().copied());
-
-    vips.extend(
-        assigned
-            .iter()
-            .filter(|found| found.origin.is_own_vip())
-            .map(|found| found.vip),
-    );
-    vips.retain(|vip| is_stale(vip.address));
-    if let Some(first) = vips.first() {
-        tracing::info!(interface = interface.name, count = vips.len(), %first, "removing addresses of the previous run");
-        addresses.remove(interface, &vips).await?;
-    }
-    Ok(())
 }
 
 /// Preserves the address lists of legacy peers across a restart. Like the lease record, the file is
@@ -362,10 +389,11 @@ impl AddressListFile {
 
     pub(super) fn write(&self, level: FormatLevel, lists: &BTreeMap<InstanceName, AddressLists>) {
         let temporary = self.0.with_extension("new");
-        if let Err(error) = fs::write(&temporary, RECORD.encode(level, lists))
-            .and_then(|()| fs::rename(&temporary, &self.0))
-        {
-            tracing::warn!(path = %self.0.display(), %error, "cannot save the peers' address lists");
+        let written = fs::write(&temporary, RECORD.encode(level, lists))
+            .and_then(|()| fs::rename(&temporary, &self.0));
+        if let Err(error) = written {
+            let path = self.0.display();
+            tracing::warn!(%path, %error, "cannot save the peers' address lists");
         }
     }
 }

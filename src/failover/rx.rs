@@ -66,6 +66,7 @@ impl PacketQueues {
         if sockets.send_only {
             return tasks;
         }
+
         for socket in sockets.vrrp.values() {
             tasks.spawn(Reader::new(interface, &self.adverts).read_adverts(socket.clone(), false));
         }
@@ -127,12 +128,11 @@ struct Reader {
 
 impl Reader {
     fn new(interface: &str, queue: &Queue) -> Self {
-        let (sender, dropped) = (queue.sender.clone(), queue.dropped.clone());
         let now = Instant::now();
         Self {
             interface: interface.into(),
-            sender,
-            dropped,
+            sender: queue.sender.clone(),
+            dropped: queue.dropped.clone(),
             idle_since: now,
             window_start: now,
             packets_in_window: 0,
@@ -157,6 +157,7 @@ impl Reader {
                 }
                 received => received,
             };
+
             let packet = received.map(|packet| VrrpPacket {
                 interface: self.interface.clone(),
                 header: IpHeader {
@@ -183,6 +184,7 @@ impl Reader {
                 }
                 received => received,
             };
+
             let packet = received.map(|message| NeighbourPacket {
                 interface: self.interface.to_string(),
                 address: message.claimed,
@@ -196,9 +198,12 @@ impl Reader {
     }
 
     async fn enqueue(&mut self, packet: io::Result<Event>) {
-        match packet.map(|packet| self.sender.try_send(packet).is_ok()) {
-            Ok(true) => {}
-            Ok(false) => drop(self.dropped.fetch_add(1, Ordering::Relaxed)),
+        match packet {
+            Ok(packet) => {
+                if self.sender.try_send(packet).is_err() {
+                    self.dropped.fetch_add(1, Ordering::Relaxed);
+                }
+            }
             Err(error) => {
                 if error.kind() != ErrorKind::NetworkDown {
                     tracing::warn!(interface = %self.interface, %error, "cannot receive packets");
@@ -206,16 +211,25 @@ impl Reader {
                 sleep(ERROR_PAUSE).await;
             }
         }
+
+        self.limit_rate().await;
+    }
+
+    async fn limit_rate(&mut self) {
         self.packets_in_window += 1;
-        if self.packets_in_window == FLOOD_THRESHOLD {
-            if self.window_start.elapsed() < FLOOD_PAUSE * 2 {
-                sleep(FLOOD_PAUSE).await;
-            } else {
-                // On a slow CPU the socket may never be empty, and renewals run on this thread.
-                tokio::task::yield_now().await;
-            }
-            (self.window_start, self.packets_in_window) = (Instant::now(), 0);
+        if self.packets_in_window < FLOOD_THRESHOLD {
+            return;
         }
+
+        if self.window_start.elapsed() < FLOOD_PAUSE * 2 {
+            sleep(FLOOD_PAUSE).await;
+        } else {
+            // On a slow CPU the socket may never be empty, and renewals run on this thread.
+            tokio::task::yield_now().await;
+        }
+
+        self.window_start = Instant::now();
+        self.packets_in_window = 0;
     }
 }
 

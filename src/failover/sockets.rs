@@ -8,6 +8,7 @@ use crate::model::address::Interface;
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The sockets of one interface.
@@ -40,6 +41,7 @@ impl LinkSockets {
             sysctl::restrict_arp_replies(name)?;
             sysctl::restrict_arp_source(name)?;
         }
+
         let mut sockets = Self {
             send_only: spec.vmac.is_some(),
             ..Self::default()
@@ -49,21 +51,19 @@ impl LinkSockets {
                 format!("open an ARP or NDP socket on {name}"),
             ))?;
             sockets.neighbour.insert(family, Arc::new(socket));
+
             let open = |encapsulation| {
                 open_vrrp(interface, spec, family, encapsulation)
                     .map_err(FailoverError::io(format!("open a VRRP socket on {name}")))
             };
-            if spec
-                .multicast_groups
-                .iter()
-                .any(|group| Family::of(*group) == family)
-            {
+            if multicast_groups(spec, family).next().is_some() {
                 sockets.vrrp.insert(family, open(Encapsulation::Plain)?);
             }
             if spec.ah && family == Family::V4 {
                 sockets.ah = Some(open(Encapsulation::Ah)?);
             }
         }
+
         Ok(sockets)
     }
 
@@ -83,13 +83,17 @@ fn open_vrrp(
     if spec.vmac.is_some() {
         return VrrpSocket::open_send_only(interface, family, encapsulation).map(Arc::new);
     }
+
     let socket = VrrpSocket::open(interface, family, encapsulation)?;
-    for group in spec
-        .multicast_groups
-        .iter()
-        .filter(|group| Family::of(**group) == family)
-    {
-        socket.join(*group)?;
+    for group in multicast_groups(spec, family) {
+        socket.join(group)?;
     }
     Ok(Arc::new(socket))
+}
+
+fn multicast_groups(spec: &LinkSpec, family: Family) -> impl Iterator<Item = IpAddr> {
+    spec.multicast_groups
+        .iter()
+        .copied()
+        .filter(move |group| Family::of(*group) == family)
 }

@@ -2,10 +2,10 @@
 
 use super::error::FailoverError;
 use crate::config::StaticConfig;
-use crate::kernel::KernelError;
 use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, LinkMonitor, Links};
 use crate::kernel::routing::Routes;
+use crate::model::address::Vip;
 use futures_util::FutureExt;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -35,6 +35,7 @@ impl StaticNetwork {
                 }
             });
         }
+
         Self {
             config: config.clone(),
             task,
@@ -47,6 +48,7 @@ impl StaticNetwork {
         if *config == self.config {
             return;
         }
+
         self.task.shutdown().await;
         if let Err(error) = remove_obsolete(&self.config, config).await {
             tracing::error!(%error, "cannot remove a static address or route");
@@ -68,30 +70,38 @@ pub(super) async fn add_missing(
 ) -> Vec<FailoverError> {
     let mut errors = Vec::new();
     for (name, vips) in &config.addresses {
-        let added = async {
-            let absent = || {
-                FailoverError::io(format!("find interface {name}"))(io::Error::from_raw_os_error(
-                    libc::ENODEV,
-                ))
-            };
-            let link = links.get(name, &[]).await?.ok_or_else(absent)?;
-            Ok::<_, FailoverError>(addresses.add_static(&link.interface, vips).await?)
-        };
-        errors.extend(added.await.err());
+        if let Err(error) = add_addresses(name, vips, links, addresses).await {
+            errors.push(error);
+        }
     }
-    errors.extend(
-        Routes::new(links.clone())
-            .set(&config.routing)
-            .await
-            .err()
-            .map(KernelError::into),
-    );
+
+    if let Err(error) = Routes::new(links.clone()).set(&config.routing).await {
+        errors.push(error.into());
+    }
     errors
 }
 
+async fn add_addresses(
+    interface: &str,
+    vips: &[Vip],
+    links: &Links,
+    addresses: &Addresses,
+) -> Result<(), FailoverError> {
+    let Some(link) = links.get(interface, &[]).await? else {
+        let cause = io::Error::from_raw_os_error(libc::ENODEV);
+        return Err(FailoverError::Io(
+            format!("find interface {interface}"),
+            cause,
+        ));
+    };
+    Ok(addresses.add_static(&link.interface, vips).await?)
+}
+
 async fn maintain(config: StaticConfig) -> io::Result<()> {
-    let (mut monitor, (links, addresses)) = (LinkMonitor::start()?, link::connect()?);
+    let mut monitor = LinkMonitor::start()?;
+    let (links, addresses) = link::connect()?;
     let mut logged = Vec::new();
+
     loop {
         let errors: Vec<_> = add_missing(&config, &links, &addresses)
             .await
@@ -102,6 +112,7 @@ async fn maintain(config: StaticConfig) -> io::Result<()> {
             tracing::warn!(%error, "static address or route not added; retrying");
         }
         logged = errors;
+
         let limit = if logged.is_empty() {
             Duration::MAX
         } else {
@@ -110,6 +121,7 @@ async fn maintain(config: StaticConfig) -> io::Result<()> {
         if let Ok(None) = timeout(limit, monitor.next()).await {
             return Err(ErrorKind::BrokenPipe.into());
         }
+
         sleep(EVENT_BATCH_WINDOW).await;
         while let Some(Some(_)) = monitor.next().now_or_never() {}
     }
@@ -121,13 +133,13 @@ async fn remove_obsolete(old: &StaticConfig, new: &StaticConfig) -> Result<(), F
     let mut result = Routes::new(links.clone())
         .remove(&old.routing.without(&new.routing))
         .await;
+
     for (name, vips) in &old.addresses {
         let mut obsolete = vips.clone();
-        obsolete.retain(|vip| {
-            new.addresses
-                .get(name)
-                .is_none_or(|kept| !kept.contains(vip))
-        });
+        if let Some(kept) = new.addresses.get(name) {
+            obsolete.retain(|vip| !kept.contains(vip));
+        }
+
         if let Ok(Some(link)) = links.get(name, &[]).await {
             result = result.and(addresses.remove_static(&link.interface, &obsolete).await);
         }

@@ -111,6 +111,7 @@ impl TieBreakerDriver {
             } else {
                 self.file.mandate
             };
+
             let machine = TieBreaker::new(now, conditions, mandate);
             self.active = Some(Active {
                 machine,
@@ -131,31 +132,22 @@ impl TieBreakerDriver {
     }
 
     fn conditions(&self, parts: Parts<'_>, peer: NodeId) -> Option<Conditions> {
-        let ClusterView {
-            state,
-            applied,
-            effective,
-            ..
-        } = self.view.as_ref()?;
-        let epoch = state.cluster.as_ref()?.epoch;
+        let view = self.view.as_ref()?;
+        let epoch = view.state.cluster.as_ref()?.epoch;
+        let last_token = view.state.token_at(view.applied).0;
+
         // A drained node takes over too, so that the operator can undrain it.
         let could_take_over =
             || parts.lan.has_available_instance() && parts.leases.has_working_disk();
 
         Some(Conditions {
             epoch,
-            next_epoch: takeover_epoch(
-                epoch,
-                state.token_at(*applied).0,
-                wall_now(),
-                self.node,
-                peer,
-            ),
+            next_epoch: takeover_epoch(epoch, last_token, wall_now(), self.node, peer),
             has_lower_id: self.node < peer,
-            is_sole_voter: effective.is_quorum(&[self.node].into()),
+            is_sole_voter: view.effective.is_quorum(&[self.node].into()),
             can_serve: parts.lan.is_serving() || could_take_over(),
             ttl: self.config.lease.ttl,
-            promise: self.config.longest_promise(state),
+            promise: self.config.longest_promise(&view.state),
         })
     }
 
@@ -175,7 +167,11 @@ impl TieBreakerDriver {
             .map(|active| &mut active.machine);
         if let Some(Message::Ping(ping)) = message {
             // The peer may have applied the tie-breaker first.
-            if machine.is_none_or(|machine| machine.on_ping(now)) {
+            let may_answer = match machine {
+                Some(machine) => machine.on_ping(now),
+                None => true,
+            };
+            if may_answer {
                 parts.leases.send(&[from].into(), &Message::Pong(*ping));
             }
             return;
@@ -202,6 +198,7 @@ impl TieBreakerDriver {
         else {
             return;
         };
+
         // Some switches and bonds return a host's own broadcasts.
         if packet.mac == port.mac {
             return;
@@ -292,8 +289,9 @@ impl TieBreakerDriver {
         } else {
             None
         };
-        self.takeover
-            .send_if_modified(|current| std::mem::replace(current, pending) != pending);
+        if *self.takeover.borrow() != pending {
+            self.takeover.send_replace(pending);
+        }
     }
 }
 
@@ -316,6 +314,7 @@ impl MandateFile {
     fn open(config: &Config) -> Self {
         let path = privsep::reachable_path(&config.admin.runtime_dir()).join("mandate.json");
         let boot_id = boot_id().unwrap_or_default();
+
         let stored = fs::read(&path)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<StoredMandate>(&bytes).ok());
@@ -330,9 +329,11 @@ impl MandateFile {
     }
 
     fn write(&mut self, mandate: Mandate) {
-        if self.mandate.replace(mandate) == Some(mandate) {
+        if self.mandate == Some(mandate) {
             return;
         }
+        self.mandate = Some(mandate);
+
         // The next process then has to wait, as after a boot.
         if let Err(error) = self.replace(mandate) {
             tracing::debug!(%error, "cannot store the mandate");
@@ -340,14 +341,12 @@ impl MandateFile {
     }
 
     fn replace(&self, mandate: Mandate) -> io::Result<()> {
+        let stored = StoredMandate {
+            boot_id: self.boot_id.clone(),
+            mandate,
+        };
         let temporary = self.path.with_extension("new");
-        fs::write(
-            &temporary,
-            serde_json::to_vec(&StoredMandate {
-                boot_id: self.boot_id.clone(),
-                mandate,
-            })?,
-        )?;
+        fs::write(&temporary, serde_json::to_vec(&stored)?)?;
         fs::rename(&temporary, &self.path)
     }
 }

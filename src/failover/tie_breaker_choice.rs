@@ -15,11 +15,13 @@ use tokio::task::spawn_blocking;
 #[derive(Debug, thiserror::Error)]
 pub enum TieBreakerError {
     #[error(
-        "a tie-breaker needs a director with a VIP in the mode `vrrp`. Use a witness or power fencing instead"
+        "a tie-breaker needs a director with a VIP in the mode `vrrp`. Use a witness or power \
+         fencing instead"
     )]
     NoLan,
     #[error(
-        "this node has no gateway on the LAN of a VIP. Name the address of a router, switch or other host there"
+        "this node has no gateway on the LAN of a VIP. Name the address of a router, switch or \
+         other host there"
     )]
     NoGateway,
     #[error("{0} belongs to the cluster. Choose a host that stays up when either director fails")]
@@ -47,11 +49,11 @@ pub async fn choose_tie_breaker(
     requested: Option<IpAddr>,
     members: &MemberAddresses,
 ) -> Result<IpAddr, TieBreakerError> {
-    let instances = config
+    let instances: Vec<_> = config
         .instances
         .values()
-        .filter(|instance| instance.priority.is_some() && instance.uses_vrrp());
-    let instances = Vec::from_iter(instances);
+        .filter(|instance| instance.priority.is_some() && instance.uses_vrrp())
+        .collect();
     if instances.is_empty() {
         return Err(TieBreakerError::NoLan);
     }
@@ -61,6 +63,7 @@ pub async fn choose_tie_breaker(
         Some(address) => address,
         None => find_gateway(&instances, &vips).await?,
     };
+
     let own = spawn_blocking(|| Disk.interface_addresses())
         .await
         .map_err(io::Error::from)?;
@@ -78,6 +81,7 @@ pub async fn choose_tie_breaker(
         .ok_or(TieBreakerError::OffLan(address))?
         .interface
         .clone();
+
     let mut sources = own
         .iter()
         .filter(|own| own.interface == interface)
@@ -107,6 +111,7 @@ async fn find_gateway(
     let tables = NeighbourTables::read(&links)
         .await
         .map_err(io::Error::other)?;
+
     for (interface, gateway) in tables.gateways {
         let is_on_lan = instances.iter().any(|instance| {
             instance.interface == interface && instance.family == Family::of(gateway)

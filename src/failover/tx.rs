@@ -2,7 +2,7 @@
 
 use super::sockets::LinkSockets;
 use crate::director::{Advertisement, Announcement, LanPort};
-use crate::kernel::socket::NeighbourSocket;
+use crate::kernel::socket::{NeighbourSocket, VrrpSocket};
 use crate::model::address::Mac;
 use crate::vrrp::advert::IpHeader;
 use crate::vrrp::neighbour::Tag;
@@ -10,7 +10,8 @@ use crate::vrrp::reachability::Probe;
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 /// The most advertisements per system call. A packet that the gate drops ends its call, so larger
 /// batches waste work.
@@ -30,6 +31,30 @@ struct Batch {
     packets: Vec<Vec<u8>>,
 }
 
+impl Batch {
+    fn send(&self, socket: &VrrpSocket) {
+        let IpHeader {
+            source,
+            destination,
+            ttl,
+        } = self.header;
+        let mut remaining = &self.packets[..];
+
+        while !remaining.is_empty() {
+            let packets = &remaining[..remaining.len().min(SEND_BATCH)];
+            let handled = match socket.send(source, destination, ttl, packets) {
+                Ok(sent) => sent,
+                // An error applies to the first packet only.
+                Err(error) => {
+                    log_send_error(&self.interface, destination, &error);
+                    1
+                }
+            };
+            remaining = &remaining[handled..];
+        }
+    }
+}
+
 impl Transmitter {
     /// Sets or removes the sockets of an interface, and returns the previous ones.
     pub(super) fn replace_sockets(
@@ -44,92 +69,68 @@ impl Transmitter {
     }
 
     /// Sends an advertisement, at the latest in the next [`Self::flush`].
-    pub(super) fn advertise(
-        &mut self,
-        Advertisement {
+    pub(super) fn advertise(&mut self, advertisement: Advertisement) {
+        let Advertisement {
             interface,
             header,
             ah,
             bytes,
-        }: Advertisement,
-    ) {
-        if let (true, IpAddr::V4(destination)) = (ah, header.destination) {
-            let socket = self
-                .sockets
-                .get(&interface)
-                .and_then(|sockets| sockets.ah.as_ref());
-            if let Some(Err(error)) =
-                socket.map(|socket| socket.send_with_ip_header(destination, &bytes))
-            {
-                log_send_error(&interface, header.destination, &error);
-            }
-        } else if let Some(batch) = self
+        } = advertisement;
+        if ah && let IpAddr::V4(destination) = header.destination {
+            return self.send_with_ah(&interface, destination, &bytes);
+        }
+
+        let existing = self
             .batches
             .iter_mut()
-            .find(|batch| batch.header == header && batch.interface == interface)
-        {
-            batch.packets.push(bytes);
-        } else {
-            self.batches.push(Batch {
+            .find(|batch| batch.header == header && batch.interface == interface);
+        match existing {
+            Some(batch) => batch.packets.push(bytes),
+            None => self.batches.push(Batch {
                 interface,
                 header,
                 packets: vec![bytes],
-            });
+            }),
+        }
+    }
+
+    fn send_with_ah(&self, interface: &str, destination: Ipv4Addr, packet: &[u8]) {
+        let Some(LinkSockets {
+            ah: Some(socket), ..
+        }) = self.sockets.get(interface)
+        else {
+            return;
+        };
+        if let Err(error) = socket.send_with_ip_header(destination, packet) {
+            log_send_error(interface, destination.into(), &error);
         }
     }
 
     pub(super) fn flush(&mut self) {
-        for Batch {
-            interface,
-            header:
-                IpHeader {
-                    source,
-                    destination,
-                    ttl,
-                },
-            packets,
-        } in self.batches.drain(..)
-        {
-            let Some(socket) = self
-                .sockets
-                .get(&interface)
-                .and_then(|sockets| sockets.vrrp.get(&Family::of(source)))
-            else {
-                continue;
-            };
-            let mut remaining = &packets[..];
-            while !remaining.is_empty() {
-                let sent = socket.send(
-                    source,
-                    destination,
-                    ttl,
-                    &remaining[..remaining.len().min(SEND_BATCH)],
-                );
-                // An error applies to the first packet only.
-                remaining = &remaining[sent
-                    .inspect_err(|error| log_send_error(&interface, destination, error))
-                    .unwrap_or(1)..];
+        for batch in self.batches.drain(..) {
+            if let Some(sockets) = self.sockets.get(&batch.interface)
+                && let Some(socket) = sockets.vrrp.get(&Family::of(batch.header.source))
+            {
+                batch.send(socket);
             }
         }
     }
 
     /// Sends one packet of a burst. Returns false if it was dropped.
-    pub(super) fn announce(
-        &self,
-        Announcement {
+    pub(super) fn announce(&self, burst: &Announcement, address: IpAddr) -> bool {
+        let Announcement {
             interface,
             mac,
             router,
             ..
-        }: &Announcement,
-        address: IpAddr,
-    ) -> bool {
+        } = burst;
         let Some(socket) = self.neighbour_socket(interface, address) else {
             return false;
         };
         let Err(error) = socket.announce(*mac, address, *router) else {
             return true;
         };
+
         // A packet socket reports both a full queue and a closed gate as ENOBUFS.
         if error.raw_os_error() != Some(libc::ENOBUFS) {
             tracing::warn!(interface, %address, %error, "announcement not sent");
@@ -146,16 +147,12 @@ impl Transmitter {
         }
     }
 
-    pub(super) fn tagged_probe(
-        &self,
-        LanPort {
+    pub(super) fn tagged_probe(&self, port: &LanPort, address: IpAddr, tag: Tag) {
+        let LanPort {
             interface,
             mac,
             source,
-        }: &LanPort,
-        address: IpAddr,
-        tag: Tag,
-    ) {
+        } = port;
         let Some(socket) = self.neighbour_socket(interface, *source) else {
             return;
         };
@@ -165,12 +162,8 @@ impl Transmitter {
     }
 
     fn neighbour_socket(&self, interface: &str, address: IpAddr) -> Option<&NeighbourSocket> {
-        Some(
-            self.sockets
-                .get(interface)?
-                .neighbour
-                .get(&Family::of(address))?,
-        )
+        let sockets = self.sockets.get(interface)?;
+        sockets.neighbour.get(&Family::of(address)).map(Arc::as_ref)
     }
 }
 
