@@ -31,18 +31,17 @@ pub async fn check_node(
         find_address_users(old, new, state)
     );
 
-    let served = director
+    let served: BTreeMap<_, _> = director
         .instances
         .iter()
-        .filter(|(_, instance)| instance.gate_open);
-    let served = BTreeMap::from_iter(
-        served.filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?))),
-    );
-    let served_addresses = BTreeSet::from_iter(
-        served
-            .values()
-            .flat_map(|instance| instance.definition().addresses),
-    );
+        .filter(|(_, instance)| instance.gate_open)
+        .filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?)))
+        .collect();
+    let served_addresses: BTreeSet<_> = served
+        .values()
+        .flat_map(|instance| instance.definition().addresses)
+        .collect();
+
     let failing_services = failing_services.into_iter().map(|(name, reason)| {
         let running = old.services.get(&name);
         let is_served = running.is_some_and(|service| {
@@ -61,24 +60,11 @@ pub async fn check_node(
             || addresses.any(|net| served_addresses.contains(&net.addr()));
     }
 
-    // A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease
-    // may have to expire.
-    let interval = new
-        .instances
-        .values()
-        .map(|instance| instance.interval)
-        .max()
-        .unwrap_or_default();
-    let withdrawal = old
-        .instances
-        .values()
-        .map(|instance| instance.withdrawal_delay)
-        .max()
-        .unwrap_or_default();
     let added_sync_groups = new
         .sync_groups
         .keys()
         .filter(|name| !old.sync_groups.contains_key(*name));
+
     NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
         changes: diff::summary(old, new),
@@ -87,7 +73,7 @@ pub async fn check_node(
         in_use,
         failing_services: failing_services.collect(),
         added_sync_groups: added_sync_groups.cloned().collect(),
-        takeover_time: interval * 3 + withdrawal + new.lease.ttl * 2,
+        takeover_time: takeover_time(old, new),
         detection_time: detection_time(old, new),
         vips,
     }
@@ -114,21 +100,19 @@ fn check_vips(
     for (name, instance) in &new.instances {
         let group = instance.group_name(name);
         let statuses = trackers.status(name);
+        let tracks = match instance.priority {
+            Some(_) => instance.track.as_slice(),
+            None => &[],
+        };
+
         let mut delta = 0;
-        for track in instance
-            .track
-            .iter()
-            .filter(|_| instance.priority.is_some())
-        {
-            if let Some(status) =
-                running_position(old, new, name, track).and_then(|index| statuses.get(index))
-            {
+        for track in tracks {
+            let position = running_position(old, new, name, track);
+            if let Some(status) = position.and_then(|index| statuses.get(index)) {
                 delta += status.priority_delta;
-                faults.extend(
-                    status
-                        .fault
-                        .then(|| (group, format!("{} is {}", status.object, status.state))),
-                );
+                if status.fault {
+                    faults.insert(group, format!("{} is {}", status.object, status.state));
+                }
             } else if let Some((_, outcome)) =
                 outcomes.iter().find(|(target, _)| *target == track.target)
             {
@@ -145,28 +129,30 @@ fn check_vips(
             }
         }
 
-        let weighted =
-            |base: u8| u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base);
         let check = VipCheck {
             group: group.to_owned(),
             had_priority: old.local_instance(name).is_some(),
-            priority: instance.priority.map(|base| {
-                if base == OWNER_PRIORITY {
-                    base
-                } else {
-                    weighted(base)
-                }
-            }),
+            priority: instance.priority.map(|base| adjust_priority(base, delta)),
             nopreempt: instance.nopreempt,
             ..VipCheck::default()
         };
+
         vips.insert(name.clone(), check);
     }
 
     for vip in vips.values_mut() {
         vip.fault = faults.get(vip.group.as_str()).cloned();
     }
+
     vips
+}
+
+fn adjust_priority(base: u8, delta: i64) -> u8 {
+    if base == OWNER_PRIORITY {
+        return base;
+    }
+
+    u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base)
 }
 
 /// Finds the `served` addresses that `new` keeps, but under a new lease. See
@@ -179,10 +165,10 @@ fn find_interruptions(
     // One instance that needs a new lease interrupts its whole group.
     let mut delays = BTreeMap::<&str, Duration>::new();
     for (name, instance) in &new.instances {
-        let delay = match served
+        let change = served
             .get(name.as_str())
-            .map(|old| InstanceChange::between(old, instance))
-        {
+            .map(|old| InstanceChange::between(old, instance));
+        let delay = match change {
             Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
                 continue;
             }
@@ -190,18 +176,18 @@ fn find_interruptions(
             None if old.instances.contains_key(name) => Duration::ZERO,
             Some(InstanceChange::Replace) | None => listening_time(instance),
         };
+
         let longest = delays.entry(instance.group_name(name)).or_default();
         *longest = delay.max(*longest);
     }
 
     let mut holders = BTreeMap::new();
     for (name, instance) in served {
-        holders.extend(
-            instance
-                .all_addresses()
-                .map(|net| (net.addr(), instance.group_name(name))),
-        );
+        for net in instance.all_addresses() {
+            holders.insert(net.addr(), instance.group_name(name));
+        }
     }
+
     let mut interrupted = BTreeMap::new();
     for (name, instance) in &new.instances {
         let group = instance.group_name(name);
@@ -209,16 +195,15 @@ fn find_interruptions(
             let Some(holder) = holders.get(&address) else {
                 continue;
             };
-            let moves = (*holder != group).then_some(Duration::ZERO);
-            interrupted.extend(
-                delays
-                    .get(group)
-                    .copied()
-                    .or(moves)
-                    .map(|delay| (address, delay)),
-            );
+
+            if let Some(delay) = delays.get(group) {
+                interrupted.insert(address, *delay);
+            } else if *holder != group {
+                interrupted.insert(address, Duration::ZERO);
+            }
         }
     }
+
     interrupted
 }
 
@@ -231,7 +216,27 @@ fn listening_time(instance: &InstanceConfig) -> Duration {
     {
         return Duration::ZERO;
     }
+
     instance.interval * u32::from(instance.timing.down_timer_adverts)
+}
+
+/// A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may
+/// have to expire.
+fn takeover_time(old: &Config, new: &Config) -> Duration {
+    let interval = new
+        .instances
+        .values()
+        .map(|instance| instance.interval)
+        .max()
+        .unwrap_or_default();
+    let withdrawal = old
+        .instances
+        .values()
+        .map(|instance| instance.withdrawal_delay)
+        .max()
+        .unwrap_or_default();
+
+    interval * 3 + withdrawal + new.lease.ttl * 2
 }
 
 /// The longest time until a script or check that `new` adds or changes has failed often enough to
@@ -240,13 +245,14 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
     let scripts = new
         .scripts
         .iter()
-        .filter(|(name, script)| old.scripts.get(*name) != Some(*script));
-    let scripts = scripts.map(|(_, script)| {
-        script
-            .interval
-            .max(script.timeout)
-            .saturating_mul(script.fall)
-    });
+        .filter(|(name, script)| old.scripts.get(*name) != Some(*script))
+        .map(|(_, script)| {
+            script
+                .interval
+                .max(script.timeout)
+                .saturating_mul(script.fall)
+        });
+
     let checks = new.instances.iter().flat_map(|(name, instance)| {
         let known = old
             .instances
@@ -266,6 +272,7 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
             None
         }
     });
+
     scripts.chain(checks).max().unwrap_or_default()
 }
 
@@ -275,7 +282,10 @@ mod tests {
     use crate::testing::resolve_config;
 
     fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
-        let addresses = Vec::from_iter(hosts.iter().map(|host| format!("10.7.0.{host}/24")));
+        let addresses = hosts
+            .iter()
+            .map(|host| format!("10.7.0.{host}/24"))
+            .collect::<Vec<_>>();
         format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
     }
 

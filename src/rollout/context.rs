@@ -50,6 +50,7 @@ impl Rollout {
             ..KnownRevision::default()
         };
         inputs.failover.set_known_revision(known.clone());
+
         Self {
             inputs,
             store: watch::Sender::new(Arc::new(store)),
@@ -61,7 +62,8 @@ impl Rollout {
 
     pub(super) fn publish_known_revision(&self) {
         let known = lock(&self.reconciler).known_revision().clone();
-        if std::mem::replace(&mut *lock(&self.published), known.clone()) != known {
+        let previous = std::mem::replace(&mut *lock(&self.published), known.clone());
+        if previous != known {
             self.inputs.failover.set_known_revision(known);
         }
     }
@@ -77,6 +79,7 @@ impl Rollout {
 
     async fn serve(&self, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
         let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
+
         Ok(match request {
             Request::Check(_) | Request::Stage(_) | Request::Stored(_)
                 if !self.is_director(from) =>
@@ -91,10 +94,8 @@ impl Rollout {
             Request::Running(digest) => {
                 // The text is read last, so that it is at least as new as the revision.
                 let progress = self.store().progress.within(&self.state().revisions);
-                WIRE.encode(
-                    level,
-                    &RunningText::new(progress, &self.running_text(), digest),
-                )
+                let reply = RunningText::new(progress, &self.running_text(), digest);
+                WIRE.encode(level, &reply)
             }
             Request::Stored(digest) => WIRE.encode(level, &self.store().text(digest)),
             Request::Report => WIRE.encode(level, &self.report().await),
@@ -106,20 +107,16 @@ impl Rollout {
         check_writable(&old).await?;
         let new = self.inputs.reload.check(text).await?;
         let status = self.inputs.failover.status().await;
-        Ok(check_node(
-            &old,
-            &new,
-            &self.state(),
-            &status.director,
-            &self.inputs.trackers,
-        )
-        .await)
+
+        let state = self.state();
+        Ok(check_node(&old, &new, &state, &status.director, &self.inputs.trackers).await)
     }
 
     async fn report(&self) -> NodeReport {
         // The attempt is read first, so that the VIPs are those after it.
         let attempt = lock(&self.reconciler).attempt();
         let status = self.inputs.failover.status().await;
+
         let baseline = lock(&self.baseline);
         NodeReport {
             faults: find_faults(&self.config(), &self.inputs.trackers),
@@ -140,19 +137,19 @@ impl Rollout {
         if !self.is_director(to) {
             return Err("it is not connected as a director".into());
         }
+
         let body = WIRE.encode(self.inputs.rpc.mesh.format_level(to), request);
         let reply = if to == self.inputs.node {
             self.serve(to, body).await?
-        } else if let Reply::Rollout(reply) = self
-            .inputs
-            .rpc
-            .request(to, &rpc::Request::Rollout(body), timeout)
-            .await?
-        {
-            reply
         } else {
-            return Err(RpcError::UnexpectedMessage.into());
+            let request = rpc::Request::Rollout(body);
+            let Reply::Rollout(reply) = self.inputs.rpc.request(to, &request, timeout).await?
+            else {
+                return Err(RpcError::UnexpectedMessage.into());
+            };
+            reply
         };
+
         Ok(WIRE.decode(&reply, MAX_MESSAGE_BYTES)?)
     }
 
@@ -160,6 +157,7 @@ impl Rollout {
         if node == self.inputs.node {
             return self.config().node.role == Role::Director;
         }
+
         self.inputs.rpc.mesh.is_director(node)
     }
 
@@ -192,12 +190,7 @@ impl Rollout {
     }
 
     pub(super) fn record(&self, code: &str, severity: Severity, subject: &str, message: String) {
-        self.inputs.history.record(NewEvent::new(
-            EventKind::Config,
-            code,
-            severity,
-            subject,
-            message,
-        ));
+        let event = NewEvent::new(EventKind::Config, code, severity, subject, message);
+        self.inputs.history.record(event);
     }
 }

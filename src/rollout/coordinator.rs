@@ -11,7 +11,7 @@ use crate::mesh::wall_now;
 use crate::model::digest::digest_of;
 use futures_util::future::join_all;
 use hamesh_raft::command::{Command, ConfigDigest, NewRevision, NodeId, Trial};
-use hamesh_raft::state::{CommandError, Revision, RevisionStatus};
+use hamesh_raft::state::{CommandError, Revision, RevisionStatus, Revisions};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -48,7 +48,10 @@ pub struct Change {
 pub enum RolloutError {
     #[error("this node is a witness. Run the command on a director")]
     Witness,
-    #[error("the file has more than {} KiB. Copy it to each node and run `hamesh reload`", MAX_TEXT_BYTES >> 10)]
+    #[error(
+        "the file has more than {} KiB. Copy it to each node and run `hamesh reload`",
+        MAX_TEXT_BYTES >> 10
+    )]
     TooLarge,
     #[error("nothing was changed:\n{}", .0.join("\n"))]
     Rejected(Vec<String>),
@@ -65,6 +68,7 @@ impl Rollout {
     /// returns the same revision.
     pub async fn apply(&self, change: Change, user: &str) -> Result<Plan, RolloutError> {
         self.ensure_director()?;
+
         let Change {
             text,
             dry_run,
@@ -74,31 +78,29 @@ impl Rollout {
         if text.len() > MAX_TEXT_BYTES {
             return Err(RolloutError::TooLarge);
         }
-        let (state, directors, digest) =
-            (self.state(), self.reachable_directors(), digest_of(&text));
-        let (running, revisions) = (self.running_text(), &state.revisions);
+
+        let state = self.state();
+        let directors = self.reachable_directors();
+        let digest = digest_of(&text);
+        let running = self.running_text();
+        let revisions = &state.revisions;
+
         if let Some((pending, _)) = revisions.pending() {
             if pending.digest != digest {
-                return Err(ProposalError::Refused(
-                    CommandError::RevisionPending(pending.number).to_string(),
-                )
-                .into());
+                let reason = CommandError::RevisionPending(pending.number).to_string();
+                return Err(ProposalError::Refused(reason).into());
             }
+
             return Ok(Plan {
                 running,
                 revision: (!dry_run).then_some(pending.number),
                 ..Plan::default()
             });
         }
+
         let checks: Checks = self
             .call_each(&directors, &Request::Check(text.clone()), TRANSFER_TIMEOUT)
             .await;
-        let has_run = |old: &Revision| {
-            matches!(
-                old.status,
-                RevisionStatus::Local | RevisionStatus::Confirmed
-            )
-        };
         let is_return = revisions
             .iter()
             .any(|old| has_run(old) && old.digest == digest);
@@ -106,16 +108,18 @@ impl Rollout {
             running,
             ..Plan::new(&state, &checks, &priority_names(&text), is_return)
         };
+
         if dry_run {
             return Ok(plan);
         }
         if !plan.is_acceptable(force) {
             return Err(RolloutError::Rejected([plan.errors, plan.risks].concat()));
         }
+
         let is_running_everywhere = checks.values().flatten().all(|check| check.is_running);
-        if let Some(current) = revisions
-            .current()
-            .filter(|current| current.digest == digest && is_running_everywhere)
+        if let Some(current) = revisions.current()
+            && current.digest == digest
+            && is_running_everywhere
         {
             return Ok(Plan {
                 revision: Some(current.number),
@@ -124,24 +128,18 @@ impl Rollout {
         }
 
         self.stage(&directors, text).await?;
-        let last = revisions.iter().rfind(|old| has_run(old));
-        let local = Some(digest_of(&plan.running)).filter(|local| *local != digest);
+
+        let confirm_within = confirm_within_secs.map(|seconds| Duration::from_secs(seconds.into()));
         let new = NewRevision {
             previous: revisions.last_number(),
-            local: local.filter(|local| last.is_none_or(|last| last.digest != *local)),
+            local: unrecorded_digest(revisions, &plan.running, digest),
             digest,
             author: format!("{user}@{}", self.inputs.history.node_name()),
             time: wall_now(),
-            trial: define_trial(
-                &checks,
-                confirm_within_secs.map(|seconds| Duration::from_secs(seconds.into())),
-            ),
+            trial: define_trial(&checks, confirm_within),
         };
-        let number = new.previous + u64::from(new.local.is_some()) + 1;
-        let message = format!("{} applied revision {number}", new.author);
-        self.commit(Command::StartTrial(Box::new(new)), number, |_| true)
-            .await?;
-        self.record("config_applied", Severity::Info, EVENT_SUBJECT, message);
+        let number = self.start_trial(new).await?;
+
         Ok(Plan {
             revision: Some(number),
             ..plan
@@ -149,20 +147,34 @@ impl Rollout {
     }
 
     async fn stage(&self, directors: &[NodeId], text: String) -> Result<(), RolloutError> {
-        let (replies, state) = (
-            self.call_each::<()>(directors, &Request::Stage(text), TRANSFER_TIMEOUT)
-                .await,
-            self.state(),
-        );
-        let describe = |(node, reply): (NodeId, Result<(), String>)| {
-            Some(format!("{}: {}", state.node_name(node), reply.err()?))
-        };
-        let errors = Vec::from_iter(replies.into_iter().filter_map(describe));
+        let replies = self
+            .call_each::<()>(directors, &Request::Stage(text), TRANSFER_TIMEOUT)
+            .await;
+
+        let state = self.state();
+        let mut errors = Vec::new();
+        for (node, reply) in replies {
+            if let Err(error) = reply {
+                errors.push(format!("{}: {error}", state.node_name(node)));
+            }
+        }
+
         if errors.is_empty() {
             Ok(())
         } else {
             Err(RolloutError::Rejected(errors))
         }
+    }
+
+    /// Returns the number of the pending revision.
+    async fn start_trial(&self, new: NewRevision) -> Result<u64, ProposalError> {
+        let number = new.previous + u64::from(new.local.is_some()) + 1;
+        let message = format!("{} applied revision {number}", new.author);
+
+        self.commit(Command::StartTrial(Box::new(new)), number, |_| true)
+            .await?;
+        self.record("config_applied", Severity::Info, EVENT_SUBJECT, message);
+        Ok(number)
     }
 
     /// Ends a trial at the request of `user`.
@@ -173,6 +185,7 @@ impl Rollout {
         user: &str,
     ) -> Result<(), RolloutError> {
         self.ensure_director()?;
+
         let failure =
             (!confirm).then(|| format!("{user}@{} requested it", self.inputs.history.node_name()));
         Ok(self.end_trial(revision, failure).await?)
@@ -184,33 +197,28 @@ impl Rollout {
         failure: Option<String>,
     ) -> Result<(), ProposalError> {
         let has_ended = |status: &RevisionStatus| !matches!(status, RevisionStatus::Pending(_));
-        self.commit(
-            Command::EndTrial {
-                revision,
-                failure: failure.clone(),
-            },
+        let command = Command::EndTrial {
             revision,
-            has_ended,
-        )
-        .await?;
-        let (code, severity, outcome) = match failure {
-            None => (
-                "config_confirmed",
-                Severity::Info,
-                "is confirmed".to_owned(),
-            ),
-            Some(reason) => (
-                "config_rolled_back",
-                Severity::Warning,
-                format!("was rolled back: {reason}"),
-            ),
+            failure: failure.clone(),
         };
-        self.record(
-            code,
-            severity,
-            EVENT_SUBJECT,
-            format!("revision {revision} {outcome}"),
-        );
+        self.commit(command, revision, has_ended).await?;
+
+        match failure {
+            None => {
+                let message = format!("revision {revision} is confirmed");
+                self.record("config_confirmed", Severity::Info, EVENT_SUBJECT, message);
+            }
+            Some(reason) => {
+                let message = format!("revision {revision} was rolled back: {reason}");
+                self.record(
+                    "config_rolled_back",
+                    Severity::Warning,
+                    EVENT_SUBJECT,
+                    message,
+                );
+            }
+        }
+
         Ok(())
     }
 
@@ -226,6 +234,7 @@ impl Rollout {
             .proposer
             .propose(command, QUORUM_TIMEOUT)
             .await?;
+
         let mut views = self.inputs.raft.view();
         let applied = views.wait_for(|view| {
             view.state
@@ -243,6 +252,7 @@ impl Rollout {
         let Some(number) = revision else {
             return Ok(self.running_text());
         };
+
         self.ensure_director()?;
         let digest = self
             .state()
@@ -250,6 +260,7 @@ impl Rollout {
             .get(number)
             .ok_or(RolloutError::UnknownRevision(number))?
             .digest;
+
         self.find_text(digest)
             .await
             .ok_or(RolloutError::TextUnavailable(number))
@@ -260,14 +271,13 @@ impl Rollout {
             let reply = self
                 .call::<Option<String>>(director, &Request::Stored(digest), TRANSFER_TIMEOUT)
                 .await;
-            if let Some(text) = reply
-                .ok()
-                .flatten()
-                .filter(|text| digest_of(text) == digest)
+            if let Ok(Some(text)) = reply
+                && digest_of(&text) == digest
             {
                 return Some(text);
             }
         }
+
         None
     }
 
@@ -280,16 +290,16 @@ impl Rollout {
     }
 
     pub(super) async fn assess(&self, revision: u64, trial: &Trial) -> Condition {
-        let (replies, state) = (
-            self.call_each(&trial.directors, &Request::Report, REPORT_TIMEOUT)
-                .await,
-            self.state(),
-        );
-        let reports = Reports::from_iter(
-            replies
-                .into_iter()
-                .map(|(node, reply)| (state.node_name(node), reply.ok())),
-        );
+        let replies = self
+            .call_each(&trial.directors, &Request::Report, REPORT_TIMEOUT)
+            .await;
+
+        let state = self.state();
+        let reports: Reports = replies
+            .into_iter()
+            .map(|(node, reply)| (state.node_name(node), reply.ok()))
+            .collect();
+
         Condition::assess(revision, trial, &reports)
     }
 
@@ -299,21 +309,15 @@ impl Rollout {
         request: &Request,
         timeout: Duration,
     ) -> BTreeMap<NodeId, Result<T, String>> {
-        let replies = join_all(
-            directors
-                .iter()
-                .map(|node| self.call(*node, request, timeout)),
-        )
-        .await;
-        directors
+        let calls = directors
             .iter()
-            .copied()
-            .zip(
-                replies
-                    .into_iter()
-                    .map(|reply| reply.map_err(|error| error.to_string())),
-            )
-            .collect()
+            .map(|node| self.call(*node, request, timeout));
+        let replies = join_all(calls).await;
+
+        let results = replies
+            .into_iter()
+            .map(|reply| reply.map_err(|error| error.to_string()));
+        directors.iter().copied().zip(results).collect()
     }
 
     fn ensure_director(&self) -> Result<(), RolloutError> {
@@ -323,4 +327,27 @@ impl Rollout {
             Err(RolloutError::Witness)
         }
     }
+}
+
+fn has_run(revision: &Revision) -> bool {
+    matches!(
+        revision.status,
+        RevisionStatus::Local | RevisionStatus::Confirmed
+    )
+}
+
+/// Returns the digest of the `running` text, unless that is the `new` text or the last revision
+/// that has run.
+fn unrecorded_digest(
+    revisions: &Revisions,
+    running: &str,
+    new: ConfigDigest,
+) -> Option<ConfigDigest> {
+    let local = digest_of(running);
+    let last = revisions.iter().rfind(|old| has_run(old));
+    if local == new || last.is_some_and(|last| last.digest == local) {
+        return None;
+    }
+
+    Some(local)
 }

@@ -15,6 +15,7 @@ pub async fn run(rollout: &Rollout) {
     if !rollout.is_director(rollout.inputs.node) {
         return;
     }
+
     let mut configs = rollout.inputs.config.clone();
     loop {
         let config = configs.borrow_and_update().clone();
@@ -22,10 +23,12 @@ pub async fn run(rollout: &Rollout) {
             .inputs
             .status
             .send_modify(|status| status.edited_file = None);
+
         let gossip = rollout.inputs.gossip.clone();
         main_thread::run(move || publish_digests(&gossip, &config))
             .await
             .ok();
+
         let watch_file = async {
             loop {
                 sleep(FILE_POLL_INTERVAL).await;

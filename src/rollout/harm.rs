@@ -27,6 +27,7 @@ impl Baseline {
         let working = services(inputs)
             .into_iter()
             .filter(|service| service.quorum);
+
         Self {
             taken_at: LeaseInstant::now(),
             working_services: working.map(|service| service.name).collect(),
@@ -60,9 +61,10 @@ impl Baseline {
             if !is_new || has_other_router || is_director_mac(inputs, conflict.mac) {
                 return None;
             }
+
+            let mac = format_mac(conflict.mac);
             Some(format!(
-                "the host with MAC {} also uses {}",
-                format_mac(conflict.mac),
+                "the host with MAC {mac} also uses {}",
                 conflict.address
             ))
         })
@@ -87,6 +89,7 @@ impl Baseline {
                 .get(name)
                 .is_none_or(|service| service.servers.iter().any(|server| server.alpha))
         };
+
         let failed = services(inputs).into_iter().find(|service| {
             let has_failed = !service.quorum && service.server_counts.down > 0;
             has_failed
@@ -94,6 +97,7 @@ impl Baseline {
                 && service.vip.as_ref().is_none_or(is_served)
                 && !starts_down(&service.name)
         })?;
+
         Some(format!(
             "service.{} has too few healthy real servers",
             failed.name
@@ -114,6 +118,7 @@ fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
 fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
     let facts = live_facts(&inputs.gossip.facts().borrow());
     let links = PeerLinks::from_gossip(facts.iter().map(|(node, values)| (*node, &**values)));
+
     links
         .groups
         .values()
@@ -143,10 +148,12 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
             .get(name)
             .is_some_and(|script| script.init_fail)
     };
+
     for (name, instance) in &config.instances {
         if instance.priority.is_none() {
             faults.insert(config.group_of(name), "it has no priority".to_owned());
         }
+
         for (track, status) in instance.track.iter().zip(trackers.status(name)) {
             if status.fault && !starts_down(&track.target) {
                 faults.insert(

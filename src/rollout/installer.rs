@@ -26,12 +26,17 @@ const MIN_REPORTED_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn run(rollout: &Rollout) {
     let mut views = rollout.inputs.raft.view();
-    let (start, mut retry_delay) = (Instant::now(), MIN_RETRY_DELAY);
+    let start = Instant::now();
+    let mut retry_delay = MIN_RETRY_DELAY;
+
     loop {
         let view = views.borrow_and_update().clone();
-        let (store, config, revisions) = (rollout.store(), rollout.config(), &view.state.revisions);
+        let store = rollout.store();
+        let config = rollout.config();
+        let revisions = &view.state.revisions;
         let progress = store.progress;
         let replaced = find_replaced_text(rollout, &store).await;
+
         let reachable = view
             .state
             .members
@@ -51,58 +56,48 @@ pub async fn run(rollout: &Rollout) {
             is_registered: registered == Some(rollout.inputs.incarnation),
             has_quorum: view.effective.is_quorum(&reachable.collect()),
         };
+
         let task = lock(&rollout.reconciler).next_task(start.elapsed(), &node);
         rollout.publish_known_revision();
         // A reload must be able to free the configuration during the wait.
         drop(config);
-        let installer = Installer { rollout, revisions };
-        let (operation, number, result) = match task {
-            Some(Task::Fetch(revision)) => {
-                let result = installer.fetch(&revision).await;
-                if result.is_err() && retry_delay >= MIN_REPORTED_DELAY {
-                    lock(&rollout.reconciler).give_up_waiting(revision.number);
-                    rollout.publish_known_revision();
-                }
-                ("install", revision.number, result)
+
+        let Some(task) = task else {
+            retry_delay = MIN_RETRY_DELAY;
+            set_behind(rollout, None);
+            tokio::select! {
+                Ok(()) = views.changed() => {}
+                () = sleep(QUORUM_POLL_INTERVAL), if progress.undo.is_some() => {}
+                else => return,
             }
-            Some(Task::Run(job)) => {
-                let operation = if matches!(job.purpose, Purpose::Restore(_)) {
-                    "undo"
-                } else {
-                    "install"
-                };
-                (operation, job.revision, installer.run(job).await)
-            }
-            None => {
-                retry_delay = MIN_RETRY_DELAY;
-                rollout
-                    .inputs
-                    .status
-                    .send_modify(|status| status.behind = None);
-                tokio::select! {
-                    Ok(()) = views.changed() => {}
-                    () = sleep(QUORUM_POLL_INTERVAL), if progress.undo.is_some() => {}
-                    else => return,
-                }
-                continue;
-            }
+            continue;
         };
-        if let Err(error) = result {
-            let message = format!("cannot {operation} configuration revision {number}: {error}");
-            let behind = (retry_delay >= MIN_REPORTED_DELAY).then_some(message);
-            rollout
-                .inputs
-                .status
-                .send_modify(|status| status.behind = behind);
+
+        let installer = Installer { rollout, revisions };
+        let is_overdue = retry_delay >= MIN_REPORTED_DELAY;
+        if let Err(message) = installer.run_task(task, is_overdue).await {
+            set_behind(rollout, is_overdue.then_some(message));
+
             // The end of a trial must not wait for the delay.
+            let revisions_changed = async {
+                views
+                    .wait_for(|view| view.state.revisions != *revisions)
+                    .await
+                    .is_ok()
+            };
             tokio::select! {
                 () = sleep(retry_delay) => retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2),
-                true = async { views.wait_for(|view| view.state.revisions != *revisions).await.is_ok() } => {
-                    retry_delay = MIN_RETRY_DELAY;
-                }
+                true = revisions_changed => retry_delay = MIN_RETRY_DELAY,
             }
         }
     }
+}
+
+fn set_behind(rollout: &Rollout, behind: Option<String>) {
+    rollout
+        .inputs
+        .status
+        .send_modify(|status| status.behind = behind);
 }
 
 /// Returns the text that a rollback restores. If this node's copy was damaged, another director may
@@ -121,19 +116,45 @@ struct Installer<'a> {
 }
 
 impl Installer<'_> {
-    async fn fetch(&self, revision: &Revision) -> Result<(), String> {
-        let mut replies = Vec::<RunningText>::new();
-        for director in self.rollout.reachable_directors() {
-            if replies.iter().all(|reply| reply.text.is_none()) {
-                let request = Request::Running(revision.digest);
-                replies.extend(
-                    self.rollout
-                        .call::<RunningText>(director, &request, FETCH_TIMEOUT)
-                        .await
-                        .ok(),
-                );
+    /// `is_overdue` is true once the retry delay has reached [`MIN_REPORTED_DELAY`].
+    async fn run_task(&self, task: Task, is_overdue: bool) -> Result<(), String> {
+        match task {
+            Task::Fetch(revision) => {
+                let number = revision.number;
+                let result = self.fetch(&revision).await;
+                if result.is_err() && is_overdue {
+                    lock(&self.rollout.reconciler).give_up_waiting(number);
+                    self.rollout.publish_known_revision();
+                }
+
+                result.map_err(|error| describe_failure("install", number, &error))
+            }
+            Task::Run(job) => {
+                let number = job.revision;
+                let operation = match job.purpose {
+                    Purpose::Try | Purpose::Adopt => "install",
+                    Purpose::Restore(_) => "undo",
+                };
+
+                let result = self.run(job).await;
+                result.map_err(|error| describe_failure(operation, number, &error))
             }
         }
+    }
+
+    async fn fetch(&self, revision: &Revision) -> Result<(), String> {
+        let request = Request::Running(revision.digest);
+        let mut replies = Vec::<RunningText>::new();
+        for director in self.rollout.reachable_directors() {
+            if replies.iter().any(|reply| reply.text.is_some()) {
+                break;
+            }
+
+            if let Ok(reply) = self.rollout.call(director, &request, FETCH_TIMEOUT).await {
+                replies.push(reply);
+            }
+        }
+
         lock(&self.rollout.reconciler).receive(revision, replies)
     }
 
@@ -149,7 +170,10 @@ impl Installer<'_> {
                 Err(error) => job.fail(error.to_string()),
             }
         }
-        if let Some(changes) = changes.filter(|_| !job.has_failed()) {
+
+        if let Some(changes) = changes
+            && !job.has_failed()
+        {
             let revision = job.revision;
             if let Purpose::Restore(cause) = job.purpose {
                 tracing::warn!(revision, cause, changes, "configuration restored");
@@ -165,6 +189,7 @@ impl Installer<'_> {
                 );
             }
         }
+
         lock(&self.rollout.reconciler).finish(job)
     }
 
@@ -179,23 +204,28 @@ impl Installer<'_> {
             Operation::WriteFile(text) => self.write_file(&text).await?,
             Operation::Save(progress, texts) => self.save(progress, &texts).await?,
         }
+
         Ok(None)
     }
 
     async fn write_file(&self, text: &str) -> Result<(), HandlerError> {
-        let (config, text, revisions) = (
-            self.rollout.config(),
-            text.to_owned(),
-            self.revisions.clone(),
-        );
+        let config = self.rollout.config();
+        let text = text.to_owned();
+        let revisions = self.revisions.clone();
+
         Ok(spawn_blocking(move || write_cluster_file(&config, &text, &revisions)).await??)
     }
 
     async fn save(&self, progress: Progress, texts: &[String]) -> Result<(), HandlerError> {
-        let (mut store, config) = (Store::clone(&self.rollout.store()), self.rollout.config());
+        let mut store = Store::clone(&self.rollout.store());
+        let config = self.rollout.config();
+
         store.progress = progress;
-        texts.iter().for_each(|text| store.insert(text));
+        for text in texts {
+            store.insert(text);
+        }
         store.prune(self.revisions);
+
         let store =
             spawn_blocking(move || store.save(&config.node.data_dir).map(|()| store)).await??;
         self.rollout.store.send_replace(Arc::new(store));
@@ -203,11 +233,11 @@ impl Installer<'_> {
     }
 
     fn record(&self, code: &str, message: String) {
-        self.rollout.record(
-            code,
-            Severity::Info,
-            self.rollout.inputs.history.node_name(),
-            message,
-        );
+        let node = self.rollout.inputs.history.node_name();
+        self.rollout.record(code, Severity::Info, node, message);
     }
+}
+
+fn describe_failure(operation: &str, revision: u64, error: &str) -> String {
+    format!("cannot {operation} configuration revision {revision}: {error}")
 }

@@ -129,10 +129,12 @@ impl NodeReport {
         let is_served = |instance: &InstanceStatus| {
             instance.gate_open || instance.vrrp.state.followed_master().is_some()
         };
+
         let served = director
             .instances
             .iter()
             .filter(|(_, instance)| is_served(instance));
+
         Self {
             attempt,
             served: served.map(|(name, _)| name.clone()).collect(),

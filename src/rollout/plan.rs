@@ -22,6 +22,9 @@ const MAX_LISTED_ADDRESSES: usize = 8;
 /// The check of each reachable director, or its reason for rejecting the text.
 pub type Checks = BTreeMap<NodeId, Result<NodeCheck, String>>;
 
+/// Each director's check of a VIP, by the name of the VIP.
+type VipChecks<'a> = BTreeMap<&'a String, Vec<(NodeId, &'a VipCheck)>>;
+
 /// The expected effect of a new `cluster.toml`.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Plan {
@@ -49,11 +52,11 @@ impl Plan {
         is_return: bool,
     ) -> Self {
         let mut plan = Self::default();
-        for (node, member) in state
-            .members
-            .iter()
-            .filter(|(_, member)| member.role == Role::Director)
-        {
+        for (node, member) in &state.members {
+            if member.role != Role::Director {
+                continue;
+            }
+
             let name = &member.name;
             match checks.get(node) {
                 None => plan.warnings.push(format!(
@@ -63,60 +66,32 @@ impl Plan {
                 Some(Ok(check)) => plan.effects.push(format!("{name}: {}", check.changes)),
             }
         }
+
         // A forecast that lacks a director would mislead.
         if !plan.errors.is_empty() {
             return plan;
         }
+
         plan.forecast_conflicts(checks);
         plan.forecast_outages(checks, is_return);
         plan.forecast_services(state, checks);
 
-        let mut vips = BTreeMap::<&String, Vec<(NodeId, &VipCheck)>>::new();
-        for (node, check) in valid(checks) {
-            check
-                .vips
-                .iter()
-                .for_each(|(name, vip)| vips.entry(name).or_default().push((node, vip)));
-        }
+        let vips = group_by_vip(checks);
         for (vip, directors) in &vips {
             plan.forecast_faults(state, vip, directors);
-            if directors
+
+            let is_anycast = directors
                 .iter()
-                .any(|(_, check)| split_anycast_group(&check.group).is_some())
-            {
+                .any(|(_, check)| split_anycast_group(&check.group).is_some());
+            if is_anycast {
                 plan.forecast_announcers(state, vip, directors);
             } else {
                 plan.forecast_holder(state, vip, directors);
             }
         }
-        for (vip, name) in priority_names
-            .iter()
-            .filter(|(_, name)| state.member_named(name).is_none())
-        {
-            let message = format!("vip.{vip}.priority names {name}, which is not a member");
-            // The name of a node that is about to join takes nothing away from the others.
-            match vips
-                .get(vip)
-                .into_iter()
-                .flatten()
-                .find(|(_, new)| new.had_priority && new.priority.is_none())
-            {
-                Some((node, _)) => {
-                    plan.risks.push(format!(
-                        "{message}. {} would lose its priority",
-                        state.node_name(*node)
-                    ));
-                }
-                None => plan.warnings.push(message),
-            }
-        }
-        for group in
-            BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.added_sync_groups))
-        {
-            plan.risks.push(format!(
-                "sync.{group} is new, so a rollback would need a restart of its holder"
-            ));
-        }
+
+        plan.check_priority_names(state, priority_names, &vips);
+        plan.forecast_sync_groups(checks);
         plan
     }
 
@@ -125,10 +100,51 @@ impl Plan {
         self.errors.is_empty() && (force || self.risks.is_empty())
     }
 
+    fn check_priority_names(
+        &mut self,
+        state: &State,
+        priority_names: &[(String, String)],
+        vips: &VipChecks<'_>,
+    ) {
+        for (vip, name) in priority_names {
+            if state.member_named(name).is_some() {
+                continue;
+            }
+
+            let message = format!("vip.{vip}.priority names {name}, which is not a member");
+            // The name of a node that is about to join takes nothing away from the others.
+            let demoted = vips
+                .get(vip)
+                .into_iter()
+                .flatten()
+                .find(|(_, new)| new.had_priority && new.priority.is_none());
+            match demoted {
+                Some((node, _)) => {
+                    let director = state.node_name(*node);
+                    self.risks
+                        .push(format!("{message}. {director} would lose its priority"));
+                }
+                None => self.warnings.push(message),
+            }
+        }
+    }
+
+    fn forecast_sync_groups(&mut self, checks: &Checks) {
+        let added: BTreeSet<_> = valid(checks)
+            .flat_map(|(_, check)| &check.added_sync_groups)
+            .collect();
+
+        for group in added {
+            self.risks.push(format!(
+                "sync.{group} is new, so a rollback would need a restart of its holder"
+            ));
+        }
+    }
+
     fn forecast_conflicts(&mut self, checks: &Checks) {
-        for (address, mac) in
-            BTreeMap::from_iter(valid(checks).flat_map(|(_, check)| &check.in_use))
-        {
+        let in_use: BTreeMap<_, _> = valid(checks).flat_map(|(_, check)| &check.in_use).collect();
+
+        for (address, mac) in in_use {
             self.risks.push(format!(
                 "{address} is in use by the host with the MAC address {}",
                 format_mac(*mac)
@@ -140,7 +156,9 @@ impl Plan {
     /// an incident.
     fn forecast_outages(&mut self, checks: &Checks, is_return: bool) {
         let mut outages = Vec::new();
-        let dropped = BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.dropped));
+        let dropped: BTreeSet<_> = valid(checks)
+            .flat_map(|(_, check)| &check.dropped)
+            .collect();
         if !dropped.is_empty() {
             outages.push(format!(
                 "{} would no longer be served",
@@ -155,6 +173,7 @@ impl Plan {
                 .or_default()
                 .insert(address);
         }
+
         for (seconds, addresses) in by_seconds {
             let addresses = list_first(MAX_LISTED_ADDRESSES, addresses);
             if seconds == 0 {
@@ -163,8 +182,8 @@ impl Plan {
                 ));
             } else {
                 outages.push(format!(
-                    "{addresses} would be down for about {seconds} s. To avoid that, keep the name, `vrid`, \
-                     `interface` and `virtual_mac` of the VIP group"
+                    "{addresses} would be down for about {seconds} s. To avoid that, keep the \
+                     name, `vrid`, `interface` and `virtual_mac` of the VIP group"
                 ));
             }
         }
@@ -220,6 +239,7 @@ impl Plan {
             }
             is_announced |= announces;
         }
+
         if !is_announced {
             let is_served = directors.iter().any(|(_, check)| check.is_served);
             let list = if is_served {
@@ -237,18 +257,19 @@ impl Plan {
             .iter()
             .find(|(_, check)| check.is_served)
             .map(|(node, _)| *node);
+
         let eligible = directors.iter().filter(|(_, check)| check.is_eligible());
         let next = eligible.max_by_key(|(node, check)| {
             let is_drained = state.members.get(node).is_some_and(|member| member.drained);
-            let may_claim = check.is_served || !check.nopreempt;
-            (
-                !is_drained,
-                state.is_pinned(&check.group, *node),
-                may_claim,
-                check.priority,
-                check.is_served,
-            )
+            HolderRank {
+                is_undrained: !is_drained,
+                is_pinned: state.is_pinned(&check.group, *node),
+                may_claim: check.is_served || !check.nopreempt,
+                priority: check.priority,
+                is_holder: check.is_served,
+            }
         });
+
         let name = |node| state.node_name(node);
         match (holder, next.map(|(node, _)| *node)) {
             (Some(_), None) => self
@@ -272,24 +293,47 @@ impl Plan {
     }
 }
 
+/// The director with the highest rank becomes the holder. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HolderRank {
+    is_undrained: bool,
+    is_pinned: bool,
+    may_claim: bool,
+    priority: Option<u8>,
+    is_holder: bool,
+}
+
 /// Returns the conditions that the checked text must meet once it is installed.
 pub fn define_trial(checks: &Checks, confirm_within: Option<Duration>) -> Trial {
-    let served = valid(checks)
+    let served: BTreeSet<_> = valid(checks)
         .flat_map(|(_, check)| &check.vips)
-        .filter(|(_, vip)| vip.is_served);
+        .filter(|(_, vip)| vip.is_served)
+        .map(|(name, _)| name.clone())
+        .collect();
+
     let longest =
         |time: fn(&NodeCheck) -> Duration| valid(checks).map(|(_, check)| time(check)).max();
+    let takeover_time = longest(|check| check.takeover_time).unwrap_or_default();
+    let detection_time = longest(|check| check.detection_time).unwrap_or_default();
+
     Trial {
         directors: checks.keys().copied().collect(),
-        vips: Vec::from_iter(BTreeSet::from_iter(served.map(|(name, _)| name.clone()))),
-        tolerance: INSTALL_TIME
-            .saturating_add(longest(|check| check.takeover_time).unwrap_or_default()),
-        settle_time: MIN_SETTLE_TIME
-            + longest(|check| check.detection_time)
-                .unwrap_or_default()
-                .min(MAX_DETECTION_TIME),
+        vips: served.into_iter().collect(),
+        tolerance: INSTALL_TIME.saturating_add(takeover_time),
+        settle_time: MIN_SETTLE_TIME + detection_time.min(MAX_DETECTION_TIME),
         confirm_within,
     }
+}
+
+fn group_by_vip(checks: &Checks) -> VipChecks<'_> {
+    let mut vips = VipChecks::new();
+    for (node, check) in valid(checks) {
+        for (name, vip) in &check.vips {
+            vips.entry(name).or_default().push((node, vip));
+        }
+    }
+
+    vips
 }
 
 fn valid(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeCheck)> {
@@ -304,28 +348,30 @@ mod tests {
 
     /// Plans for the VIP `web`, which the first director serves.
     fn plan(directors: [VipCheck; 2], named: &str) -> Plan {
-        let checks = Checks::from_iter((1..).zip(directors).map(|(node, vip)| {
-            let vips = BTreeMap::from([(
-                "web".to_owned(),
-                VipCheck {
-                    is_served: node == 1,
-                    ..vip
-                },
-            )]);
-            (
-                NodeId(node),
-                Ok(NodeCheck {
-                    vips,
-                    ..NodeCheck::default()
-                }),
-            )
-        }));
+        let checks = (1..)
+            .zip(directors)
+            .map(|(node, vip)| {
+                let vips = BTreeMap::from([(
+                    "web".to_owned(),
+                    VipCheck {
+                        is_served: node == 1,
+                        ..vip
+                    },
+                )]);
+                (
+                    NodeId(node),
+                    Ok(NodeCheck {
+                        vips,
+                        ..NodeCheck::default()
+                    }),
+                )
+            })
+            .collect::<Checks>();
         assert_eq!(define_trial(&checks, None).vips, ["web"]);
-        let names = Vec::from_iter(
-            named
-                .split_whitespace()
-                .map(|name| ("web".to_owned(), name.to_owned())),
-        );
+        let names = named
+            .split_whitespace()
+            .map(|name| ("web".to_owned(), name.to_owned()))
+            .collect::<Vec<_>>();
         Plan::new(&State::default(), &checks, &names, false)
     }
 

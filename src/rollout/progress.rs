@@ -62,6 +62,7 @@ impl Progress {
             }
             None => self.installed <= revisions.last_number(),
         };
+
         if is_valid {
             self
         } else {
@@ -85,16 +86,20 @@ impl Progress {
             Contact::Starting => None,
             Contact::Isolated => self.unconfirmed_undo(revisions).map(Step::Restore),
             Contact::Current => {
-                if let Some(undo) = self
-                    .undo
-                    .filter(|undo| current.is_none_or(|new| new.number < undo.revision))
+                if let Some(undo) = self.undo
+                    && current.is_none_or(|new| new.number < undo.revision)
                 {
                     return Some(Step::Restore(undo));
                 }
-                let current = current
-                    .filter(|revision| revision.number > self.within(revisions).installed)?;
+
+                let current = current?;
+                if current.number <= self.within(revisions).installed {
+                    return None;
+                }
+
                 match current.trial() {
-                    Some(_) => (attempted != Some(current.number)).then_some(Step::Try(current)),
+                    Some(_) if attempted == Some(current.number) => None,
+                    Some(_) => Some(Step::Try(current)),
                     None => Some(Step::Adopt(current)),
                 }
             }

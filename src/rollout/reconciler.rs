@@ -95,6 +95,7 @@ impl Job {
     /// Reports that the previous operation has failed.
     pub fn fail(&mut self, error: String) {
         self.error.get_or_insert(error);
+
         // Each half of a restore is useful alone: the reload if the disk is full, and the file if
         // it needs a restart.
         let is_restore = matches!(self.purpose, Purpose::Restore(_));
@@ -187,12 +188,14 @@ impl Reconciler {
         self.fetched = replies
             .into_iter()
             .find_map(|reply| reply.text.filter(|text| has_text(revision, text)));
+
         if self.fetched.is_none() {
             if !is_installed || revision.trial().is_some() {
                 return Err("no reachable director runs it".to_owned());
             }
             self.superseded = Some(revision.number);
         }
+
         Ok(())
     }
 
@@ -200,27 +203,28 @@ impl Reconciler {
     ///
     /// # Errors
     /// The job has failed and will be repeated. The caller should wait before it continues.
-    pub fn finish(
-        &mut self,
-        Job {
+    pub fn finish(&mut self, job: Job) -> Result<(), String> {
+        let Job {
             revision,
             purpose,
             error,
             ..
-        }: Job,
-    ) -> Result<(), String> {
+        } = job;
+
         // A rejected pending revision is not retried. The leader receives the error and rolls the
         // revision back.
         if purpose == Purpose::Try {
             self.attempt = Some(Attempt { revision, error });
             return Ok(());
         }
+
         error.map_or(Ok(()), Err)
     }
 
     fn update_contact(&mut self, now: Duration, node: &NodeState<'_>) -> Contact {
         let is_isolated = node.progress.undo.is_some() && !node.has_quorum;
         self.isolated_since = is_isolated.then(|| self.isolated_since.unwrap_or(now));
+
         match self.isolated_since {
             Some(since) if now >= since + self.isolation_timeout => Contact::Isolated,
             _ if node.is_registered => Contact::Current,
@@ -236,6 +240,7 @@ impl Reconciler {
             }
             (_, Some(Step::Try(_) | Step::Adopt(_)) | None) => return,
         };
+
         self.known = KnownRevision {
             number,
             ..KnownRevision::default()
@@ -244,15 +249,15 @@ impl Reconciler {
 
     fn try_pending(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
         let text = self.take_text(node, revision)?;
+
         let progress =
             node.progress
                 .before_trial(node.revisions, revision.number, digest_of(node.running));
         let save = Operation::Save(progress, vec![node.running.to_owned(), text.clone()]);
-        Some(Job::new(
-            revision.number,
-            Purpose::Try,
-            [save].into_iter().chain(install(node, &text)),
-        ))
+
+        let mut operations = vec![save];
+        operations.extend(install(node, &text));
+        Some(Job::new(revision.number, Purpose::Try, operations))
     }
 
     fn adopt(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
@@ -273,8 +278,11 @@ impl Reconciler {
             digest: Some(revision.digest),
             undo: None,
         };
-        let mut operations = Vec::from_iter(text.iter().flat_map(|text| install(node, text)));
-        operations.push(Operation::Save(progress, Vec::from_iter(text)));
+        let mut operations = match &text {
+            Some(text) => install(node, text),
+            None => Vec::new(),
+        };
+        operations.push(Operation::Save(progress, text.into_iter().collect()));
         Some(Job::new(number, Purpose::Adopt, operations))
     }
 
@@ -289,21 +297,20 @@ impl Reconciler {
             job.fail("the previous text is missing from the data directory".to_owned());
             return job;
         };
+
         self.attempt = Some(Attempt {
             revision: undo.revision,
             error: Some(cause.to_owned()),
         });
-        let save = Operation::Save(
-            Progress {
-                undo: None,
-                ..node.progress
-            },
-            Vec::new(),
-        );
+
+        let progress = Progress {
+            undo: None,
+            ..node.progress
+        };
         job.operations.extend([
             Operation::Reload(text.to_owned()),
             Operation::WriteFile(text.to_owned()),
-            save,
+            Operation::Save(progress, Vec::new()),
         ]);
         job
     }
@@ -312,12 +319,12 @@ impl Reconciler {
     /// witness revive an old configuration.
     fn take_text(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<String> {
         let fetched = self.fetched.take().filter(|text| has_text(revision, text));
-        let received = self
-            .staged
-            .take_if(|text| has_text(revision, text))
-            .or(fetched);
-        let text = received
-            .or_else(|| has_text(revision, node.running).then(|| node.running.to_owned()))?;
+        let staged = self.staged.take_if(|text| has_text(revision, text));
+        let text = match staged.or(fetched) {
+            Some(text) => text,
+            None if has_text(revision, node.running) => node.running.to_owned(),
+            None => return None,
+        };
 
         self.known = KnownRevision {
             number: revision.number,
@@ -333,14 +340,14 @@ fn has_text(revision: &Revision, text: &str) -> bool {
 
 /// The file is written last, so that a rejected text never reaches it.
 fn install(node: &NodeState<'_>, text: &str) -> Vec<Operation> {
-    let check = (text != node.running).then_some(Operation::CheckWritable);
-    check
-        .into_iter()
-        .chain([
-            Operation::Reload(text.to_owned()),
-            Operation::WriteFile(text.to_owned()),
-        ])
-        .collect()
+    let mut operations = Vec::new();
+    if text != node.running {
+        operations.push(Operation::CheckWritable);
+    }
+
+    operations.push(Operation::Reload(text.to_owned()));
+    operations.push(Operation::WriteFile(text.to_owned()));
+    operations
 }
 
 #[cfg(test)]

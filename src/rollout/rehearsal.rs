@@ -36,10 +36,12 @@ pub fn running_position(
     instance: &str,
     track: &Track,
 ) -> Option<usize> {
-    if matches!(&track.target, TrackTarget::Script(name) if old.scripts.get(name) != new.scripts.get(name))
+    if let TrackTarget::Script(name) = &track.target
+        && old.scripts.get(name) != new.scripts.get(name)
     {
         return None;
     }
+
     old.local_instance(instance)?
         .track
         .iter()
@@ -54,6 +56,7 @@ fn new_targets<'a>(old: &'a Config, new: &'a Config) -> impl Iterator<Item = &'a
         .filter(|(_, instance)| instance.priority.is_some());
     let tracks =
         local.flat_map(|(name, instance)| instance.track.iter().map(move |track| (name, track)));
+
     tracks
         .filter(|(name, track)| running_position(old, new, name, track).is_none())
         .map(|(_, track)| &track.target)
@@ -77,8 +80,12 @@ pub async fn test_trackers(
     new: &Config,
     scripts: &BTreeMap<String, Outcome>,
 ) -> Vec<(TrackTarget, Outcome)> {
-    let targets = Vec::from_iter(BTreeSet::from_iter(new_targets(old, new)));
+    let targets: Vec<_> = new_targets(old, new)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect();
     let outcomes = join_all(targets.iter().map(|target| test_tracker(target, scripts))).await;
+
     targets
         .into_iter()
         .zip(outcomes)
@@ -91,15 +98,14 @@ async fn test_tracker(
     scripts: &BTreeMap<String, Outcome>,
 ) -> Option<Outcome> {
     match target {
-        TrackTarget::Interface(name) => if_nametoindex(name.as_str())
-            .err()
-            .map(|_| Err(format!("interface {name} does not exist"))),
-        TrackTarget::Script(name) => Some(
-            scripts
-                .get(name)?
-                .clone()
-                .map_err(|reason| format!("script {name} fails: {reason}")),
-        ),
+        TrackTarget::Interface(name) => match if_nametoindex(name.as_str()) {
+            Ok(_) => None,
+            Err(_) => Some(Err(format!("interface {name} does not exist"))),
+        },
+        TrackTarget::Script(name) => {
+            let outcome = scripts.get(name)?.clone();
+            Some(outcome.map_err(|reason| format!("script {name} fails: {reason}")))
+        }
         TrackTarget::Process(process) => {
             let count = count_processes(process).await.ok()?;
             (count < process.min_count).then(|| Err(format!("process {process} is not running")))
@@ -113,11 +119,11 @@ async fn test_tracker(
 }
 
 async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
-    match timeout(REHEARSAL_TIMEOUT, probe::run(address, check))
+    let finished = timeout(REHEARSAL_TIMEOUT, probe::run(address, check))
         .await
-        .ok()?
-        .result
-    {
+        .ok()?;
+
+    match finished.result {
         CheckResult::Up(_) => Some(Ok(())),
         CheckResult::Down(reason) => Some(Err(reason)),
         CheckResult::Skipped(_) => None,
@@ -137,6 +143,7 @@ pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, Strin
             .services
             .get(name)
             .is_some_and(|running| has_common_server(running, service));
+
         // With `min_up`, failed servers stay in the pool.
         if is_local && !keeps_server && service.min_up == 0 && changed.len() < MAX_SERVICES {
             changed.push((name, service));
@@ -152,48 +159,38 @@ pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, Strin
 }
 
 fn has_common_server(old: &ServiceConfig, new: &ServiceConfig) -> bool {
-    let running = BTreeMap::from_iter(
-        old.servers
-            .iter()
-            .map(|server| (server.address, &server.checks)),
-    );
+    let running: BTreeMap<_, _> = old
+        .servers
+        .iter()
+        .map(|server| (server.address, &server.checks))
+        .collect();
+
     new.servers
         .iter()
         .any(|server| running.get(&server.address) == Some(&&server.checks))
 }
 
 async fn test_service(service: &ServiceConfig) -> Option<String> {
-    let failures = join_all(
-        service
-            .servers
-            .iter()
-            .take(MAX_SERVERS_PER_SERVICE)
-            .map(test_server),
-    )
-    .await;
-    failures
-        .into_iter()
-        .collect::<Option<Vec<_>>>()?
-        .into_iter()
-        .next()
+    let servers = service.servers.iter().take(MAX_SERVERS_PER_SERVICE);
+    let results = join_all(servers.map(test_server)).await;
+
+    // The service fails only if all of these servers do.
+    let failures = results.into_iter().collect::<Option<Vec<_>>>()?;
+    failures.into_iter().next()
 }
 
 /// Returns the first failure of the server's network checks.
 async fn test_server(server: &RealServerConfig) -> Option<String> {
     let mut checks = Vec::new();
-    for check in server
-        .checks
-        .iter()
-        .filter(|check| check.probe.uses_port() || check.probe == Probe::Ping)
-    {
-        let address = Target::new(server.address, Arc::new(check.clone())).address;
-        checks.push(run_check(address, check));
+    for check in server.checks.iter() {
+        if check.probe.uses_port() || check.probe == Probe::Ping {
+            let address = Target::new(server.address, Arc::new(check.clone())).address;
+            checks.push(run_check(address, check));
+        }
     }
-    let reason = join_all(checks)
-        .await
-        .into_iter()
-        .flatten()
-        .find_map(Result::err)?;
+
+    let outcomes = join_all(checks).await;
+    let reason = outcomes.into_iter().flatten().find_map(Result::err)?;
     Some(format!("{}: {reason}", server.address))
 }
 
@@ -209,34 +206,31 @@ pub async fn find_address_users(
     known.extend(state.held_addresses().into_keys());
 
     let own_addresses = Disk.interface_addresses();
-    let mut added = Vec::from_iter(static_addresses(new));
-    for instance in new
-        .instances
-        .values()
-        .filter(|instance| instance.priority.is_some())
-    {
+    let mut added: Vec<_> = static_addresses(new).collect();
+    for instance in new.instances.values() {
+        if instance.priority.is_none() {
+            continue;
+        }
+
         for address in instance.definition().addresses {
-            added.extend(
-                lan_interface(instance, address, &own_addresses)
-                    .map(|interface| (interface, address)),
-            );
+            if let Some(interface) = lan_interface(instance, address, &own_addresses) {
+                added.push((interface, address));
+            }
         }
     }
 
     let mut lans = BTreeMap::<(String, Family), BTreeSet<IpAddr>>::new();
-    for (interface, address) in added
-        .into_iter()
-        .filter(|(_, address)| !known.contains(address))
-    {
-        lans.entry((interface.to_owned(), Family::of(address)))
-            .or_default()
-            .insert(address);
+    for (interface, address) in added {
+        if !known.contains(&address) {
+            let lan = (interface.to_owned(), Family::of(address));
+            lans.entry(lan).or_default().insert(address);
+        }
     }
-    let users = join_all(
-        lans.into_iter()
-            .map(|((interface, _), addresses)| probe_lan(interface, addresses)),
-    )
-    .await;
+
+    let probes = lans
+        .into_iter()
+        .map(|((interface, _), addresses)| probe_lan(interface, addresses));
+    let users = join_all(probes).await;
     users.into_iter().flatten().flatten().collect()
 }
 
@@ -256,6 +250,7 @@ fn lan_interface<'a>(
     if !instance.uses_vrrp() {
         return find_interface(own, &[address]);
     }
+
     // A macvlan does not exist yet, so its parent stands in for it.
     let parent = instance
         .address_options
@@ -285,6 +280,7 @@ async fn probe_lan(
         .map(|(own, _)| *own)
         .or(link.primary_address(Family::of(first)))
         .or(unspecified)?;
+
     spawn_blocking(move || find_users(&interface, source, &addresses))
         .await
         .ok()?

@@ -47,21 +47,24 @@ impl Store {
         });
 
         // A damaged text can still be a valid configuration.
-        for (digest, _) in store
+        let damaged = store
             .texts
-            .extract_if(.., |digest, text| digest_of(text).to_string() != *digest)
-        {
-            tracing::warn!(path = %path.display(), digest, "discarding a damaged configuration text");
+            .extract_if(.., |digest, text| digest_of(text).to_string() != *digest);
+        for (digest, _) in damaged {
+            tracing::warn!(
+                path = %path.display(),
+                digest,
+                "discarding a damaged configuration text"
+            );
         }
+
         store
     }
 
     pub fn save(&self, data_dir: &Path) -> Result<(), StoreError> {
-        Ok(write_atomically(
-            &data_dir.join(REVISIONS_FILE),
-            &serde_json::to_vec(self)?,
-            0o600,
-        )?)
+        let path = data_dir.join(REVISIONS_FILE);
+        let json = serde_json::to_vec(self)?;
+        Ok(write_atomically(&path, &json, 0o600)?)
     }
 
     pub fn text(&self, digest: ConfigDigest) -> Option<&String> {
@@ -78,8 +81,10 @@ impl Store {
         let needed = revisions
             .iter()
             .map(|revision| revision.digest)
-            .chain(self.progress.undo.map(|undo| undo.replaced));
-        let needed = Vec::from_iter(needed.map(|digest| digest.to_string()));
+            .chain(self.progress.undo.map(|undo| undo.replaced))
+            .map(|digest| digest.to_string())
+            .collect::<Vec<_>>();
+
         self.texts.retain(|digest, _| needed.contains(digest));
     }
 }
@@ -90,6 +95,7 @@ pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
         .cluster_file
         .as_ref()
         .ok_or(StoreError::NoClusterFile)?;
+
     privsep::call(&Request::CheckClusterFile)
         .await
         .map_err(|error| StoreError::Replace(file.path.clone(), error))
@@ -116,18 +122,18 @@ pub fn write_cluster_file(
             Err(StoreError::NoClusterFile)
         };
     };
+
     let failed = |error| StoreError::Replace(file.path.clone(), error);
     let previous = read_cluster_file(file).map_err(failed)?;
+
     if config.node.role == Role::Witness {
-        return Ok(write_atomically(
-            &witness_copy(&config.node, &previous),
-            text.as_bytes(),
-            0o600,
-        )?);
+        let path = witness_copy(&config.node, &previous);
+        return Ok(write_atomically(&path, text.as_bytes(), 0o600)?);
     }
     if previous == text {
         return Ok(());
     }
+
     let digest = digest_of(&previous);
     let keeps_copy = revisions.iter().all(|revision| revision.digest != digest);
     let request = Request::WriteClusterFile {

@@ -29,28 +29,28 @@ impl Condition {
     pub fn assess(revision: u64, trial: &Trial, reports: &Reports) -> Self {
         let mut impairment = None;
         for (node, report) in reports {
-            let attempt = report.as_ref().map(|report| {
-                report
-                    .attempt
-                    .as_ref()
-                    .filter(|tried| tried.revision == revision)
-            });
-            match attempt.map(|attempt| attempt.map(|attempt| &attempt.error)) {
-                Some(Some(Some(error))) => {
-                    let error = String::from_iter(error.chars().take(MAX_ERROR_CHARS));
-                    return Self::Failed(format!("{node} could not apply it: {error}"));
-                }
-                Some(Some(None)) => {}
-                Some(None) => {
-                    impairment = impairment.or_else(|| Some(format!("{node} has not applied it")))
-                }
-                None => {
-                    impairment = impairment.or_else(|| Some(format!("{node} does not respond")))
-                }
+            let Some(report) = report else {
+                impairment.get_or_insert_with(|| format!("{node} does not respond"));
+                continue;
+            };
+
+            let attempt = report
+                .attempt
+                .as_ref()
+                .filter(|tried| tried.revision == revision);
+            let Some(attempt) = attempt else {
+                impairment.get_or_insert_with(|| format!("{node} has not applied it"));
+                continue;
+            };
+
+            if let Some(error) = &attempt.error {
+                let error = truncate_error(error);
+                return Self::Failed(format!("{node} could not apply it: {error}"));
             }
         }
+
         if let Some(harm) = find_harm(revision, trial, reports) {
-            return Self::Failed(String::from_iter(harm.chars().take(MAX_ERROR_CHARS)));
+            return Self::Failed(truncate_error(&harm));
         }
 
         let is_served = |vip: &String| {
@@ -63,11 +63,16 @@ impl Condition {
             MAX_LISTED_VIPS,
             trial.vips.iter().filter(|vip| !is_served(vip)),
         );
-        let no_holder = (!unserved.is_empty()).then(|| format!("vip.{unserved} has no holder"));
-        impairment
-            .or(no_holder)
-            .map_or(Self::Healthy, Self::Impaired)
+        if !unserved.is_empty() {
+            impairment.get_or_insert_with(|| format!("vip.{unserved} has no holder"));
+        }
+
+        impairment.map_or(Self::Healthy, Self::Impaired)
     }
+}
+
+fn truncate_error(error: &str) -> String {
+    error.chars().take(MAX_ERROR_CHARS).collect()
 }
 
 /// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors
@@ -81,8 +86,9 @@ fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> 
     };
     let running = reports
         .iter()
-        .filter_map(|(node, report)| Some((node, report.as_ref().filter(runs_revision)?)));
-    let running = Vec::from_iter(running);
+        .filter_map(|(node, report)| Some((node, report.as_ref().filter(runs_revision)?)))
+        .collect::<Vec<_>>();
+
     for (node, report) in &running {
         if let Some(problem) = &report.critical {
             return Some(format!("{node} reported that {problem}"));
@@ -92,11 +98,13 @@ fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> 
     if running.is_empty() || running.len() < reports.len() {
         return None;
     }
+
     trial.vips.iter().find_map(|vip| {
         let faults = running
             .iter()
-            .map(|(node, report)| Some(format!("{node}: {}", report.faults.get(vip)?)));
-        let faults: Vec<_> = faults.collect::<Option<_>>()?;
+            .map(|(node, report)| Some(format!("{node}: {}", report.faults.get(vip)?)))
+            .collect::<Option<Vec<_>>>()?;
+
         Some(format!(
             "no director can serve vip.{vip} ({})",
             faults.join("; ")
@@ -140,11 +148,13 @@ impl TrialTimer {
         condition: Condition,
     ) -> Option<Verdict> {
         let is_healthy = condition == Condition::Healthy;
-        match self.previous.replace((elapsed, is_healthy)) {
+        let previous = self.previous.replace((elapsed, is_healthy));
+        match previous {
             Some((time, true)) if is_healthy => self.healthy_for += elapsed.saturating_sub(time),
             Some((time, false)) => self.impaired_for += elapsed.saturating_sub(time),
             Some(_) | None => self.healthy_for = Duration::ZERO,
         }
+
         match (condition, trial.confirm_within) {
             (Condition::Failed(reason), _) => Some(Verdict::RollBack(reason)),
             (Condition::Impaired(reason), _) if self.impaired_for >= trial.tolerance => {

@@ -23,7 +23,9 @@ pub async fn run(rollout: &Rollout) {
 
 /// Returns when `revision` is no longer pending.
 async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
-    let (start, mut timer) = (Instant::now(), TrialTimer::default());
+    let start = Instant::now();
+    let mut timer = TrialTimer::default();
+
     while rollout
         .state()
         .revisions
@@ -34,19 +36,24 @@ async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
         if is_leader {
             let condition = rollout.assess(revision, trial).await;
             if let Some(verdict) = timer.observe(trial, start.elapsed(), condition) {
-                let failure = if let Verdict::RollBack(reason) = verdict {
-                    Some(reason)
-                } else {
-                    None
-                };
-                tracing::info!(revision, failure, "ending the trial of a configuration");
-                if let Err(error) = rollout.end_trial(revision, failure).await {
-                    tracing::debug!(revision, %error, "cannot end the trial");
-                }
+                enforce_verdict(rollout, revision, verdict).await;
             }
         } else {
             timer.interrupt();
         }
+
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn enforce_verdict(rollout: &Rollout, revision: u64, verdict: Verdict) {
+    let failure = match verdict {
+        Verdict::Confirm => None,
+        Verdict::RollBack(reason) => Some(reason),
+    };
+
+    tracing::info!(revision, failure, "ending the trial of a configuration");
+    if let Err(error) = rollout.end_trial(revision, failure).await {
+        tracing::debug!(revision, %error, "cannot end the trial");
     }
 }
