@@ -40,31 +40,30 @@ impl Peer {
         headers: &HeaderMap,
         token: Option<&ApiToken>,
     ) -> Result<(), ApiError> {
-        let (status, reason) = match (
-            self,
-            token.filter(|_| self.accepts_token(token)),
-            bearer_token(headers),
-        ) {
-            (Self::Unix(user), ..) if user.is_root() || user == Uid::effective() => return Ok(()),
-            (Self::Unix(_), ..) => (
-                StatusCode::FORBIDDEN,
-                "this user has read-only access. Run the command as root",
-            ),
-            (_, None, _) => (
-                StatusCode::FORBIDDEN,
-                "this listener is read-only. Use the admin socket, or set admin.token_file",
-            ),
-            (_, Some(_), None) => (
-                StatusCode::UNAUTHORIZED,
-                "commands need the header `Authorization: Bearer TOKEN`",
-            ),
-            (_, Some(token), Some(presented)) if token.matches(presented) => return Ok(()),
-            (_, Some(_), Some(_)) => (
-                StatusCode::UNAUTHORIZED,
-                "the token does not match admin.token_file",
-            ),
+        if let Self::Unix(user) = self {
+            if user.is_root() || user == Uid::effective() {
+                return Ok(());
+            }
+
+            let reason = "this user has read-only access. Run the command as root";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+        }
+
+        let token = match token {
+            Some(token) if self.accepts_token(Some(token)) => token,
+            _ => {
+                let reason =
+                    "this listener is read-only. Use the admin socket, or set admin.token_file";
+                return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+            }
         };
-        Err(ApiError::new(status, reason))
+
+        let reason = match bearer_token(headers) {
+            Some(presented) if token.matches(presented) => return Ok(()),
+            Some(_) => "the token does not match admin.token_file",
+            None => "commands need the header `Authorization: Bearer TOKEN`",
+        };
+        Err(ApiError::new(StatusCode::UNAUTHORIZED, reason))
     }
 
     /// Succeeds on the admin socket. The error refers the client to `hamesh <command>`.
@@ -72,6 +71,7 @@ impl Peer {
         if matches!(self, Self::Unix(_)) {
             return Ok(());
         }
+
         let reason =
             format!("this request is not available over TCP. Run `hamesh {command}` on the node");
         Err(ApiError::new(StatusCode::FORBIDDEN, reason))
@@ -110,17 +110,15 @@ pub(super) async fn check_host(
                 ..
             }
     );
+
     // Browsers always send the header, but the checks of load balancers may not.
-    if is_private
-        && request
-            .headers()
-            .get(HOST)
-            .is_some_and(|host| may_be_public_name(host.as_bytes()))
-    {
+    let host = request.headers().get(HOST);
+    if is_private && host.is_some_and(|host| may_be_public_name(host.as_bytes())) {
         let reason =
             "the Host header must be an IP address, or a name without a dot such as localhost";
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
+
     Ok(request)
 }
 

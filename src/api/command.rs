@@ -156,7 +156,10 @@ impl fmt::Display for AdminCommand {
                     "token --role {role} --ttl {}",
                     humantime::format_duration(*ttl)
                 )?;
-                count.map_or(Ok(()), |count| write!(f, " --count {count}"))
+                if let Some(count) = count {
+                    write!(f, " --count {count}")?;
+                }
+                Ok(())
             }
             Self::RevokeToken { id } => write!(f, "token revoke {id}"),
             Self::RotateCertificate => write!(f, "cert rotate"),

@@ -4,6 +4,7 @@ use super::command::AdminCommand;
 use super::error::NotFound;
 use super::maintenance::{Risk, check_drain, check_removal};
 use super::recovery::{self, Obstacle};
+use super::snapshot::Snapshot;
 use super::status::Status;
 use super::status_collector::StatusCollector;
 use crate::cluster::admission::Admission;
@@ -51,7 +52,10 @@ pub struct RestartRequest {
 pub enum AdminError {
     #[error(transparent)]
     NotFound(#[from] NotFound),
-    #[error("token lifetime {} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h", humantime::format_duration(*.0))]
+    #[error(
+        "token lifetime {} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h",
+        humantime::format_duration(*.0)
+    )]
     TtlOutOfRange(Duration),
     #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
     WeightOutOfRange(u32),
@@ -62,7 +66,8 @@ pub enum AdminError {
     #[error(transparent)]
     CaRotation(#[from] CaRotationError),
     #[error(
-        "cannot revoke join token {id}: {node} has joined with it. To exclude that node, use `hamesh node remove`"
+        "cannot revoke join token {id}: {node} has joined with it. To exclude that node, \
+         use `hamesh node remove`"
     )]
     TokenUsed { id: InvitationId, node: String },
     #[error(transparent)]
@@ -76,8 +81,8 @@ pub enum AdminError {
     #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
     Unsafe { node: String, risk: Risk },
     #[error(
-        "vip.{0} is an anycast VIP, so it cannot be moved or pinned: every healthy director announces it. To take a \
-         director out of service, run `hamesh node drain NODE`"
+        "vip.{0} is an anycast VIP, so it cannot be moved or pinned: every healthy director \
+         announces it. To take a director out of service, run `hamesh node drain NODE`"
     )]
     NotMovable(String),
     #[error("recovery refused: {0}")]
@@ -85,8 +90,8 @@ pub enum AdminError {
     #[error(transparent)]
     TieBreaker(#[from] TieBreakerError),
     #[error(
-        "{0} is unreachable, and would keep following the previous choice. Reconnect it. If it is off and will be \
-         connected when it starts, add --force"
+        "{0} is unreachable, and would keep following the previous choice. Reconnect it. If it is \
+         off and will be connected when it starts, add --force"
     )]
     PeerUnreachable(String),
     #[error(transparent)]
@@ -144,23 +149,22 @@ impl CommandHandler {
     pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
         match command {
             AdminCommand::CreateToken { role, ttl, count } => {
-                self.create_token(role, ttl, count.map_or(1, |count| count.get().into()))
-                    .await
+                let count = count.map_or(1, |count| count.get().into());
+                self.create_token(role, ttl, count).await
             }
             AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
             AdminCommand::RotateCertificate => self.rotate_certificate().await,
             AdminCommand::RotateCa => self.rotate_ca().await,
             AdminCommand::Reload => self.reload().await,
-            AdminCommand::Upgrade => self
-                .restart(None)
-                .await
-                .map(|()| "restarting in place".to_owned()),
+            AdminCommand::Upgrade => {
+                self.restart(None).await?;
+                Ok("restarting in place".to_owned())
+            }
             AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
             AdminCommand::Recover { force, exclude } => {
                 recovery::check(&self.collector, force).await?;
-                self.restart(Some(exclude))
-                    .await
-                    .map(|()| "restarting as the only voter".to_owned())
+                self.restart(Some(exclude)).await?;
+                Ok("restarting as the only voter".to_owned())
             }
             AdminCommand::ExportState => {
                 let view = self.raft.view().borrow().clone();
@@ -168,11 +172,8 @@ impl CommandHandler {
             }
             AdminCommand::MoveVip { vip, to } => self.move_vip(vip, &to).await,
             AdminCommand::UnpinVip { vip } => {
-                self.propose(Command::Pin {
-                    group: self.find_group(&vip)?,
-                    node: None,
-                })
-                .await?;
+                let group = self.find_group(&vip)?;
+                self.propose(Command::Pin { group, node: None }).await?;
                 Ok(format!("{vip} is unpinned; priorities apply again"))
             }
             AdminCommand::DrainNode { node, force } => self.drain_node(node, force).await,
@@ -217,23 +218,27 @@ impl CommandHandler {
         if ttl.is_zero() || ttl > Duration::from_hours(MAX_TOKEN_TTL_HOURS) {
             return Err(AdminError::TtlOutOfRange(ttl));
         }
+
         let expires_at = wall_now() + ttl;
         let token = self
             .admission
             .generate_token(role, expires_at)
             .map_err(AdminError::Token)?;
-        let (id, secret_hash) = (token.invitation, token.secret_hash());
+
+        let id = token.invitation;
         self.propose(Command::Invite {
             id,
-            secret_hash,
+            secret_hash: token.secret_hash(),
             role,
             expires_at,
             count,
         })
         .await?;
+
         // The joining node contacts this node first.
         self.wait_until(|view, _| view.state.invitations.contains_key(&id))
             .await;
+
         Ok(token.encode())
     }
 
@@ -244,19 +249,17 @@ impl CommandHandler {
             .iter()
             .find(|(id, _)| id.to_string() == text)
         else {
-            return Err(NotFound::new(
-                "join token",
-                text,
-                state.open_invitations(wall_now()).map(|(id, _)| id),
-            )
-            .into());
+            let open = state.open_invitations(wall_now()).map(|(id, _)| id);
+            return Err(NotFound::new("join token", text, open).into());
         };
+
         if let (0, Some(&node)) = (invitation.remaining(), invitation.used_by.last()) {
             return Err(AdminError::TokenUsed {
                 id,
                 node: state.node_name(node),
             });
         }
+
         self.revoke_invitation(id).await?;
         Ok(format!("join token {id} was revoked"))
     }
@@ -274,10 +277,9 @@ impl CommandHandler {
             .certificates
             .rotate_key(&self.proposer)
             .await?;
-        let (name, expiry) = (
-            &self.admission.identity.record.name,
-            humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry),
-        );
+
+        let name = &self.admission.identity.record.name;
+        let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry);
         Ok(format!(
             "{name} has a new key, and a certificate that is valid until {expiry}"
         ))
@@ -285,13 +287,20 @@ impl CommandHandler {
 
     async fn rotate_ca(&self) -> Result<String, AdminError> {
         ca_rotation::rotate(&self.admission.certificates).await?;
+
         // The secrets of director tokens are derived from the old CA key.
-        let open = Vec::from_iter(self.state().open_invitations(wall_now()).map(|(id, _)| *id));
+        let open: Vec<_> = self
+            .state()
+            .open_invitations(wall_now())
+            .map(|(id, _)| *id)
+            .collect();
         for id in &open {
             self.revoke_invitation(*id).await?;
         }
+
         Ok(format!(
-            "all nodes have certificates from a new CA and refuse the old one; join tokens revoked: {}",
+            "all nodes have certificates from a new CA and refuse the old one; \
+             join tokens revoked: {}",
             open.len()
         ))
     }
@@ -302,6 +311,7 @@ impl CommandHandler {
             .send(request)
             .await
             .map_err(|_| AdminError::Stopping)?;
+
         let changes = reply
             .await
             .map_err(|_| AdminError::Stopping)?
@@ -311,13 +321,15 @@ impl CommandHandler {
 
     async fn restart(&self, recover_without: Option<BTreeSet<String>>) -> Result<(), AdminError> {
         let (reply, response) = oneshot::channel();
+        let request = RestartRequest {
+            recover_without,
+            reply,
+        };
         self.restarts
-            .send(RestartRequest {
-                recover_without,
-                reply,
-            })
+            .send(request)
             .await
             .map_err(|_| AdminError::Stopping)?;
+
         response
             .await
             .map_err(|_| AdminError::Stopping)?
@@ -329,25 +341,29 @@ impl CommandHandler {
         if self.state().format_level() >= level {
             return Ok(format!("the cluster already uses format level {level}"));
         }
+
         self.propose(Command::RaiseFormatLevel(level)).await?;
         self.wait_until(|view, _| view.state.format_level() >= level)
             .await;
+
         Ok(format!(
             "the cluster now uses format level {level}; older versions can no longer run in it"
         ))
     }
 
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
-        let (node, group) = (self.find_node(to)?, self.find_group(&vip)?);
+        let node = self.find_node(to)?;
+        let group = self.find_group(&vip)?;
         self.propose(Command::Pin {
             group: group.clone(),
             node: Some(node),
         })
         .await?;
-        if self
+
+        let has_moved = self
             .wait_until(|view, _| view.state.holder_node(&group) == Some(node))
-            .await
-        {
+            .await;
+        if has_moved {
             let suffix = if group == vip {
                 String::new()
             } else {
@@ -355,13 +371,13 @@ impl CommandHandler {
             };
             return Ok(format!("{vip} is on {to}{suffix}"));
         }
+
         let state = self.state();
-        let reason = match state
-            .candidate_on(&group, node)
-            .map(|sid| state.ineligible_reason(&group, sid))
-        {
-            Some(Some(reason)) => reason.to_string(),
-            Some(None) => format!("{to} did not take over"),
+        let reason = match state.candidate_on(&group, node) {
+            Some(sid) => match state.ineligible_reason(&group, sid) {
+                Some(reason) => reason.to_string(),
+                None => format!("{to} did not take over"),
+            },
             None => format!("{to} is no longer a candidate"),
         };
         Err(AdminError::MoveTimedOut { vip, reason })
@@ -374,12 +390,11 @@ impl CommandHandler {
         check: fn(&Status, &str) -> Result<(), Risk>,
     ) -> Result<(), AdminError> {
         let status = self.collector.collect(false).await;
-        let result = if status.cluster.quorum {
-            check(&status, node)
-        } else {
-            Ok(())
-        };
-        result.map_err(|risk| AdminError::Unsafe {
+        if !status.cluster.quorum {
+            return Ok(());
+        }
+
+        check(&status, node).map_err(|risk| AdminError::Unsafe {
             node: node.to_owned(),
             risk,
         })
@@ -390,11 +405,13 @@ impl CommandHandler {
         if !force {
             self.ensure_safe(&name, check_drain).await?;
         }
+
         self.propose(Command::Drain {
             node,
             drained: true,
         })
         .await?;
+
         let is_drained = |view: &ClusterView, status: &RaftStatus| {
             let voters = view.effective.voters();
             let is_needed_for_quorum = voters.len() <= 2 && voters.contains(&node);
@@ -407,12 +424,14 @@ impl CommandHandler {
                 "{name} is drained: it holds no VIP and is not the leader"
             ));
         }
+
         let held = summarize_names(&held_groups(&self.state(), node));
         let reason = if held.is_empty() {
             "it is still the leader or the only voter, because no other node is ready".to_owned()
         } else if self.config.borrow().node.guard {
             format!(
-                "it still holds {held}, because no other keepalived is MASTER. Stop keepalived on {name}"
+                "it still holds {held}, because no other keepalived is MASTER. \
+                 Stop keepalived on {name}"
             )
         } else {
             format!("it still holds {held}, because no other node is eligible")
@@ -422,13 +441,13 @@ impl CommandHandler {
 
     async fn remove_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
+
         // The leader would take this for the request of a node that is stopping.
         if node == self.admission.identity.record.id {
-            return Err(ProposalError::Refused(format!(
-                "{name} is running; drain and stop it before removing it"
-            ))
-            .into());
+            let reason = format!("{name} is running; drain and stop it before removing it");
+            return Err(ProposalError::Refused(reason).into());
         }
+
         if !self.proposer.is_running(node) {
             // A node that has just failed keeps its session until its lease expires.
             self.wait_until(|view, _| !view.state.has_session(node))
@@ -437,6 +456,7 @@ impl CommandHandler {
                 self.ensure_safe(&name, check_removal).await?;
             }
         }
+
         let is_director = self
             .state()
             .members
@@ -447,14 +467,17 @@ impl CommandHandler {
         if self.state().members.contains_key(&node) {
             result?;
         }
-        if !self
+
+        let has_left = self
             .wait_until(|view, _| !view.effective.members().contains(&node))
-            .await
-        {
+            .await;
+        if !has_left {
             return Err(AdminError::RemovalTimedOut(name));
         }
+
         let advice = if is_director {
-            ". All unused join tokens are revoked. It still has the CA key: run `hamesh ca rotate` on a director"
+            ". All unused join tokens are revoked. It still has the CA key: \
+             run `hamesh ca rotate` on a director"
         } else {
             ""
         };
@@ -469,25 +492,11 @@ impl CommandHandler {
         force: bool,
     ) -> Result<String, AdminError> {
         let snapshot = self.collector.snapshot().await;
-        let mut members = MemberAddresses::default();
-        for member in snapshot.state.members.values() {
-            members
-                .ips
-                .extend(member.address.listen().map(|listen| listen.ip()));
-        }
-        for link in snapshot
-            .peer_links()
-            .groups
-            .values()
-            .flat_map(|peers| peers.values())
-        {
-            members.ips.extend(link.address);
-            members.ips.extend(link.probe_address);
-            members.macs.extend(link.mac);
-        }
-
+        let members = collect_member_addresses(&snapshot);
         let address = choose_tie_breaker(&snapshot.config, requested, &members).await?;
+
         self.replace_tie_breaker(Some(address), force).await?;
+
         let condition = if self.state().is_pair() {
             ""
         } else {
@@ -505,6 +514,7 @@ impl CommandHandler {
         if snapshot.state.tie_breaker == address {
             return Ok(());
         }
+
         if let Some(peer) = snapshot.state.peer_of(snapshot.local)
             && !snapshot.participating.contains(&peer)
             && !force
@@ -533,6 +543,7 @@ impl CommandHandler {
             Some(RealServerOverride::Disable) => "is disabled",
             None => "is enabled",
         };
+
         let config = self.config.borrow().clone();
         let Some(servers) = config
             .services
@@ -542,10 +553,10 @@ impl CommandHandler {
             return Err(NotFound::new("service", service, config.services.keys()).into());
         };
         if !servers.iter().any(|known| known.address == server) {
-            return Err(
-                NotFound::new("server", server, servers.iter().map(|known| known.address)).into(),
-            );
+            let addresses = servers.iter().map(|known| known.address);
+            return Err(NotFound::new("server", server, addresses).into());
         }
+
         let output = format!("server {server} of {service} {effect}");
         self.propose(Command::OverrideRealServer {
             service,
@@ -558,7 +569,8 @@ impl CommandHandler {
 
     /// Returns whether `condition` became true before the timeout.
     async fn wait_until(&self, condition: impl Fn(&ClusterView, &RaftStatus) -> bool) -> bool {
-        let (mut views, mut statuses) = (self.raft.view(), self.raft.status());
+        let mut views = self.raft.view();
+        let mut statuses = self.raft.status();
         let satisfied = async {
             loop {
                 // A borrow blocks Raft, so the condition is evaluated on copies.
@@ -567,6 +579,7 @@ impl CommandHandler {
                 if condition(&view, &status) {
                     return true;
                 }
+
                 tokio::select! {
                     Ok(()) = views.changed() => {}
                     Ok(()) = statuses.changed() => {}
@@ -574,6 +587,7 @@ impl CommandHandler {
                 }
             }
         };
+
         // Replacing a holder that cannot follow the log takes up to two lease durations.
         let lease = self
             .state()
@@ -604,11 +618,10 @@ impl CommandHandler {
 
     /// Returns the lease that moves with `name`. A member of a sync group resolves to that group.
     fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
-        let (state, config, vip) = (
-            self.state(),
-            self.config.borrow().clone(),
-            public_name(name),
-        );
+        let state = self.state();
+        let config = self.config.borrow().clone();
+        let vip = public_name(name);
+
         let is_configured_as_anycast = config
             .instances
             .get(vip)
@@ -616,11 +629,17 @@ impl CommandHandler {
         if is_configured_as_anycast || state.anycast_groups(vip).next().is_some() {
             return Err(AdminError::NotMovable(vip.to_owned()));
         }
+
         let group = config.group_of(name).to_owned();
         if !state.groups.contains_key(&group) {
-            let names = BTreeSet::from_iter(state.groups.keys().map(|group| public_name(group)));
+            let names: BTreeSet<_> = state
+                .groups
+                .keys()
+                .map(|group| public_name(group))
+                .collect();
             return Err(NotFound::new("VIP group", name, names.into_iter()).into());
         }
+
         Ok(group)
     }
 
@@ -629,10 +648,30 @@ impl CommandHandler {
     }
 }
 
+fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
+    let mut members = MemberAddresses::default();
+    for member in snapshot.state.members.values() {
+        members
+            .ips
+            .extend(member.address.listen().map(|listen| listen.ip()));
+    }
+
+    for peers in snapshot.peer_links().groups.values() {
+        for link in peers.values() {
+            members.ips.extend(link.address);
+            members.ips.extend(link.probe_address);
+            members.macs.extend(link.mac);
+        }
+    }
+
+    members
+}
+
 fn held_groups(state: &State, node: NodeId) -> Vec<String> {
-    let held = state
+    state
         .groups
         .keys()
-        .filter(|group| state.holder_node(group) == Some(node));
-    held.map(|group| public_name(group).to_owned()).collect()
+        .filter(|group| state.holder_node(group) == Some(node))
+        .map(|group| public_name(group).to_owned())
+        .collect()
 }

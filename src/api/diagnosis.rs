@@ -1,7 +1,7 @@
 //! Finds the problems of the local node and of the cluster.
 
 use super::snapshot::Snapshot;
-use super::standing::{Standing, Standings};
+use super::standing::{RankedMember, Standing, Standings};
 use super::status::Guarantee;
 use super::warning::{NoTakeover, Warning, WarningSet};
 use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift, file_drift};
@@ -23,6 +23,7 @@ use hamesh_fencing::grantor::LanReachability;
 use hamesh_fencing::power::Stage;
 use hamesh_raft::command::NodeId;
 use hamesh_raft::disk::DiskHealth;
+use hamesh_raft::state::Grant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -35,13 +36,6 @@ const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
 
 /// Adds the failed connections of the local node.
 pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) {
-    let Snapshot {
-        state,
-        voters,
-        reachable,
-        local,
-        ..
-    } = snapshot;
     let missing = missing_listen_addresses(snapshot);
     warnings.extend(missing.iter().copied().map(Warning::ListenAddressMissing));
     if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
@@ -49,7 +43,16 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
         return warnings.add(Warning::NoMeshAddress);
     }
 
+    check_quorum(snapshot, warnings);
+    check_members(snapshot, warnings);
+    check_lease_port(snapshot, warnings);
+    check_links(snapshot, warnings);
+}
+
+fn check_quorum(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let Snapshot { state, voters, .. } = snapshot;
     let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
+
     match (snapshot.quorum, unreachable.is_empty()) {
         _ if let Some(fault) = snapshot.log_fault => warnings.add(Warning::Rejoining(fault)),
         _ if snapshot.waits_for_peer() => {}
@@ -69,49 +72,61 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
         }
         (true, _) => {}
     }
-    for (_, member) in state
-        .members
-        .iter()
-        .filter(|(node, _)| !reachable.contains(node))
-    {
-        warnings.add(Warning::NodeUnreachable(member.name.clone()));
-    }
-    let level = state.format_level();
-    for (node, &supported) in snapshot
-        .levels
-        .iter()
-        .filter(|(_, supported)| supported.newest < level)
-    {
-        warnings.add(Warning::FormatUnsupported {
-            node: state.node_name(*node),
-            level,
-            supported,
-        });
-    }
-    let mut blocked = reachable - &snapshot.failover.lease_peers;
-    blocked.remove(local);
-    if !blocked.is_empty() {
-        let port = lease_address(snapshot.config.node.address.first().listen).port();
-        warnings.add(Warning::LeasePortBlocked {
-            nodes: snapshot.node_names(&blocked),
-            port,
-        });
-        if snapshot.quorum && !snapshot.has_lease_quorum() {
-            warnings.add(Warning::NoLeaseQuorum { port });
+}
+
+fn check_members(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let state = &snapshot.state;
+    for (node, member) in &state.members {
+        if !snapshot.reachable.contains(node) {
+            warnings.add(Warning::NodeUnreachable(member.name.clone()));
         }
     }
-    let connected = reachable & &snapshot.failover.lease_peers;
+
+    let level = state.format_level();
+    for (node, &supported) in &snapshot.levels {
+        if supported.newest < level {
+            warnings.add(Warning::FormatUnsupported {
+                node: state.node_name(*node),
+                level,
+                supported,
+            });
+        }
+    }
+}
+
+fn check_lease_port(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let mut blocked = &snapshot.reachable - &snapshot.failover.lease_peers;
+    blocked.remove(&snapshot.local);
+    if blocked.is_empty() {
+        return;
+    }
+
+    let port = lease_address(snapshot.config.node.address.first().listen).port();
+    warnings.add(Warning::LeasePortBlocked {
+        nodes: snapshot.node_names(&blocked),
+        port,
+    });
+
+    if snapshot.quorum && !snapshot.has_lease_quorum() {
+        warnings.add(Warning::NoLeaseQuorum { port });
+    }
+}
+
+fn check_links(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let connected = &snapshot.reachable & &snapshot.failover.lease_peers;
     for (index, address) in snapshot.config.node.address.listen().enumerate() {
         let is_down = |node: &&NodeId| {
             let links = snapshot.links.get(*node).map_or(&[][..], Vec::as_slice);
             links.len() > 1 && links.get(index).is_some_and(|link| !link.up)
         };
         let nodes = snapshot.node_names(connected.iter().filter(is_down));
-        warnings.extend((!nodes.is_empty()).then_some(Warning::LinkDown {
-            number: index + 1,
-            address,
-            nodes,
-        }));
+        if !nodes.is_empty() {
+            warnings.add(Warning::LinkDown {
+                number: index + 1,
+                address,
+                nodes,
+            });
+        }
     }
 }
 
@@ -121,6 +136,7 @@ fn find_dead_link(snapshot: &Snapshot) -> Option<String> {
     if snapshot.reachable.len() > 1 {
         return None;
     }
+
     let mut instances = snapshot.failover.director.instances.iter();
     let (name, _) = instances.find(|(_, instance)| instance.interface != InterfaceStatus::Up)?;
     Some(snapshot.config.instances.get(name)?.interface.clone())
@@ -135,15 +151,9 @@ fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
     if is_fully_connected {
         return Vec::new();
     }
-    find_unassigned(
-        snapshot
-            .config
-            .node
-            .address
-            .listen()
-            .map(|address| address.ip()),
-    )
-    .unwrap_or_default()
+
+    let addresses = snapshot.config.node.address.listen();
+    find_unassigned(addresses.map(|address| address.ip())).unwrap_or_default()
 }
 
 /// Adds the problems of the local node's disk.
@@ -151,6 +161,7 @@ pub(super) fn check_disk(disk: DiskHealth, warnings: &mut WarningSet) {
     if disk.space.is_some_and(|space| space.is_nearly_full()) {
         warnings.add(Warning::DiskNearlyFull);
     }
+
     match disk.fault {
         Some(fault) => warnings.add(Warning::DiskFailed(fault)),
         None if disk.is_slow() => warnings.add(Warning::DiskSlow(disk.write_time)),
@@ -163,17 +174,16 @@ pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet
     let Some(settings) = &snapshot.config.power_fencing else {
         return;
     };
+
+    if let Some(error) = &snapshot.power.error {
+        warnings.add(Warning::PowerFencingFailed(error.clone()));
+    }
+
     let peer = || settings.peer.clone();
-    warnings.extend(
-        snapshot
-            .power
-            .error
-            .clone()
-            .map(Warning::PowerFencingFailed),
-    );
     let Some(record) = snapshot.power.record else {
         return warnings.add(Warning::PowerFencingInactive(peer()));
     };
+
     match record.stage {
         Stage::Booted => warnings.add(Warning::WaitingForPeer {
             peer: peer(),
@@ -181,7 +191,7 @@ pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet
         }),
         Stage::PoweringOff { .. } | Stage::PeerOff => warnings.add(Warning::PoweringOff(peer())),
         Stage::Cleared if !record.peer_waits => {
-            warnings.add(Warning::PeerWithoutPowerFencing(peer()))
+            warnings.add(Warning::PeerWithoutPowerFencing(peer()));
         }
         Stage::Cleared if !record.agent_verified => warnings.add(Warning::AgentUnverified(peer())),
         Stage::Cleared => {}
@@ -207,6 +217,7 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) 
     if !status.is_answering {
         warnings.add(Warning::TieBreakerSilent(address));
     }
+
     if snapshot.waits_for_peer() && snapshot.log_fault.is_none() {
         let cause = if !status.is_answering {
             NoTakeover::TieBreakerSilent
@@ -224,20 +235,21 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) 
 
 /// Adds the problems with the local node's certificate and membership.
 pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
-    let (now, expiry) = (
-        wall_now(),
-        expires_at(&identity.credentials().certificate).unwrap_or_default(),
-    );
+    let now = wall_now();
+    let expiry = expires_at(&identity.credentials().certificate).unwrap_or_default();
     if expiry < now {
         warnings.add(Warning::CertificateExpired(expiry));
     } else if expiry < now + CERTIFICATE_WARNING_PERIOD {
         warnings.add(Warning::CertificateExpiring(expiry));
     }
+
     if identity.credentials().is_rotating_ca() {
         warnings.add(Warning::CaRotationIncomplete);
     }
-    let member = snapshot.state.members.get(&snapshot.local);
-    if let Some(member) = member.filter(|member| member.role != snapshot.config.node.role) {
+
+    if let Some(member) = snapshot.state.members.get(&snapshot.local)
+        && member.role != snapshot.config.node.role
+    {
         warnings.add(Warning::RoleMismatch(member.role));
     }
 }
@@ -252,6 +264,7 @@ pub(super) fn check_director(
         warnings.add(Warning::GateDisabled);
     }
     warnings.extend(lengthened_lease(snapshot));
+
     for warning in &snapshot.failover.director.warnings {
         match warning {
             DirectorWarning::ClaimFailed(group, error) => {
@@ -268,25 +281,28 @@ pub(super) fn check_director(
             }
         }
     }
+
     for (name, instance) in &snapshot.failover.director.instances {
         for warning in instance_warnings(snapshot, trackers, name, instance) {
             // A fault of one instance affects its whole sync group.
-            let group = warning
-                .is_fault()
-                .then(|| snapshot.config.instances_of(&snapshot.group_of(name)));
-            warnings.add_for(group.unwrap_or_else(|| vec![name.clone()]), warning);
+            let affected = if warning.is_fault() {
+                snapshot.config.instances_of(&snapshot.group_of(name))
+            } else {
+                vec![name.clone()]
+            };
+            warnings.add_for(affected, warning);
         }
     }
 }
 
-fn lengthened_lease(
-    Snapshot {
+fn lengthened_lease(snapshot: &Snapshot) -> Option<Warning> {
+    let Snapshot {
         config,
         state,
         failover,
         ..
-    }: &Snapshot,
-) -> Option<Warning> {
+    } = snapshot;
+
     let session = state.sessions.get(&failover.director.session?)?;
     if !session.lengthened {
         return None;
@@ -300,6 +316,7 @@ fn lengthened_lease(
             .get(&NotifyTrigger::Master)
             .or(notify.scripts.get(&NotifyTrigger::Any))
     });
+
     // Any local user can read the status, and the arguments may contain secrets.
     let master_script = script.and_then(|script| script.argv.first()).cloned();
     Some(Warning::LeaseLengthened {
@@ -317,6 +334,7 @@ fn instance_warnings(
 ) -> Vec<Warning> {
     let now = LeaseInstant::now();
     let mut warnings = Vec::new();
+
     // Without a quorum nobody can commit the end of the lease, so no transfer shows when service
     // stopped.
     if !snapshot.quorum
@@ -325,13 +343,48 @@ fn instance_warnings(
     {
         warnings.push(Warning::LeaseExpired);
     }
+
+    check_interfaces(snapshot, name, instance, &mut warnings);
+    check_trackers(trackers, name, instance, &mut warnings);
+
+    // A standby requests the lease when advertisements stop. A guard does so whenever its
+    // keepalived is MASTER.
+    if let Some(holder) = snapshot.state.holder_node(&snapshot.group_of(name))
+        && holder != snapshot.local
+        && snapshot.quorum
+        && !snapshot.config.node.guard
+        && instance.vrrp.state.kind() == StateKind::Claiming
+        && snapshot.mode_of(name) == VipMode::Vrrp
+    {
+        warnings.push(Warning::NoAdverts(snapshot.state.node_name(holder)));
+    }
+
+    if instance.path_degraded {
+        warnings.push(Warning::PathDegraded);
+    }
+    if instance.failed_removals > 0 {
+        warnings.push(Warning::RemovalFailed);
+    }
+
+    check_packets(snapshot, name, instance, now, &mut warnings);
+    warnings
+}
+
+fn check_interfaces(
+    snapshot: &Snapshot,
+    name: &str,
+    instance: &InstanceStatus,
+    warnings: &mut Vec<Warning>,
+) {
     if let Some(config) = snapshot.config.instances.get(name) {
         let name = config.interface.clone();
-        let off_lan = |peer| Warning::OffLan {
-            interface: name.clone(),
-            peer: snapshot.state.node_name(peer),
-        };
-        warnings.extend(instance.off_lan.map(off_lan));
+        if let Some(peer) = instance.off_lan {
+            warnings.push(Warning::OffLan {
+                interface: name.clone(),
+                peer: snapshot.state.node_name(peer),
+            });
+        }
+
         match instance.interface {
             InterfaceStatus::Up => {}
             InterfaceStatus::Down => warnings.push(Warning::InterfaceDown {
@@ -341,13 +394,18 @@ fn instance_warnings(
             InterfaceStatus::Absent => warnings.push(Warning::InterfaceMissing(name)),
         }
     }
-    warnings.extend(
-        instance
-            .unavailable_interfaces
-            .iter()
-            .cloned()
-            .map(Warning::SecondaryInterfaceDown),
-    );
+
+    for interface in &instance.unavailable_interfaces {
+        warnings.push(Warning::SecondaryInterfaceDown(interface.clone()));
+    }
+}
+
+fn check_trackers(
+    trackers: &TrackHandle,
+    name: &str,
+    instance: &InstanceStatus,
+    warnings: &mut Vec<Warning>,
+) {
     for track in trackers.status(name) {
         if track.failing {
             warnings.push(Warning::Tracker(track));
@@ -357,34 +415,32 @@ fn instance_warnings(
             warnings.push(Warning::TrackerPending(track.object));
         }
     }
+
     if instance.services_pending {
         warnings.push(Warning::TrackerPending(
             "the health check of the real servers".to_owned(),
         ));
     }
-    // A standby requests the lease when advertisements stop. A guard does so whenever its
-    // keepalived is MASTER.
-    let holder = snapshot
-        .state
-        .holder_node(&snapshot.group_of(name))
-        .filter(|holder| *holder != snapshot.local);
-    if let Some(holder) = holder.filter(|_| snapshot.quorum && !snapshot.config.node.guard)
-        && instance.vrrp.state.kind() == StateKind::Claiming
-        && snapshot.mode_of(name) == VipMode::Vrrp
-    {
-        warnings.push(Warning::NoAdverts(snapshot.state.node_name(holder)));
-    }
-    warnings.extend(instance.path_degraded.then_some(Warning::PathDegraded));
-    warnings.extend((instance.failed_removals > 0).then_some(Warning::RemovalFailed));
-    for (sender, reason) in instance
+}
+
+/// Adds the discarded advertisements, address conflicts and external MASTERs seen recently.
+fn check_packets(
+    snapshot: &Snapshot,
+    name: &str,
+    instance: &InstanceStatus,
+    now: LeaseInstant,
+    warnings: &mut Vec<Warning>,
+) {
+    let discards = instance
         .recent_discards
-        .within(now, PACKET_WARNING_DURATION)
-    {
+        .within(now, PACKET_WARNING_DURATION);
+    for (sender, reason) in discards {
         warnings.push(Warning::AdvertsDiscarded {
             sender,
             reason: *reason,
         });
     }
+
     // A member's packets count as external until gossip has delivered its addresses.
     let members = || {
         snapshot
@@ -403,22 +459,23 @@ fn instance_warnings(
             address: conflict.address,
         });
     }
+
     let has_holder = snapshot.quorum && snapshot.state.holder(&snapshot.group_of(name)).is_some();
     let senders = instance
         .external_masters
         .within(now, PACKET_WARNING_DURATION);
-    for (sender, master) in
-        senders.filter(|(sender, _)| members().all(|member| member.address != Some(*sender)))
-    {
-        let (priority, accepted) = (master.priority, master.accepted);
+    for (sender, master) in senders {
+        if members().any(|member| member.address == Some(sender)) {
+            continue;
+        }
+
         warnings.push(Warning::ExternalMaster {
             sender,
-            priority,
+            priority: master.priority,
             has_holder,
-            accepted,
+            accepted: master.accepted,
         });
     }
-    warnings
 }
 
 /// Adds the problems of the members and their configurations.
@@ -432,10 +489,38 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
             });
         }
     }
+
     check_voters(snapshot, warnings);
     for member in state.members.values().filter(|member| member.drained) {
         warnings.add(Warning::Drained(member.name.clone()));
     }
+
+    check_drift(snapshot, warnings);
+    if let Some((revision, _)) = state.revisions.pending() {
+        warnings.add(Warning::RevisionPending(revision.number));
+    }
+
+    let level = state.format_level();
+    let upgraded = snapshot
+        .levels
+        .iter()
+        .filter(|(_, supported)| supported.newest > level)
+        .map(|(node, _)| node);
+    let upgraded = snapshot.node_names(upgraded);
+    // A node that has just joined has not applied the cluster's level yet.
+    if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
+        warnings.add(Warning::UpgradeNotFinalized { level, upgraded });
+    }
+
+    let ca_expiry = identity.credentials().ca_expiry();
+    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
+        warnings.add(Warning::CaExpiring(ca_expiry));
+    }
+}
+
+/// Adds the settings that differ between the members.
+fn check_drift(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let facts = &snapshot.facts;
     let (groups, mut settings) = file_drift(facts);
     for (setting, values) in config_drift(facts) {
         settings.remove(&setting);
@@ -448,6 +533,7 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
             nodes_by_value,
         });
     }
+
     if !settings.is_empty() {
         let groups = groups
             .iter()
@@ -455,37 +541,14 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
             .collect();
         warnings.add(Warning::FileDrift { settings, groups });
     }
-    warnings.extend(
-        state
-            .revisions
-            .pending()
-            .map(|(revision, _)| Warning::RevisionPending(revision.number)),
-    );
-    let level = state.format_level();
-    let upgraded = snapshot
-        .levels
-        .iter()
-        .filter(|(_, supported)| supported.newest > level)
-        .map(|(node, _)| node);
-    let upgraded = snapshot.node_names(upgraded);
-    // A node that has just joined has not applied the cluster's level yet.
-    if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
-        warnings.add(Warning::UpgradeNotFinalized { level, upgraded });
-    }
-    let ca_expiry = identity.credentials().ca_expiry();
-    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
-        warnings.add(Warning::CaExpiring(ca_expiry));
-    }
 }
 
 /// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
 fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
-    warnings.extend(
-        snapshot
-            .node_names(&snapshot.lagging)
-            .into_iter()
-            .map(Warning::NodeLagging),
-    );
+    for node in snapshot.node_names(&snapshot.lagging) {
+        warnings.add(Warning::NodeLagging(node));
+    }
+
     if snapshot.voters.len() < 3 {
         if snapshot.guarantee() == Guarantee::Quorum {
             let state = &snapshot.state;
@@ -501,6 +564,7 @@ fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
     if !snapshot.quorum || !snapshot.has_lease_quorum() {
         return;
     }
+
     let unusable = snapshot.node_names(&snapshot.unusable_voters());
     match snapshot.failure_margin() {
         None => warnings.add(Warning::NoFailover { unusable }),
@@ -517,24 +581,25 @@ pub(super) fn check_vips(
     node_problems: &[Problem],
     warnings: &mut WarningSet,
 ) {
-    let external = node_problems
-        .iter()
-        .filter(|problem| problem.code == Problem::EXTERNAL_MASTER);
-    let has_external_master = BTreeSet::from_iter(
-        external
-            .flat_map(|problem| &problem.vips)
-            .map(String::as_str),
-    );
     // Without a quorum the replicated state is out of date, and that warning explains everything
     // else.
-    for vip in snapshot.vip_names().into_iter().filter(|_| snapshot.quorum) {
+    if !snapshot.quorum {
+        return;
+    }
+
+    let has_external_master: BTreeSet<_> = node_problems
+        .iter()
+        .filter(|problem| problem.code == Problem::EXTERNAL_MASTER)
+        .flat_map(|problem| &problem.vips)
+        .map(String::as_str)
+        .collect();
+
+    for vip in snapshot.vip_names() {
         let mut add = |warning| warnings.add_for([vip.to_owned()], warning);
-        let (ranking, group, holders) = (
-            standings.rank(vip),
-            &*snapshot.group_of(vip),
-            snapshot.holders(vip),
-        );
+        let ranking = standings.rank(vip);
+        let holders = snapshot.holders(vip);
         let is_anycast = snapshot.mode_of(vip) == VipMode::Anycast;
+
         if holders.is_empty() && !has_external_master.contains(vip) {
             add(if is_anycast {
                 Warning::NotAnnounced
@@ -557,59 +622,71 @@ pub(super) fn check_vips(
                 Warning::NoStandby
             });
         }
+
+        let grant = snapshot.state.holder(&snapshot.group_of(vip));
         for member in &ranking {
-            let (node, holder) = (member.name.to_owned(), snapshot.state.holder(group));
-            if let (Standing::DefinitionMismatch, Some(candidate), Some(holder)) =
-                (&member.standing, member.candidate, holder)
+            if let Some(grant) = grant
+                && let Some(warning) = find_standby_problem(snapshot, vip, member, grant)
             {
-                let (candidate, holder) = (candidate.definition.clone(), holder.definition.clone());
-                add(Warning::DefinitionMismatch {
-                    node,
-                    candidate,
-                    holder,
-                });
-            } else if let (Some(link), Some(holder)) =
-                (snapshot.peer_links().get(vip, member.id), holder)
-                && link.up
-                && !matches!(member.standing, Standing::Holder)
-                && link.reachability <= LanReachability::Majority
-            {
-                let (holder, isolated) = (
-                    snapshot.state.session_owner(holder.sid),
-                    link.reachability == LanReachability::Isolated,
-                );
-                add(Warning::HolderUnreachable {
-                    holder,
-                    standby: node,
-                    interface: link.interface.clone(),
-                    isolated,
-                });
+                add(warning);
             }
         }
-        let addresses = snapshot
-            .config
-            .instances
-            .get(vip)
-            .into_iter()
-            .flat_map(|config| config.definition().addresses);
-        let mut misnamed = addresses.filter_map(|address| {
-            let is_unknown = |group: &str| {
-                public_name(group) != vip && snapshot.config.instances_of(group).is_empty()
-            };
-            let remote = snapshot
-                .group_holding(address)
-                .filter(|group| is_unknown(group))?;
-            let holder = snapshot
-                .state
-                .session_owner(snapshot.state.holder(remote)?.sid);
-            Some(Warning::NameMismatch {
-                remote: public_name(remote).to_owned(),
-                holder,
-                address,
-            })
-        });
-        misnamed.next().into_iter().for_each(add);
+
+        if let Some(warning) = find_name_mismatch(snapshot, vip) {
+            add(warning);
+        }
     }
+}
+
+/// Compares `member` with the holder of `grant`: its definition of `vip`, and its LAN connectivity.
+fn find_standby_problem(
+    snapshot: &Snapshot,
+    vip: &str,
+    member: &RankedMember<'_>,
+    grant: &Grant,
+) -> Option<Warning> {
+    if matches!(member.standing, Standing::DefinitionMismatch)
+        && let Some(candidate) = member.candidate
+    {
+        return Some(Warning::DefinitionMismatch {
+            node: member.name.to_owned(),
+            candidate: candidate.definition.clone(),
+            holder: grant.definition.clone(),
+        });
+    }
+
+    let link = snapshot.peer_links().get(vip, member.id)?;
+    let is_unreachable = link.up
+        && !matches!(member.standing, Standing::Holder)
+        && link.reachability <= LanReachability::Majority;
+    if !is_unreachable {
+        return None;
+    }
+
+    Some(Warning::HolderUnreachable {
+        holder: snapshot.state.session_owner(grant.sid),
+        standby: member.name.to_owned(),
+        interface: link.interface.clone(),
+        isolated: link.reachability == LanReachability::Isolated,
+    })
+}
+
+/// Finds the first address of `vip` that is held under a name that this node does not know.
+fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<Warning> {
+    let addresses = snapshot.config.instances.get(vip)?.definition().addresses;
+    addresses.into_iter().find_map(|address| {
+        let remote = snapshot.group_holding(address)?;
+        if public_name(remote) == vip || !snapshot.config.instances_of(remote).is_empty() {
+            return None;
+        }
+
+        let grant = snapshot.state.holder(remote)?;
+        Some(Warning::NameMismatch {
+            remote: public_name(remote).to_owned(),
+            holder: snapshot.state.session_owner(grant.sid),
+            address,
+        })
+    })
 }
 
 /// Adds the services that have failed real servers.
@@ -620,25 +697,21 @@ pub(super) fn check_services(
 ) {
     // The checks of a standby that has lost its own network path say nothing about the service.
     let is_cut_off = |vip: &String| {
-        let instance = snapshot
-            .failover
-            .director
-            .instances
-            .get(vip)
-            .filter(|instance| !instance.gate_open);
+        let instance = snapshot.failover.director.instances.get(vip);
         instance.is_some_and(|instance| {
-            instance.path_degraded || instance.interface != InterfaceStatus::Up
+            !instance.gate_open
+                && (instance.path_degraded || instance.interface != InterfaceStatus::Up)
         })
     };
-    for service in services
-        .iter()
-        .filter(|service| !service.vip.as_ref().is_some_and(is_cut_off))
-    {
-        let (name, down, total) = (
-            service.name.clone(),
-            service.server_counts.down,
-            service.server_counts.total(),
-        );
+
+    for service in services {
+        if service.vip.as_ref().is_some_and(is_cut_off) {
+            continue;
+        }
+
+        let name = service.name.clone();
+        let down = service.server_counts.down;
+        let total = service.server_counts.total();
         if !service.quorum {
             warnings.add_for(
                 service.vip.clone(),

@@ -38,12 +38,8 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let challenge =
             (self.status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
-        (
-            self.status,
-            challenge,
-            Json(ErrorResponse { error: self.reason }),
-        )
-            .into_response()
+        let body = Json(ErrorResponse { error: self.reason });
+        (self.status, challenge, body).into_response()
     }
 }
 
@@ -68,6 +64,7 @@ impl NotFound {
         } else {
             listed
         };
+
         Self {
             kind,
             name: name.to_string(),
@@ -92,6 +89,7 @@ pub(super) async fn convert_rejection(response: Response) -> Response {
     if is_json || !response.status().is_client_error() {
         return response;
     }
+
     let (mut head, body) = response.into_parts();
     let text = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let error = if text.is_empty() {
@@ -99,6 +97,7 @@ pub(super) async fn convert_rejection(response: Response) -> Response {
     } else {
         String::from_utf8_lossy(&text).into_owned()
     };
+
     head.headers.remove(CONTENT_TYPE);
     head.headers.remove(CONTENT_LENGTH);
     (head, Json(ErrorResponse { error })).into_response()

@@ -78,12 +78,11 @@ pub(super) fn explain(
     let holder = ranking
         .iter()
         .find(|member| vip.holder.as_deref() == Some(member.name));
-    let problems = Vec::from_iter(
-        problems
-            .iter()
-            .filter(|problem| problem.concerns(&vip.name))
-            .cloned(),
-    );
+    let problems: Vec<_> = problems
+        .iter()
+        .filter(|problem| problem.concerns(&vip.name))
+        .cloned()
+        .collect();
     let explainer = Explainer {
         snapshot,
         vip: &vip,
@@ -91,18 +90,26 @@ pub(super) fn explain(
         holder,
         problems: &problems,
     };
+
     let mut events = history.query(&EventFilter {
         vip: Some(vip.name.clone()),
         ..EventFilter::default()
     });
     events.sort_by_key(|event| event.time);
+
+    let successor = if snapshot.quorum {
+        vip.standbys.first().cloned()
+    } else {
+        None
+    };
+
     Explanation {
         reason: explainer.placement(history),
         nodes: ranking
             .iter()
             .map(|member| explainer.node(member))
             .collect(),
-        successor: vip.standbys.first().filter(|_| snapshot.quorum).cloned(),
+        successor,
         events: events.split_off(events.len().saturating_sub(RECENT_EVENTS)),
         health: vip.health,
         token: vip.token,
@@ -133,29 +140,29 @@ impl Explainer<'_> {
             return "every healthy director announces an anycast VIP, each under its own lease"
                 .to_owned();
         }
+
         let Some(holder) = self.holder else {
-            return match self
+            let external = self
                 .problems
                 .iter()
-                .find(|problem| problem.code == Problem::EXTERNAL_MASTER)
-            {
+                .find(|problem| problem.code == Problem::EXTERNAL_MASTER);
+            return match external {
                 Some(external) => external.message.clone(),
                 None if self.vip.standbys.is_empty() => "no director is able to hold it".to_owned(),
                 None => "a standby is available, but has not received the lease yet".to_owned(),
             };
         };
+
         let current = format!("{} {}", holder.name, self.holder_reason(holder));
         let last = history.last_transfer(&self.snapshot.group_of(&self.vip.name));
-        let transfer = last.as_ref().and_then(|event| event.transfer.as_ref());
-        match transfer.filter(|transfer| Some(transfer.token) == self.vip.token) {
-            Some(transfer)
-                if ![TransferCause::Available, TransferCause::Preempted]
-                    .contains(&transfer.cause) =>
-            {
-                format!("{current}. Last change: {}", transfer.reason)
-            }
-            Some(_) | None => current,
+        if let Some(transfer) = last.as_ref().and_then(|event| event.transfer.as_ref())
+            && Some(transfer.token) == self.vip.token
+            && ![TransferCause::Available, TransferCause::Preempted].contains(&transfer.cause)
+        {
+            return format!("{current}. Last change: {}", transfer.reason);
         }
+
+        current
     }
 
     fn holder_reason(&self, holder: &RankedMember<'_>) -> &'static str {
@@ -170,6 +177,7 @@ impl Explainer<'_> {
             .members
             .get(&holder.id)
             .is_some_and(|member| member.drained);
+
         if !self.snapshot.quorum {
             "was the holder when this node last had a quorum"
         } else if self.vip.mode == VipMode::Anycast {
@@ -199,6 +207,7 @@ impl Explainer<'_> {
         } else {
             (NodeStanding::Ineligible, member.standing.to_string())
         };
+
         // These problems lower the priority.
         let lowers = |problem: &&Problem| {
             [Problem::TRACKER_DOWN, Problem::PATH_DEGRADED].contains(&&*problem.code)
@@ -211,6 +220,7 @@ impl Explainer<'_> {
             own.filter(lowers)
                 .map(|problem| format!("; {}", problem.message)),
         );
+
         NodeExplanation {
             node: member.name.to_owned(),
             standing,
@@ -227,12 +237,15 @@ impl Explainer<'_> {
             }
             return "requests the lease when the current MASTER stops advertising".to_owned();
         };
-        let (own, held) = (candidate.priority, priority(holder).unwrap_or(0));
+
+        let own = candidate.priority;
+        let held = priority(holder).unwrap_or(0);
         let hold_down = self
             .vip
             .candidates
             .iter()
             .find(|status| status.node == standby.name && status.hold_down_ms > 0);
+
         if self.is_pinned(standby) {
             "the VIP is being moved here".to_owned()
         } else if self.is_pinned(holder) {
@@ -246,7 +259,8 @@ impl Explainer<'_> {
             )
         } else if !candidate.preempt {
             format!(
-                "priority {own} is higher, but preemption is disabled or preempt_delay has not passed"
+                "priority {own} is higher, but preemption is disabled or preempt_delay has not \
+                 passed"
             )
         } else if let Some(status) = hold_down {
             let seconds = status.hold_down_ms.div_ceil(1000);

@@ -29,25 +29,28 @@ pub enum Finding {
     #[error("connections in the nftables flowtable {name} are not fenced")]
     Flowtable { name: String },
     #[error(
-        "{interface} has an XDP program or a tc ingress filter. Packets that it redirects or answers are not fenced"
+        "{interface} has an XDP program or a tc ingress filter. \
+         Packets that it redirects or answers are not fenced"
     )]
     IngressProgram { interface: String },
     #[error(
-        "the VIP {vip} is also on {device}, so it is unreachable from this host and its containers while another node \
-         holds it"
+        "the VIP {vip} is also on {device}, so it is unreachable from this host and its \
+         containers while another node holds it"
     )]
     VipOnOtherDevice { vip: IpAddr, device: String },
     #[error(
-        "the VIP {vip} is a permanent address on {device}, so the routing daemon announces it even without the lease"
+        "the VIP {vip} is a permanent address on {device}, so the routing daemon announces it \
+         even without the lease"
     )]
     PermanentAnnouncement { vip: IpAddr, device: String },
     #[error(
-        "the VIP {vip} on {device} was not added by hamesh. The gate blocks it without the lease, but it stays and \
-         answers once hamesh stops"
+        "the VIP {vip} on {device} was not added by hamesh. \
+         The gate blocks it without the lease, but it stays and answers once hamesh stops"
     )]
     ForeignVip { vip: IpAddr, device: String },
     #[error(
-        "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail"
+        "{file} contains a saved copy of hamesh's nftables tables, which can make loading the \
+         firewall fail"
     )]
     SavedGate { file: &'static str },
     #[error("source NAT to a VIP has matched mesh packets, so they now bypass connection tracking")]
@@ -75,15 +78,16 @@ impl Finding {
             }
             Self::ForeignVip { device, .. } => {
                 format!(
-                    "Remove it from {device}. If it is this host's own address, remove it from the configuration"
+                    "Remove it from {device}. If it is this host's own address, remove it from \
+                     the configuration"
                 )
             }
             Self::SavedGate { .. } => {
                 format!("Delete the tables named {TABLE_NAME} from that file")
             }
             Self::MeshTranslated { port } => format!(
-                "If peers are unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any \
-                 state",
+                "If peers are unreachable, accept UDP ports {port}-{} in the firewall, in both \
+                 directions and in any state",
                 port.saturating_add(1)
             ),
             Self::CheckFailed { .. } => "See the manual's page on firewalls".to_owned(),
@@ -101,7 +105,8 @@ pub fn start(
 
 async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<Finding>>) {
     while !output.is_closed() {
-        let (start, current) = (Instant::now(), config.borrow().clone());
+        let start = Instant::now();
+        let current = config.borrow().clone();
         let mut findings = BTreeSet::new();
         if let Err(error) = check(&current, &mut findings).await {
             findings.insert(Finding::CheckFailed {
@@ -110,10 +115,12 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
         }
         // A reload must be able to free the configuration during the sleep.
         drop(current);
+
         let previous = output.send_replace(findings.clone());
         for finding in findings.difference(&previous) {
             tracing::warn!(%finding, advice = %finding.advice(), "host setting affects fencing");
         }
+
         tokio::time::sleep((start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
     }
 }
@@ -124,25 +131,25 @@ pub async fn check(
     findings: &mut BTreeSet<Finding>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (links, addresses) = link::connect()?;
+
     let is_saved = |file: &&str| {
         privsep::open_file(file.as_ref())
             .and_then(std::io::read_to_string)
             .is_ok_and(|text| defines_gate(&text))
     };
-    findings.extend(
-        FIREWALL_FILES
-            .into_iter()
-            .filter(is_saved)
-            .map(|file| Finding::SavedGate { file }),
-    );
-    findings.extend(
-        flowtables()?
-            .into_iter()
-            .map(|name| Finding::Flowtable { name }),
-    );
-    findings.extend(is_mesh_untracked()?.then_some(Finding::MeshTranslated {
-        port: config.node.address.first().listen.port(),
-    }));
+    for file in FIREWALL_FILES.into_iter().filter(is_saved) {
+        findings.insert(Finding::SavedGate { file });
+    }
+
+    for name in flowtables()? {
+        findings.insert(Finding::Flowtable { name });
+    }
+
+    if is_mesh_untracked()? {
+        let port = config.node.address.first().listen.port();
+        findings.insert(Finding::MeshTranslated { port });
+    }
+
     let interfaces: BTreeSet<&str> = config
         .instances
         .values()
@@ -167,18 +174,21 @@ pub async fn check(
             expected_devices.insert(vip, (instance.uses_vrrp(), devices.collect::<Vec<_>>()));
         }
     }
-    let vips = Vec::from_iter(expected_devices.keys().copied());
+
+    let vips: Vec<_> = expected_devices.keys().copied().collect();
     let copies = addresses.find_everywhere(&vips).await?;
-    for (index, assigned) in copies
-        .into_iter()
-        .filter(|(_, assigned)| !assigned.origin.is_own_vip())
-    {
+    for (index, assigned) in copies {
+        if assigned.origin.is_own_vip() {
+            continue;
+        }
+
         let vip = assigned.vip.address;
         // An error means that the device has just been deleted.
         let Ok(device) = nix::net::if_::if_indextoname(index) else {
             continue;
         };
         let device = device.to_string_lossy().into_owned();
+
         let (uses_vrrp, expected) = &expected_devices[&vip];
         if !uses_vrrp && assigned.lifetime.is_none() {
             findings.insert(Finding::PermanentAnnouncement { vip, device });
@@ -188,15 +198,14 @@ pub async fn check(
             findings.insert(Finding::ForeignVip { vip, device });
         }
     }
+
     Ok(())
 }
 
 fn defines_gate(ruleset: &str) -> bool {
     ruleset.lines().any(|line| {
-        matches!(
-            Vec::from_iter(line.split_whitespace())[..],
-            ["table", _, TABLE_NAME, "{", ..]
-        )
+        let words: Vec<_> = line.split_whitespace().collect();
+        matches!(words[..], ["table", _, TABLE_NAME, "{", ..])
     })
 }
 

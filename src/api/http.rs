@@ -98,12 +98,14 @@ impl HttpServer {
     {
         let (shutdown, signal) = watch::channel(());
         let router = router.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
+
         tokio::spawn(accept(
             listener,
             limits,
             signal,
             move |stream, address, connection| {
-                let (handshake, router) = (handshake(stream, address), router.clone());
+                let handshake = handshake(stream, address);
+                let router = router.clone();
                 async move {
                     let (stream, peer) = handshake.await?;
                     serve(stream, peer, connection, limits, router)
@@ -112,6 +114,7 @@ impl HttpServer {
                 }
             },
         ));
+
         Self { shutdown }
     }
 
@@ -128,28 +131,29 @@ async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static
     mut shutdown: watch::Receiver<()>,
     serve: impl Fn(L::Io, L::Addr, Connection) -> F,
 ) {
-    let (mut tasks, mut oldest_first) = (JoinSet::new(), Vec::new());
+    let mut tasks = JoinSet::new();
+    let mut oldest_first = Vec::new();
+
     loop {
         let (stream, address) = tokio::select! {
             accepted = listener.accept() => accepted,
             _ = shutdown.changed() => return tasks.detach_all(),
         };
         free_slot(&mut tasks, &mut oldest_first, limits).await;
+
         let exemptions = watch::Sender::new(());
-        let served = serve(
-            stream,
-            address,
-            Connection {
-                exemptions: exemptions.clone(),
-                shutdown: shutdown.clone(),
-            },
-        );
+        let connection = Connection {
+            exemptions: exemptions.clone(),
+            shutdown: shutdown.clone(),
+        };
+        let served = serve(stream, address, connection);
         let task = tasks.spawn(limit_lifetime(served, limits, exemptions.clone()));
         oldest_first.push(Slot {
             accepted: Instant::now(),
             task,
             exemptions,
         });
+
         sleep(ACCEPT_INTERVAL).await;
     }
 }
@@ -159,18 +163,21 @@ async fn free_slot(tasks: &mut JoinSet<()>, oldest_first: &mut Vec<Slot>, limits
     loop {
         while tasks.try_join_next().is_some() {}
         oldest_first.retain(|slot| !slot.task.is_finished());
-        let evictable = Vec::from_iter(oldest_first.iter().filter(|slot| slot.is_evictable()));
-        let Some(oldest) = evictable
-            .first()
-            .filter(|_| evictable.len() >= limits.connections)
-        else {
+
+        let evictable: Vec<_> = oldest_first
+            .iter()
+            .filter(|slot| slot.is_evictable())
+            .collect();
+        if evictable.len() < limits.connections {
+            return;
+        }
+        let Some(oldest) = evictable.first() else {
             return;
         };
-        if timeout_at(oldest.accepted + limits.evict_after, tasks.join_next())
-            .await
-            .is_err()
-            && oldest.is_evictable()
-        {
+
+        let deadline = oldest.accepted + limits.evict_after;
+        let timed_out = timeout_at(deadline, tasks.join_next()).await.is_err();
+        if timed_out && oldest.is_evictable() {
             oldest.task.abort();
             tasks.join_next().await;
         }
@@ -190,8 +197,13 @@ async fn limit_lifetime(
             }
         }
     };
+
     tokio::select! {
-        result = served => result.unwrap_or_else(|error| tracing::debug!(%error, "HTTP connection failed")),
+        result = served => {
+            if let Err(error) = result {
+                tracing::debug!(%error, "HTTP connection failed");
+            }
+        }
         () = expired => {}
     }
 }
@@ -203,20 +215,20 @@ async fn serve(
     limits: Limits,
     router: Router,
 ) -> hyper::Result<()> {
-    let (router, shutdown) = (
-        TowerToHyperService::new(router),
-        connection.clone().wait_for_shutdown(),
-    );
+    let router = TowerToHyperService::new(router);
+    let shutdown = connection.clone().wait_for_shutdown();
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(peer.clone());
         request.extensions_mut().insert(connection.clone());
         router.call(request)
     });
+
     let http = http1::Builder::new()
         .keep_alive(limits.single_request_timeout.is_none())
         .max_buf_size(MAX_HEADER_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut http = pin!(http);
+
     tokio::select! {
         result = http.as_mut() => result,
         () = shutdown => {

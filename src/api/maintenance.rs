@@ -8,7 +8,11 @@ use hamesh_raft::command::Role;
 /// What the cluster would lose without the node.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Risk {
-    #[error("the cluster would lose its quorum if it were powered off without a clean stop. Bring back {} first", .unavailable.join(", "))]
+    #[error(
+        "the cluster would lose its quorum if it were powered off without a clean stop. \
+         Bring back {} first",
+        .unavailable.join(", ")
+    )]
     Quorum { unavailable: Vec<String> },
     #[error("it is the only voter, and no other director is ready to take the vote")]
     OnlyVote,
@@ -23,41 +27,18 @@ pub enum Risk {
 /// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed
 /// to stop too.
 pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
-    let is_running =
-        |node: &NodeStatus| node.reachable && node.lease_port_reachable && !node.lagging;
-    let is_available = |node: &NodeStatus| node.name != name && is_running(node) && !node.drained;
-    let voters = Vec::from_iter(status.nodes.iter().filter(|node| node.voter));
-    if voters
-        .iter()
-        .any(|voter| voter.name == name && is_running(voter))
-    {
-        // A drained node passes the only vote on. There are two voters while it does.
-        if voters.len() <= 2 {
-            if !status
-                .nodes
-                .iter()
-                .any(|node| node.role == Role::Director && is_available(node))
-            {
-                return Err(Risk::OnlyVote);
-            }
-        } else if voters.iter().filter(|voter| is_available(voter)).count() * 2 <= voters.len() {
-            let unavailable = voters
-                .iter()
-                .filter(|voter| voter.name != name && !is_available(voter));
-            return Err(Risk::Quorum {
-                unavailable: unavailable.map(|voter| voter.name.clone()).collect(),
-            });
-        }
-    }
+    check_votes(status, name)?;
+
     require_none(status, Risk::NoSuccessor, |vip| {
         vip.holder.as_deref() == Some(name) && vip.standbys.is_empty()
     })?;
+
     // A drained director still holds its lease while it withdraws.
     let remains = |holder: &String| {
         status
             .nodes
             .iter()
-            .any(|node| node.name == *holder && is_available(node))
+            .any(|node| node.name == *holder && is_available_without(node, name))
     };
     require_none(status, Risk::LastAnnouncer, |vip| {
         let announcers = &vip.announced_by;
@@ -65,9 +46,51 @@ pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
             && announcers.iter().any(|node| node == name)
             && !announcers.iter().any(remains)
     })?;
+
     require_none(status, Risk::LastStandby, |vip| {
         vip.holders().len() <= 1 && vip.standbys == [name]
     })
+}
+
+/// Checks that the cluster keeps its quorum without the node `name`.
+fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
+    let voters: Vec<_> = status.nodes.iter().filter(|node| node.voter).collect();
+    if !voters
+        .iter()
+        .any(|voter| voter.name == name && is_running(voter))
+    {
+        return Ok(());
+    }
+
+    let is_available = |node: &NodeStatus| is_available_without(node, name);
+    // A drained node passes the only vote on. There are two voters while it does.
+    if voters.len() <= 2 {
+        let has_successor = status
+            .nodes
+            .iter()
+            .any(|node| node.role == Role::Director && is_available(node));
+        if !has_successor {
+            return Err(Risk::OnlyVote);
+        }
+    } else if voters.iter().filter(|voter| is_available(voter)).count() * 2 <= voters.len() {
+        let unavailable = voters
+            .iter()
+            .filter(|voter| voter.name != name && !is_available(voter))
+            .map(|voter| voter.name.clone())
+            .collect();
+        return Err(Risk::Quorum { unavailable });
+    }
+
+    Ok(())
+}
+
+fn is_running(node: &NodeStatus) -> bool {
+    node.reachable && node.lease_port_reachable && !node.lagging
+}
+
+/// Whether `node` stays in service when the node `name` and all drained nodes stop.
+fn is_available_without(node: &NodeStatus, name: &str) -> bool {
+    node.name != name && is_running(node) && !node.drained
 }
 
 /// Checks that the cluster can do without the stopped node `name` permanently.
@@ -83,6 +106,7 @@ pub(super) fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     {
         return Ok(());
     }
+
     require_none(status, Risk::LastStandby, |vip| {
         vip.holders().len() <= 1 && vip.standbys.iter().all(|standby| standby == name)
     })
@@ -93,13 +117,13 @@ fn require_none(
     risk: fn(Vec<String>) -> Risk,
     is_affected: impl Fn(&VipStatus) -> bool,
 ) -> Result<(), Risk> {
-    let names = Vec::from_iter(
-        status
-            .vips
-            .iter()
-            .filter(|vip| is_affected(vip))
-            .map(|vip| vip.name.clone()),
-    );
+    let names: Vec<_> = status
+        .vips
+        .iter()
+        .filter(|vip| is_affected(vip))
+        .map(|vip| vip.name.clone())
+        .collect();
+
     if names.is_empty() {
         Ok(())
     } else {

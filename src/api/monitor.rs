@@ -40,35 +40,33 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         config,
         ..
     } = &*collector;
-    let (mut view, mut connectivity, mut interfaces) = (
-        raft.view(),
-        mesh.connectivity(),
-        failover.interface_states(),
-    );
+    let mut view = raft.view();
+    let mut connectivity = mesh.connectivity();
+    let mut interfaces = failover.interface_states();
+
     let mut tracker = ProblemTracker::default();
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
     let mut lag = LagTracker::default();
+
     loop {
         let snapshot = collector.snapshot().await;
         let warnings = collector.check_node(&snapshot);
-        let (now, time) = (LeaseInstant::now(), Utc::now());
+        let now = LeaseInstant::now();
+        let time = Utc::now();
+
         let own_fault = raft.disk_health().fault.map(|_| snapshot.local);
-        if let Some(lagging) = lag.update(
-            now,
-            &snapshot.reachable,
-            raft.lagging_followers(),
-            own_fault,
-        ) {
+        let followers = raft.lagging_followers();
+        let report = lag.update(now, &snapshot.reachable, followers, own_fault);
+        if let Some(lagging) = report {
             publish_lagging(gossip, lagging);
         }
-        tracker
-            .update(now, time, history.node_name(), &warnings)
-            .into_iter()
-            .for_each(|event| history.record(event));
-        interruptions
-            .update(now, time, sample_leases(&snapshot))
-            .into_iter()
-            .for_each(|event| history.record(event));
+
+        for event in tracker.update(now, time, history.node_name(), &warnings) {
+            history.record(event);
+        }
+        for event in interruptions.update(now, time, sample_leases(&snapshot)) {
+            history.record(event);
+        }
         drop(snapshot);
         history.set_problems(warnings.problems(Some(history.node_name())).collect());
 
@@ -79,35 +77,40 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             Ok(()) = interfaces.changed() => {}
             () = sleep(SAMPLE_INTERVAL - MIN_SAMPLE_INTERVAL) => {}
         }
+
         let pause = LeaseInstant::now()
             .since(now)
             .saturating_sub(SAMPLE_INTERVAL);
         if pause >= MIN_PAUSE.max(config.borrow().lease.ttl / 2) {
-            let message = format!(
-                "was paused or starved of CPU for at least {:.1} s",
-                pause.as_secs_f64()
-            );
-            let event = NewEvent::new(
-                EventKind::Node,
-                "node_paused",
-                Severity::Warning,
-                history.node_name(),
-                message,
-            );
-            history.record(event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default()));
+            history.record(describe_pause(history.node_name(), pause));
         }
     }
 }
 
-fn sample_leases(
-    Snapshot {
+fn describe_pause(node: &str, pause: Duration) -> NewEvent {
+    let message = format!(
+        "was paused or starved of CPU for at least {:.1} s",
+        pause.as_secs_f64()
+    );
+    let event = NewEvent::new(
+        EventKind::Node,
+        "node_paused",
+        Severity::Warning,
+        node,
+        message,
+    );
+    event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default())
+}
+
+fn sample_leases(snapshot: &Snapshot) -> LeaseSample {
+    let Snapshot {
         local,
         config,
         state,
         failover,
         ..
-    }: &Snapshot,
-) -> LeaseSample {
+    } = snapshot;
+
     let own = state
         .groups
         .keys()
@@ -116,21 +119,16 @@ fn sample_leases(
         let vips = config.instances_of(group);
         let is_served = failover.director.instances.get(vips.first()?)?.gate_open;
         let grant = state.holder(group)?;
-        let (mode, has_other_holder) = (
-            lease_mode(group, &grant.definition),
-            has_other_holder(state, group),
-        );
-        Some((
-            group.clone(),
-            HeldGroup {
-                token: grant.token.0,
-                is_served,
-                mode,
-                has_other_holder,
-                vips,
-            },
-        ))
+        let held = HeldGroup {
+            token: grant.token.0,
+            is_served,
+            mode: lease_mode(group, &grant.definition),
+            has_other_holder: has_other_holder(state, group),
+            vips,
+        };
+        Some((group.clone(), held))
     });
+
     let remaining = failover.director.lease_remaining.unwrap_or_default();
     let sessions = state
         .sessions
@@ -139,6 +137,7 @@ fn sample_leases(
     let ttl = sessions
         .map(|session| session.ttl)
         .fold(config.lease.ttl, Ord::max);
+
     LeaseSample {
         groups: groups.collect(),
         remaining,
@@ -184,6 +183,7 @@ impl LagTracker {
         if self.reported == lagging {
             return None;
         }
+
         self.reported = lagging;
         Some(&self.reported)
     }
@@ -214,44 +214,48 @@ impl ProblemTracker {
     ) -> Vec<NewEvent> {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
-        for Occurrence {
-            summary,
-            resolution,
-            problem,
-        } in warnings
-            .by_summary()
-            .filter(|found| is_notable(&found.problem))
-        {
-            let known = previous.remove(&summary);
-            let (first_seen, was_recorded) = known.map_or(((now, time), false), |old| {
-                (old.first_seen, old.is_recorded)
-            });
+
+        for occurrence in warnings.by_summary() {
+            let Occurrence {
+                summary,
+                resolution,
+                problem,
+            } = occurrence;
+            if !is_notable(&problem) {
+                continue;
+            }
+
+            let (first_seen, was_recorded) = match previous.remove(&summary) {
+                Some(old) => (old.first_seen, old.is_recorded),
+                None => ((now, time), false),
+            };
             let is_certain = problem.fault || problem.code == Problem::TRACKER_DOWN;
             let is_recorded =
                 was_recorded || is_certain || now.since(first_seen.0) >= CONFIRMATION_TIME;
             if is_recorded && !was_recorded {
                 events.push(began(node, &problem).at(first_seen.1));
             }
-            self.active.insert(
-                summary,
-                ActiveProblem {
-                    problem,
-                    resolution,
-                    first_seen,
-                    is_recorded,
-                },
-            );
+
+            let active = ActiveProblem {
+                problem,
+                resolution,
+                first_seen,
+                is_recorded,
+            };
+            self.active.insert(summary, active);
         }
-        for ActiveProblem {
-            problem,
-            resolution,
-            ..
-        } in previous.into_values().filter(|old| old.is_recorded)
-        {
+
+        for old in previous.into_values().filter(|old| old.is_recorded) {
+            let ActiveProblem {
+                problem,
+                resolution,
+                ..
+            } = old;
             let code = format!("{}_resolved", problem.code);
             let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, resolution);
             events.push(event.with_vips(problem.vips).at(time));
         }
+
         events
     }
 }
@@ -269,6 +273,7 @@ fn began(node: &str, problem: &Problem) -> NewEvent {
         (true, vips) => format!("entered FAULT for {vips}: {}", problem.message),
         (false, vips) => format!("vip.{vips}: {}", problem.message),
     };
+
     NewEvent::new(
         kind_of(problem),
         &problem.code,

@@ -27,17 +27,18 @@ pub enum Obstacle {
     #[error("a witness cannot serve VIPs. Run the command on a director")]
     Witness,
     #[error(
-        "this node reaches a majority of the voters. To remove a failed node, use `hamesh node remove`"
+        "this node reaches a majority of the voters. \
+         To remove a failed node, use `hamesh node remove`"
     )]
     HasQuorum,
     #[error(
-        "another router seems to advertise vip.{0} on the LAN, so only the mesh may have failed. Repair the mesh. If \
-         all other members are off, add --force"
+        "another router seems to advertise vip.{0} on the LAN, so only the mesh may have failed. \
+         Repair the mesh. If all other members are off, add --force"
     )]
     StillAdvertised(String),
     #[error(
-        "vip.{0} is in FAULT on this node, so it could not serve. `hamesh explain {0}` gives the reason. Correct that, \
-         run the command on another director, or add --force"
+        "vip.{0} is in FAULT on this node, so it could not serve. `hamesh explain {0}` gives the \
+         reason. Correct that, run the command on another director, or add --force"
     )]
     Fault(String),
 }
@@ -53,7 +54,8 @@ pub(super) async fn check(collector: &StatusCollector, force: bool) -> Result<()
                 sleep(POLL_INTERVAL).await;
             }
             None if !force && start.elapsed() < LISTENING_TIME => sleep(POLL_INTERVAL).await,
-            obstacle => return obstacle.map_or(Ok(()), Err),
+            None => return Ok(()),
+            Some(obstacle) => return Err(obstacle),
         }
     }
 }
@@ -77,9 +79,14 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     }
 
     // In guard mode, keepalived runs the VRRP timers instead.
-    let instances = instances.iter().filter(|_| !snapshot.config.node.guard);
+    if snapshot.config.node.guard {
+        return None;
+    }
+
     // The other modes send nothing that this node could receive.
-    let mut instances = instances.filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
+    let mut instances = instances
+        .iter()
+        .filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
     // A node that has restarted without a quorum takes the other members for external routers, so
     // any sender counts.
     let (name, _) = instances.find(|(name, instance)| {
@@ -89,6 +96,7 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
             .get(*name)
             .map(|config| config.interval)
             .unwrap_or_default();
+
         // Without advertisements, a router leaves BACKUP. It also does so if it ignores them.
         matches!(instance.vrrp.state, RouterState::Backup { .. })
             || instance
@@ -97,6 +105,7 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
                 .next()
                 .is_some()
     })?;
+
     Some(Obstacle::StillAdvertised(name.clone()))
 }
 
@@ -113,5 +122,6 @@ pub fn import_state(text: &str) -> anyhow::Result<(u64, State)> {
         LEVELS.contains(level),
         "it has format level {level}, but this binary supports {LEVELS}"
     );
+
     Ok((index, state))
 }

@@ -52,14 +52,12 @@ struct Page {
 
 impl Page {
     fn into_body(self) -> Body {
-        Body::from_stream(stream::iter((0..self.length).step_by(CHUNK_BYTES).map(
-            move |start| {
-                let bytes = self.bytes.upgrade().ok_or(io::ErrorKind::TimedOut)?;
-                io::Result::Ok(Bytes::copy_from_slice(
-                    &bytes[start..bytes.len().min(start + CHUNK_BYTES)],
-                ))
-            },
-        )))
+        let chunks = (0..self.length).step_by(CHUNK_BYTES).map(move |start| {
+            let bytes = self.bytes.upgrade().ok_or(io::ErrorKind::TimedOut)?;
+            let end = bytes.len().min(start + CHUNK_BYTES);
+            io::Result::Ok(Bytes::copy_from_slice(&bytes[start..end]))
+        });
+        Body::from_stream(stream::iter(chunks))
     }
 }
 
@@ -84,22 +82,19 @@ impl Renderer {
         render: impl Future<Output = Rendered> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let (reply, response) = oneshot::channel();
-        self.0
-            .send(Job {
-                key,
-                render: Box::pin(render),
-                reply,
-            })
-            .ok();
+        let job = Job {
+            key,
+            render: Box::pin(render),
+            reply,
+        };
+        self.0.send(job).ok();
+
         let page = response
             .await
             .map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "rendering failed"))??;
-        Ok((
-            [(CONTENT_TYPE, content_type)],
-            [(CONTENT_LENGTH, page.length)],
-            page.into_body(),
-        )
-            .into_response())
+        let type_header = [(CONTENT_TYPE, content_type)];
+        let length_header = [(CONTENT_LENGTH, page.length)];
+        Ok((type_header, length_header, page.into_body()).into_response())
     }
 
     /// Like [`Self::respond`], with the output serialised as JSON.
@@ -117,11 +112,10 @@ impl Renderer {
 }
 
 async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
-    let (mut waiting, mut sending, mut next_start) = (
-        VecDeque::<Job>::new(),
-        PagesInFlight::default(),
-        Instant::now(),
-    );
+    let mut waiting = VecDeque::<Job>::new();
+    let mut sending = PagesInFlight::default();
+    let mut next_start = Instant::now();
+
     loop {
         while waiting.is_empty() {
             let poll_interval = if sending.release_sent() == 0 {
@@ -135,9 +129,13 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
                 Err(_) => {}
             }
         }
+
         sleep_until(next_start).await;
         sending.make_room().await;
-        waiting.extend(std::iter::from_fn(|| jobs.try_recv().ok()));
+
+        while let Ok(job) = jobs.try_recv() {
+            waiting.push_back(job);
+        }
         waiting.retain(|job| !job.reply.is_closed());
         let Some(Job { key, render, reply }) = waiting.pop_front() else {
             continue;
@@ -148,10 +146,11 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
         let Ok(rendered) = tokio::spawn(render).await else {
             continue;
         };
+
         let cost = thread_cpu_time().saturating_sub(cpu_before);
         let now = Instant::now();
-        next_start = next_start.max(now.checked_sub(BURST_PERIOD + cost).unwrap_or(now))
-            + cost * CPU_SHARE_DIVISOR;
+        let burst_start = now.checked_sub(BURST_PERIOD + cost).unwrap_or(now);
+        next_start = next_start.max(burst_start) + cost * CPU_SHARE_DIVISOR;
 
         let page = rendered.map(|bytes| sending.insert(bytes));
         let (equal, others): (VecDeque<_>, _) = waiting.into_iter().partition(|job| job.key == key);
@@ -191,11 +190,10 @@ impl PagesInFlight {
 
     async fn make_room(&mut self) {
         while self.release_sent() > MAX_SENDING_BYTES {
-            if self
-                .0
-                .pop_front_if(|(rendered, _)| rendered.elapsed() >= SEND_TIMEOUT)
-                .is_none()
-            {
+            let oldest = self.0.front();
+            if oldest.is_some_and(|(rendered, _)| rendered.elapsed() >= SEND_TIMEOUT) {
+                self.0.pop_front();
+            } else {
                 sleep(RELEASE_POLL_INTERVAL).await;
             }
         }

@@ -67,14 +67,16 @@ impl From<&Revision> for RevisionEntry {
             RevisionStatus::Confirmed => (RevisionState::Confirmed, None),
             RevisionStatus::RolledBack(reason) => (RevisionState::RolledBack, Some(reason.clone())),
         };
-        let time = chrono::TimeDelta::from_std(revision.time).ok();
+        let time = chrono::TimeDelta::from_std(revision.time)
+            .ok()
+            .and_then(|time| DateTime::<Utc>::from(UNIX_EPOCH).checked_add_signed(time))
+            .unwrap_or_default();
+
         Self {
             number: revision.number,
             digest: revision.digest.to_string(),
             author: revision.author.clone(),
-            time: time
-                .and_then(|time| DateTime::<Utc>::from(UNIX_EPOCH).checked_add_signed(time))
-                .unwrap_or_default(),
+            time,
             state,
             reason,
             needs_confirmation: revision

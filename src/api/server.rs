@@ -64,10 +64,9 @@ impl ApiServer {
         let AdminConfig {
             socket, metrics, ..
         } = config.borrow().admin.clone();
-        let (listings, readiness) = (
-            Renderer::start("render-servers")?,
-            Renderer::start("render-ready")?,
-        );
+
+        let listings = Renderer::start("render-servers")?;
+        let readiness = Renderer::start("render-ready")?;
         let surveys = Renderer::start("render-survey")?;
         let new_router = |renderer_name| {
             io::Result::Ok(router(Api {
@@ -90,6 +89,7 @@ impl ApiServer {
             new_router("render-admin")?,
             identify,
         )];
+
         if let Some(address) = metrics {
             let tcp_thread = thread::spawn("http", pending)?;
             let _context = tcp_thread.enter();
@@ -112,6 +112,7 @@ impl ApiServer {
                 ));
             }
         }
+
         Ok(Self {
             socket_keeper,
             listeners,
@@ -145,6 +146,7 @@ async fn accept_tcp(
     let Some(ServerCertificate(certificate)) = certificate else {
         return Ok((Box::new(stream), peer));
     };
+
     let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let builder = builder
         .with_safe_default_protocol_versions()
@@ -154,29 +156,30 @@ async fn accept_tcp(
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
     // No later connection shares this configuration, so none could resume the session.
     tls.send_tls13_tickets = 0;
-    Ok((
-        Box::new(TlsAcceptor::from(Arc::new(tls)).accept(stream).await?),
-        peer,
-    ))
+
+    let stream = TlsAcceptor::from(Arc::new(tls)).accept(stream).await?;
+    Ok((Box::new(stream), peer))
 }
 
 /// Checks that the TCP listener of `next` can be bound once that of `running` is closed.
 pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(), ListenError> {
-    if let Some(configured) = next
-        .metrics
-        .filter(|address| *address != DEFAULT_API_ADDRESS)
-    {
-        let mut address = configured;
-        // This process has the port, so only the IP address can be tested.
-        if running
-            .metrics
-            .is_some_and(|current| current.port() == address.port())
-        {
-            address.set_port(0);
-        }
-        std::net::TcpListener::bind(address)
-            .map_err(|error| ListenError::Tcp(configured, error))?;
+    let Some(configured) = next.metrics else {
+        return Ok(());
+    };
+    if configured == DEFAULT_API_ADDRESS {
+        return Ok(());
     }
+
+    let mut address = configured;
+    // This process has the port, so only the IP address can be tested.
+    if running
+        .metrics
+        .is_some_and(|current| current.port() == address.port())
+    {
+        address.set_port(0);
+    }
+
+    std::net::TcpListener::bind(address).map_err(|error| ListenError::Tcp(configured, error))?;
     Ok(())
 }
 
@@ -198,14 +201,18 @@ fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
         listener.set_nonblocking(true)?;
         TcpListener::from_std(listener)
     });
+
     match listener {
+        Ok(listener) => Ok(Some(listener)),
         Err(error) if address == DEFAULT_API_ADDRESS => {
-            tracing::warn!(%address, %error, "no dashboard, metrics or API over TCP; free the port or set admin.metrics");
+            tracing::warn!(
+                %address,
+                %error,
+                "no dashboard, metrics or API over TCP; free the port or set admin.metrics"
+            );
             Ok(None)
         }
-        listener => listener
-            .map(Some)
-            .map_err(|error| ListenError::Tcp(address, error)),
+        Err(error) => Err(ListenError::Tcp(address, error)),
     }
 }
 

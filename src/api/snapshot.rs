@@ -69,6 +69,7 @@ impl Snapshot {
             effective,
             ..
         } = view;
+
         let connectivity = mesh.connectivity().borrow().clone();
         let mut reachable = PeerConnectivity::connected_peers(&connectivity);
         reachable.insert(local);
@@ -79,6 +80,7 @@ impl Snapshot {
             .filter_map(|node| facts.get(node))
             .flat_map(lagging_members)
             .collect();
+
         let log_fault = mesh.log().fault;
         let mut participating = PeerConnectivity::participating_peers(&connectivity);
         if log_fault.is_none() {
@@ -87,11 +89,13 @@ impl Snapshot {
         let absent_sole_voter = find_sole_voter(&effective, &connectivity)
             .filter(|voter| *voter != local && !participating.contains(voter));
         let has_majority = effective.is_quorum(&participating) && absent_sole_voter.is_none();
+
         // A node that is cut off only from the leader still renews its lease with the other voters.
         let has_lease = failover
             .director
             .lease_remaining
             .is_some_and(|remaining| !remaining.is_zero());
+
         Self {
             local,
             levels: supported_levels(local, &connectivity),
@@ -172,15 +176,9 @@ impl Snapshot {
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without
     /// it, but they never become valid.
     pub(super) fn has_lease_quorum(&self) -> bool {
-        self.membership.is_quorum(
-            &self
-                .failover
-                .lease_peers
-                .iter()
-                .copied()
-                .chain([self.local])
-                .collect(),
-        )
+        let mut connected = self.failover.lease_peers.clone();
+        connected.insert(self.local);
+        self.membership.is_quorum(&connected)
     }
 
     /// The voters that cannot help to complete a failover.
@@ -226,54 +224,53 @@ impl Snapshot {
             .instances
             .keys()
             .chain(self.peer_links().groups.keys());
-        let mut names = BTreeSet::from_iter(known.map(String::as_str));
-        let covered = BTreeSet::from_iter(names.iter().filter_map(|name| self.sync_group_of(name)));
-        names.extend(
-            self.state
-                .groups
-                .keys()
-                .map(|group| public_name(group))
-                .filter(|name| !covered.contains(name)),
-        );
+        let mut names: BTreeSet<_> = known.map(String::as_str).collect();
+        let covered: BTreeSet<_> = names
+            .iter()
+            .filter_map(|name| self.sync_group_of(name))
+            .collect();
+
+        for group in self.state.groups.keys() {
+            let name = public_name(group);
+            if !covered.contains(name) {
+                names.insert(name);
+            }
+        }
+
         names
     }
 
     /// The mode of `vip` in the local configuration, or else in that of a live director, or else in
     /// its lease.
     pub(super) fn mode_of(&self, vip: &str) -> VipMode {
-        let leased = || {
-            let exclusive = self
-                .state
-                .groups
-                .get_key_value(vip)
-                .map(|(name, group)| (name, &**group));
-            let (name, group) = exclusive.or_else(|| self.state.anycast_groups(vip).next())?;
-            let candidate = group
-                .candidates
-                .values()
-                .next()
-                .map(|candidate| &candidate.definition);
-            Some(lease_mode(
-                name,
-                group
-                    .holder
-                    .as_ref()
-                    .map(|grant| &grant.definition)
-                    .or(candidate)?,
-            ))
-        };
         let configured = self.config.instances.get(vip).map(|instance| instance.mode);
         configured
             .or_else(|| published_mode(&self.facts, vip))
-            .or_else(leased)
+            .or_else(|| self.leased_mode(vip))
             .unwrap_or_default()
+    }
+
+    fn leased_mode(&self, vip: &str) -> Option<VipMode> {
+        let (name, group) = match self.state.groups.get_key_value(vip) {
+            Some((name, group)) => (name, &**group),
+            None => self.state.anycast_groups(vip).next()?,
+        };
+
+        let definition = match &group.holder {
+            Some(grant) => &grant.definition,
+            None => &group.candidates.values().next()?.definition,
+        };
+        Some(lease_mode(name, definition))
     }
 
     /// The sync group whose lease covers `vip`.
     pub(super) fn sync_group_of<'a>(&'a self, vip: &'a str) -> Option<&'a str> {
         match self.config.instances.get(vip) {
             Some(instance) => instance.sync_group.as_deref(),
-            None => Some(self.peer_links().group_of(vip)).filter(|group| *group != vip),
+            None => {
+                let group = self.peer_links().group_of(vip);
+                (group != vip).then_some(group)
+            }
         }
     }
 
@@ -296,7 +293,8 @@ impl Snapshot {
         match self.mode_of(vip) {
             VipMode::Anycast => anycast_holders(&self.state, vip),
             VipMode::Vrrp | VipMode::Routed => {
-                Vec::from_iter(self.state.holder_node(&self.group_of(vip)))
+                let holder = self.state.holder_node(&self.group_of(vip));
+                holder.into_iter().collect()
             }
         }
     }

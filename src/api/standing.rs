@@ -61,6 +61,18 @@ impl RankedMember<'_> {
     }
 }
 
+/// The sort key of a member. The order of the variants and of the fields is significant.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Holder,
+    Standby {
+        is_unpinned: bool,
+        is_isolated: bool,
+        priority: Reverse<Option<u8>>,
+    },
+    Ineligible,
+}
+
 /// Ranks the members for each VIP.
 pub(super) struct Standings<'a> {
     snapshot: &'a Snapshot,
@@ -81,12 +93,13 @@ impl<'a> Standings<'a> {
                     .or_insert(&*problem.message);
             }
         }
+
         let blocked = problems
             .iter()
-            .filter(|problem| problem.code == NO_LEASE_QUORUM);
-        let blocked = blocked
+            .filter(|problem| problem.code == NO_LEASE_QUORUM)
             .filter_map(|problem| Some((problem.node.as_deref()?, &*problem.message)))
             .collect();
+
         Self {
             snapshot,
             faults,
@@ -97,8 +110,9 @@ impl<'a> Standings<'a> {
     /// Returns the holders, then the standbys in the order in which the leader would choose them,
     /// then the others.
     pub(super) fn rank(&self, vip: &'a str) -> Vec<RankedMember<'a>> {
-        let (state, mode) = (&self.snapshot.state, self.snapshot.mode_of(vip));
-        let mut members = Vec::from_iter(state.members.iter().map(|(id, member)| {
+        let state = &self.snapshot.state;
+        let mode = self.snapshot.mode_of(vip);
+        let members = state.members.iter().map(|(id, member)| {
             let group = &*self.snapshot.group_on(vip, *id);
             RankedMember {
                 id: *id,
@@ -113,22 +127,25 @@ impl<'a> Standings<'a> {
                     .get(vip, *id)
                     .map(|link| link.reachability),
             }
-        }));
+        });
+        let mut members: Vec<_> = members.collect();
+
         let group = &*self.snapshot.group_of(vip);
         members.sort_by_key(|member| {
-            let is_isolated = member.reachability == Some(LanReachability::Isolated);
-            let priority = member.candidate.map(|candidate| candidate.priority);
-            let preference = (
-                !state.is_pinned(group, member.id),
-                is_isolated,
-                Reverse(priority),
-            );
-            (
-                !matches!(member.standing, Standing::Holder),
-                !member.is_standby(),
-                member.is_standby().then_some(preference),
-            )
+            if matches!(member.standing, Standing::Holder) {
+                return Rank::Holder;
+            }
+            if !member.is_standby() {
+                return Rank::Ineligible;
+            }
+
+            Rank::Standby {
+                is_unpinned: !state.is_pinned(group, member.id),
+                is_isolated: member.reachability == Some(LanReachability::Isolated),
+                priority: Reverse(member.candidate.map(|candidate| candidate.priority)),
+            }
         });
+
         members
     }
 
@@ -140,8 +157,10 @@ impl<'a> Standings<'a> {
         id: NodeId,
         member: &Member,
     ) -> Standing<'a> {
-        let (snapshot, state) = (self.snapshot, &self.snapshot.state);
+        let snapshot = self.snapshot;
+        let state = &snapshot.state;
         let has_session = state.has_live_session(id);
+
         if state.holder_node(group) == Some(id) {
             return Standing::Holder;
         } else if member.role == Role::Witness {
@@ -161,6 +180,7 @@ impl<'a> Standings<'a> {
         } else if !has_session {
             return Standing::NoSession;
         }
+
         let Some(sid) = state.candidate_on(group, id) else {
             // A router that follows an external MASTER or keepalived becomes a candidate when it is
             // needed.
@@ -171,6 +191,7 @@ impl<'a> Standings<'a> {
                 None => Standing::NotConfigured,
             };
         };
+
         let definition = state
             .groups
             .get(group)
@@ -181,8 +202,10 @@ impl<'a> Standings<'a> {
         {
             return Standing::DefinitionMismatch;
         }
-        snapshot
-            .ineligible_reason(group, sid)
-            .map_or(Standing::Standby, Standing::Refused)
+
+        match snapshot.ineligible_reason(group, sid) {
+            Some(reason) => Standing::Refused(reason),
+            None => Standing::Standby,
+        }
     }
 }

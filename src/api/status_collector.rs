@@ -68,33 +68,15 @@ impl StatusCollector {
         let snapshot = self.snapshot().await;
         let services = self.services(servers);
         let problems = self.problems(&snapshot, &services);
-        let (builder, record) = (
-            StatusBuilder::new(self, &snapshot, &problems),
-            &self.identity.record,
-        );
-        let level = snapshot.state.format_level();
+        let builder = StatusBuilder::new(self, &snapshot, &problems);
+
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node: record.name.clone(),
+            node: self.identity.record.name.clone(),
             incarnation: self.incarnation,
             guard: snapshot.config.node.guard,
             health: Health::of(&problems),
-            cluster: ClusterStatus {
-                name: record.cluster_name.clone(),
-                id: record.cluster.to_string(),
-                epoch: record.current_epoch(&snapshot.state).counter,
-                quorum: snapshot.quorum,
-                guarantee: snapshot.guarantee(),
-                tie_breaker: snapshot.state.tie_breaker,
-                leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
-                term: snapshot.term,
-                applied: snapshot.applied,
-                formats: ClusterFormats {
-                    level,
-                    log: LOG.version_at(level),
-                    lease_record: RECORD.version_at(level),
-                },
-            },
+            cluster: builder.cluster(),
             nodes: snapshot
                 .state
                 .members
@@ -109,21 +91,25 @@ impl StatusCollector {
             services,
             bfd: self.bfd.borrow().clone(),
             warnings: problems.iter().map(Problem::to_string).collect(),
-            metrics: LocalMetrics {
-                node_certificate_expiry: expires_at(&self.identity.credentials().certificate)
-                    .unwrap_or_default(),
-                ca_certificate_expiry: self.identity.credentials().ca_expiry(),
-                ipvs_repairs: self.lvs.status().repaired,
-                disk: self.raft.disk_health(),
-                reload_rejected: *self.reload_rejected.borrow(),
-                check_durations: self
-                    .health
-                    .as_ref()
-                    .map(HealthChecker::durations)
-                    .unwrap_or_default(),
-                failover: snapshot.failover.clone(),
-            },
+            metrics: self.collect_metrics(&snapshot),
             problems,
+        }
+    }
+
+    fn collect_metrics(&self, snapshot: &Snapshot) -> LocalMetrics {
+        LocalMetrics {
+            node_certificate_expiry: expires_at(&self.identity.credentials().certificate)
+                .unwrap_or_default(),
+            ca_certificate_expiry: self.identity.credentials().ca_expiry(),
+            ipvs_repairs: self.lvs.status().repaired,
+            disk: self.raft.disk_health(),
+            reload_rejected: *self.reload_rejected.borrow(),
+            check_durations: self
+                .health
+                .as_ref()
+                .map(HealthChecker::durations)
+                .unwrap_or_default(),
+            failover: snapshot.failover.clone(),
         }
     }
 
@@ -133,6 +119,7 @@ impl StatusCollector {
         let name = snapshot.vip_names().into_iter().find(|name| *name == vip)?;
         let problems = self.problems(&snapshot, &self.services(false));
         let builder = StatusBuilder::new(self, &snapshot, &problems);
+
         Some(explain(
             &snapshot,
             &builder.standings,
@@ -163,20 +150,26 @@ impl StatusCollector {
         if !snapshot.has_lease_quorum() {
             return Err("this node reaches no quorum on the lease port".to_owned());
         }
+
         let unserved = self
             .problems(&snapshot, &[])
             .into_iter()
             .find(|problem| problem.code == NO_HOLDER);
-        unserved.map_or(Ok(()), |problem| Err(problem.to_string()))
+        match unserved {
+            Some(problem) => Err(problem.to_string()),
+            None => Ok(()),
+        }
     }
 
     pub(super) async fn snapshot(&self) -> Snapshot {
         let failover = self.failover.status().await;
+
         // Each borrow blocks its sender, so none is held while another is taken.
         let config = self.config.borrow().clone();
         let raft = self.raft.status().borrow().clone();
         let view = self.raft.view().borrow().clone();
         let facts = self.gossip.facts().borrow().clone();
+
         Snapshot::new(
             self.identity.record.id,
             config,
@@ -223,85 +216,50 @@ impl StatusCollector {
         diagnosis::check_tie_breaker(snapshot, &mut warnings);
         diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
         diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
+
         for (node, address) in self.mesh.recent_clones() {
             warnings.add(Warning::CloneRefused {
                 node: snapshot.state.node_name(node),
                 address,
             });
         }
-        warnings.extend(forwarding_warning(&snapshot.config).filter(|_| !self.lvs.is_disabled()));
+
+        if let Some(warning) = forwarding_warning(&snapshot.config)
+            && !self.lvs.is_disabled()
+        {
+            warnings.add(warning);
+        }
+
         let LocalStatus {
             edited_file,
             behind,
         } = self.rollout.borrow().clone();
-        let rejected = self
-            .reload_rejected
-            .borrow()
-            .then_some(Warning::ReloadRejected);
-        warnings.extend(rejected.or(edited_file.map(Warning::NotReloaded)));
+        if *self.reload_rejected.borrow() {
+            warnings.add(Warning::ReloadRejected);
+        } else if let Some(file) = edited_file {
+            warnings.add(Warning::NotReloaded(file));
+        }
         warnings.extend(behind.map(Warning::RevisionBehind));
-        warnings.extend(
-            (!privsep::is_supervisor_responsive()).then_some(Warning::SupervisorUnresponsive),
-        );
+
+        if !privsep::is_supervisor_responsive() {
+            warnings.add(Warning::SupervisorUnresponsive);
+        }
+
         let ipvs = self.lvs.status();
-        warnings.extend(
-            ipvs.service_error
-                .into_iter()
-                .chain(ipvs.settings_error)
-                .map(Warning::Ipvs),
-        );
-        warnings.extend(
-            self.host_findings
-                .borrow()
-                .iter()
-                .cloned()
-                .map(Warning::Host),
-        );
+        warnings.extend(ipvs.service_error.map(Warning::Ipvs));
+        warnings.extend(ipvs.settings_error.map(Warning::Ipvs));
+
+        for finding in self.host_findings.borrow().iter() {
+            warnings.add(Warning::Host(finding.clone()));
+        }
+
         warnings
     }
 
     /// The problems of the cluster and of all reachable nodes, the most severe first.
     fn problems(&self, snapshot: &Snapshot, services: &[ServiceStatus]) -> Vec<Problem> {
-        let mut own = self.check_node(snapshot);
-        // These are usually the same on all nodes and never change, so the peers do not receive
-        // them.
-        if let Some(GateStatus::Enabled {
-            persistent,
-            fences_packet_sockets,
-        }) = snapshot.failover.gate
-        {
-            own.extend((!persistent).then_some(Warning::GateFlushable));
-            own.extend((!fences_packet_sockets).then_some(Warning::AnnouncementsNotGated));
-        }
-        own.extend(self.lvs.is_disabled().then_some(Warning::IpvsDisabled));
-        own.extend(
-            snapshot
-                .config
-                .warnings
-                .iter()
-                .cloned()
-                .map(Warning::Config),
-        );
-
-        let mut problems = Vec::from_iter(own.problems(Some(&self.identity.record.name)));
-        for peer in snapshot
-            .reachable
-            .iter()
-            .filter(|node| **node != snapshot.local)
-        {
-            for mut problem in self.history.problems_of(*peer) {
-                // Service continues on the side that has a quorum.
-                if problem.code == NO_QUORUM {
-                    problem.severity = Severity::Warning;
-                }
-                // Every node reports a failed member.
-                let is_repeated = problem.code == Problem::NODE_UNREACHABLE
-                    && problems
-                        .iter()
-                        .any(|known| known.message == problem.message);
-                problems.extend((!is_repeated).then_some(problem));
-            }
-        }
+        let mut problems = self.collect_own_problems(snapshot);
+        self.add_peer_problems(snapshot, &mut problems);
 
         let mut cluster = WarningSet::default();
         diagnosis::check_cluster(snapshot, &self.identity, &mut cluster);
@@ -313,12 +271,64 @@ impl StatusCollector {
         );
         diagnosis::check_services(snapshot, services, &mut cluster);
         problems.extend(cluster.problems(None));
+
         problems.sort_by_key(|problem| (Reverse(problem.severity), problem.node.clone()));
         problems
     }
+
+    fn collect_own_problems(&self, snapshot: &Snapshot) -> Vec<Problem> {
+        let mut own = self.check_node(snapshot);
+
+        // These are usually the same on all nodes and never change, so the peers do not receive
+        // them.
+        if let Some(GateStatus::Enabled {
+            persistent,
+            fences_packet_sockets,
+        }) = snapshot.failover.gate
+        {
+            if !persistent {
+                own.add(Warning::GateFlushable);
+            }
+            if !fences_packet_sockets {
+                own.add(Warning::AnnouncementsNotGated);
+            }
+        }
+        if self.lvs.is_disabled() {
+            own.add(Warning::IpvsDisabled);
+        }
+        for warning in &snapshot.config.warnings {
+            own.add(Warning::Config(warning.clone()));
+        }
+
+        own.problems(Some(&self.identity.record.name)).collect()
+    }
+
+    fn add_peer_problems(&self, snapshot: &Snapshot, problems: &mut Vec<Problem>) {
+        for peer in &snapshot.reachable {
+            if *peer == snapshot.local {
+                continue;
+            }
+
+            for mut problem in self.history.problems_of(*peer) {
+                // Service continues on the side that has a quorum.
+                if problem.code == NO_QUORUM {
+                    problem.severity = Severity::Warning;
+                }
+
+                // Every node reports a failed member.
+                let is_repeated = problem.code == Problem::NODE_UNREACHABLE
+                    && problems
+                        .iter()
+                        .any(|known| known.message == problem.message);
+                if !is_repeated {
+                    problems.push(problem);
+                }
+            }
+        }
+    }
 }
 
-/// Builds the entries of the nodes and VIPs.
+/// Builds the entries of the cluster, the nodes and the VIPs.
 struct StatusBuilder<'a> {
     sources: &'a StatusCollector,
     snapshot: &'a Snapshot,
@@ -331,13 +341,14 @@ impl<'a> StatusBuilder<'a> {
     fn new(sources: &'a StatusCollector, snapshot: &'a Snapshot, problems: &'a [Problem]) -> Self {
         let mut problems_by_vip = BTreeMap::<_, Vec<_>>::new();
         for problem in problems {
-            problem.vips.iter().for_each(|vip| {
+            for vip in &problem.vips {
                 problems_by_vip
                     .entry(vip.as_str())
                     .or_default()
-                    .push(problem)
-            });
+                    .push(problem);
+            }
         }
+
         Self {
             sources,
             snapshot,
@@ -347,42 +358,59 @@ impl<'a> StatusBuilder<'a> {
         }
     }
 
+    fn cluster(&self) -> ClusterStatus {
+        let snapshot = self.snapshot;
+        let record = &self.sources.identity.record;
+        let level = snapshot.state.format_level();
+
+        ClusterStatus {
+            name: record.cluster_name.clone(),
+            id: record.cluster.to_string(),
+            epoch: record.current_epoch(&snapshot.state).counter,
+            quorum: snapshot.quorum,
+            guarantee: snapshot.guarantee(),
+            tie_breaker: snapshot.state.tie_breaker,
+            leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
+            term: snapshot.term,
+            applied: snapshot.applied,
+            formats: ClusterFormats {
+                level,
+                log: LOG.version_at(level),
+                lease_record: RECORD.version_at(level),
+            },
+        }
+    }
+
     fn node(&self, id: NodeId, member: &Member) -> NodeStatus {
         let snapshot = self.snapshot;
-        let (reachable, voter) = (
-            snapshot.reachable.contains(&id),
-            snapshot.voters.contains(&id),
-        );
-        let error = snapshot
-            .connectivity
-            .get(&id)
-            .filter(|_| !reachable)
-            .and_then(|peer| peer.last_error.clone());
+        let reachable = snapshot.reachable.contains(&id);
+        let voter = snapshot.voters.contains(&id);
+        let reason = if !reachable {
+            snapshot
+                .connectivity
+                .get(&id)
+                .and_then(|peer| peer.last_error.clone())
+        } else if !voter {
+            Some(voters::learner_reason(&snapshot.state, &snapshot.voters))
+        } else {
+            None
+        };
+
         let facts = snapshot
             .facts
             .get(&id)
             .map(|facts| facts.values.clone())
             .unwrap_or_default();
-        let interfaces = facts.iter().filter_map(|(key, value)| {
-            let instance = key.strip_prefix(PeerLinkState::KEY_PREFIX)?;
-            let link: PeerLinkState = serde_json::from_str(value).ok()?;
-            let address = link
-                .address
-                .map_or_else(|| "no address".to_owned(), |address| address.to_string());
-            Some(format!(
-                "{} {} {address} ({instance})",
-                link.interface,
-                if link.up { "up" } else { "FAULT" }
-            ))
-        });
+        let interfaces = facts
+            .iter()
+            .filter_map(|(key, value)| describe_interface(key, value));
         let faults = self
             .problems
             .iter()
             .filter(|problem| problem.fault && problem.node.as_ref() == Some(&member.name));
-        let (first_link, links) = (
-            member.address.first(),
-            snapshot.links.get(&id).into_iter().flatten(),
-        );
+        let first_link = member.address.first();
+        let links = snapshot.links.get(&id).into_iter().flatten();
+
         NodeStatus {
             name: member.name.clone(),
             id: id.0,
@@ -405,10 +433,7 @@ impl<'a> StatusBuilder<'a> {
             lagging: snapshot.lagging.contains(&id),
             voter,
             drained: member.drained,
-            reason: error.or_else(|| {
-                (reachable && !voter)
-                    .then(|| voters::learner_reason(&snapshot.state, &snapshot.voters))
-            }),
+            reason,
             version: facts.get(VERSION_KEY).map(ToString::to_string),
             formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
                 oldest_level: levels.oldest,
@@ -424,36 +449,53 @@ impl<'a> StatusBuilder<'a> {
     /// A sync group has no entry of its own. Its lease is shown with each of its instances.
     fn vip(&self, name: &'a str) -> VipStatus {
         let snapshot = self.snapshot;
-        let (state, mode, sync) = (
-            &snapshot.state,
-            snapshot.mode_of(name),
-            snapshot.sync_group_of(name),
-        );
-        let groups = BTreeSet::from_iter(
-            state
-                .members
-                .keys()
-                .map(|node| snapshot.group_on(name, *node)),
-        );
-        let mut candidates = Vec::from_iter(groups.iter().flat_map(|group| self.candidates(group)));
+        let state = &snapshot.state;
+        let mode = snapshot.mode_of(name);
+        let sync = snapshot.sync_group_of(name);
+
+        let groups: BTreeSet<_> = state
+            .members
+            .keys()
+            .map(|node| snapshot.group_on(name, *node))
+            .collect();
+        let mut candidates: Vec<_> = groups
+            .iter()
+            .flat_map(|group| self.candidates(group))
+            .collect();
         candidates.sort_by_key(|candidate| Reverse(candidate.priority));
 
         let director = &snapshot.failover.director;
-        let (config, local) = (
-            snapshot.config.instances.get(name),
-            director.instances.get(name),
-        );
+        let config = snapshot.config.instances.get(name);
+        let local = director.instances.get(name);
         let group = state.groups.get(&*snapshot.group_of(name));
         let grant = group.and_then(|group| group.holder.as_ref());
         let is_holder = grant.is_some_and(|grant| Some(grant.sid) == director.session);
+        let lease_remaining = if is_holder {
+            director.lease_remaining
+        } else {
+            None
+        };
+
         // The grant of a sync group also lists the addresses of its other instances.
-        let granted = grant
-            .or_else(|| groups.iter().find_map(|group| state.holder(group)))
-            .filter(|_| sync.is_none());
+        let granted = match sync {
+            Some(_) => None,
+            None => grant.or_else(|| groups.iter().find_map(|group| state.holder(group))),
+        };
         let definition = granted
             .map(|grant| grant.definition.clone())
             .or_else(|| config.map(InstanceConfig::definition));
+        let vrid = match &definition {
+            Some(definition) if mode == VipMode::Vrrp => Some(definition.vrid),
+            _ => None,
+        };
+
         let holders = snapshot.node_names(&snapshot.holders(name));
+        let holder = if mode == VipMode::Anycast {
+            None
+        } else {
+            holders.first().cloned()
+        };
+
         let problems = self.problems_by_vip.get(name).into_iter().flatten();
         let faults = problems
             .clone()
@@ -469,6 +511,7 @@ impl<'a> StatusBuilder<'a> {
             .rank(name)
             .into_iter()
             .filter(RankedMember::is_standby);
+
         VipStatus {
             name: name.to_owned(),
             mode,
@@ -476,10 +519,7 @@ impl<'a> StatusBuilder<'a> {
             state: local.map_or(VipState::NotConfigured, |local| {
                 VipState::Running(local.vrrp.state.kind())
             }),
-            holder: holders
-                .first()
-                .filter(|_| mode != VipMode::Anycast)
-                .cloned(),
+            holder,
             announced_by: if mode == VipMode::Vrrp {
                 Vec::new()
             } else {
@@ -491,10 +531,7 @@ impl<'a> StatusBuilder<'a> {
                 .map(|node| state.node_name(node)),
             token: grant.map(|grant| grant.token.0),
             session: grant.map(|grant| grant.sid.0),
-            lease_remaining_ms: director
-                .lease_remaining
-                .filter(|_| is_holder)
-                .map(|remaining| remaining.as_millis()),
+            lease_remaining_ms: lease_remaining.map(|remaining| remaining.as_millis()),
             gate: match snapshot.failover.gate.zip(local) {
                 None => GateState::NotConfigured,
                 Some((GateStatus::Disabled, _)) => GateState::Off,
@@ -505,9 +542,7 @@ impl<'a> StatusBuilder<'a> {
                 .iter()
                 .flat_map(|definition| definition.addresses.iter().copied())
                 .collect(),
-            vrid: definition
-                .filter(|_| mode == VipMode::Vrrp)
-                .map(|definition| definition.vrid),
+            vrid,
             track: self.sources.trackers.status(name),
             candidates,
             health: if snapshot.quorum {
@@ -525,12 +560,14 @@ impl<'a> StatusBuilder<'a> {
     }
 
     fn candidates(&self, group: &str) -> Vec<CandidateStatus> {
-        let (snapshot, state) = (self.snapshot, &self.snapshot.state);
+        let snapshot = self.snapshot;
+        let state = &snapshot.state;
         let candidates = state
             .groups
             .get(group)
             .into_iter()
             .flat_map(|group| &group.candidates);
+
         let statuses = candidates.map(|(sid, candidate)| {
             let key = state
                 .sessions
@@ -539,6 +576,7 @@ impl<'a> StatusBuilder<'a> {
             let (losses, hold_down) = key
                 .and_then(|key| snapshot.failover.losses.get(&key).copied())
                 .unwrap_or_default();
+
             CandidateStatus {
                 node: state.session_owner(*sid),
                 priority: candidate.priority,
@@ -549,6 +587,7 @@ impl<'a> StatusBuilder<'a> {
                 hold_down_ms: hold_down.as_millis(),
             }
         });
+
         statuses.collect()
     }
 
@@ -557,6 +596,7 @@ impl<'a> StatusBuilder<'a> {
         let token = grant.map(|grant| grant.token.0);
         let is_current =
             |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
+
         let event = self.sources.history.last_transfer(group)?;
         event
             .transfer
@@ -564,4 +604,16 @@ impl<'a> StatusBuilder<'a> {
             .is_some_and(is_current)
             .then_some(event.time)
     }
+}
+
+/// Returns `None` unless the fact is the state of a link.
+fn describe_interface(key: &str, value: &str) -> Option<String> {
+    let instance = key.strip_prefix(PeerLinkState::KEY_PREFIX)?;
+    let link: PeerLinkState = serde_json::from_str(value).ok()?;
+
+    let state = if link.up { "up" } else { "FAULT" };
+    let address = link
+        .address
+        .map_or_else(|| "no address".to_owned(), |address| address.to_string());
+    Some(format!("{} {state} {address} ({instance})", link.interface))
 }

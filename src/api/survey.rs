@@ -79,6 +79,7 @@ pub async fn collect(sources: &StatusCollector) -> Survey {
             error,
         }
     });
+
     Survey {
         nodes: join_all(nodes).await,
     }
@@ -88,6 +89,7 @@ async fn request_report(sources: &StatusCollector, node: NodeId) -> Result<NodeR
     if node == sources.identity.record.id {
         return Ok(local_report(sources).await);
     }
+
     let reply = sources
         .rpc
         .request(node, &Request::Report, REPORT_TIMEOUT)
@@ -110,45 +112,38 @@ pub async fn respond(
 
 async fn local_report(sources: &StatusCollector) -> NodeReport {
     let failover = sources.failover.status().await;
-    let (config, state) = (
-        sources.config.borrow().clone(),
-        sources.raft.view().borrow().state.clone(),
-    );
+    let config = sources.config.borrow().clone();
+    let state = sources.raft.view().borrow().state.clone();
     let connectivity = sources.mesh.connectivity().borrow().clone();
+
     let peers = connectivity.into_iter().map(|(node, peer)| {
-        let lease = failover.lease_peers.contains(&node);
-        (
-            state.node_name(node),
-            PeerReport {
-                mesh: peer.is_up(),
-                lease,
-                error: peer.last_error,
-            },
-        )
+        let report = PeerReport {
+            mesh: peer.is_up(),
+            lease: failover.lease_peers.contains(&node),
+            error: peer.last_error,
+        };
+        (state.node_name(node), report)
     });
     let peers = peers.collect();
+
     // Listing the addresses can wait for the kernel's RTNL lock.
     let instances = spawn_blocking(move || {
         let vips: BTreeSet<IpAddr> = config.vips();
         let mut fixed = Disk.interface_addresses();
         fixed.retain(|own| !vips.contains(&own.address.addr()));
+
         let instances = failover
             .director
             .instances
             .iter()
             .filter_map(|(name, status)| {
-                Some((
-                    name.clone(),
-                    instance_report(
-                        config.instances.get(name)?,
-                        status,
-                        &fixed,
-                        config.node.guard,
-                    )?,
-                ))
+                let instance = config.instances.get(name)?;
+                let report = instance_report(instance, status, &fixed, config.node.guard)?;
+                Some((name.clone(), report))
             });
         instances.collect()
     });
+
     NodeReport {
         instances: instances.await.unwrap_or_default(),
         peers,
@@ -166,12 +161,14 @@ fn instance_report(
     if !config.uses_vrrp() || matches!(state, StateKind::Init | StateKind::Fault) {
         return None;
     }
-    let on_interface = fixed
+
+    let subnets: Vec<_> = fixed
         .iter()
         .filter(|own| own.interface == config.interface)
-        .map(|own| own.address.trunc());
-    let subnets =
-        Vec::from_iter(on_interface.filter(|subnet| Family::of(subnet.addr()) == config.family));
+        .map(|own| own.address.trunc())
+        .filter(|subnet| Family::of(subnet.addr()) == config.family)
+        .collect();
+
     // keepalived's private macvlan hides the MASTER's advertisements from the interface on which a
     // guard listens.
     let is_hidden = guard && config.virtual_mac.is_some();
@@ -179,6 +176,7 @@ fn instance_report(
         .recent_discards
         .within(LeaseInstant::now(), DISCARD_REPORT_DURATION)
         .next();
+
     Some(InstanceReport {
         interface: config.interface.clone(),
         vip_in_subnet: config

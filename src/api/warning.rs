@@ -38,7 +38,8 @@ pub enum Warning {
     #[error("no VIP can fail over, because too few voters follow the Raft log")]
     NoFailover { unusable: Vec<String> },
     #[error(
-        "{0} does not follow the Raft log, so it can neither take over a VIP nor help with a failover"
+        "{0} does not follow the Raft log, so it can neither take over a VIP nor help with a \
+         failover"
     )]
     NodeLagging(String),
     #[error("{0} is drained")]
@@ -53,12 +54,19 @@ pub enum Warning {
         setting: String,
         nodes_by_value: BTreeMap<String, Vec<String>>,
     },
-    #[error("cluster.toml differs in {}: one version is on {}", list_first(MAX_LISTED_SETTINGS, settings), groups.join("; another on "))]
+    #[error(
+        "cluster.toml differs in {}: one version is on {}",
+        list_first(MAX_LISTED_SETTINGS, settings),
+        groups.join("; another on ")
+    )]
     FileDrift {
         settings: BTreeSet<String>,
         groups: Vec<String>,
     },
-    #[error("the cluster uses format level {level}, and a newer level is supported by {}", upgraded.join(", "))]
+    #[error(
+        "the cluster uses format level {level}, and a newer level is supported by {}",
+        upgraded.join(", ")
+    )]
     UpgradeNotFinalized {
         level: FormatLevel,
         upgraded: Vec<String>,
@@ -97,7 +105,8 @@ pub enum Warning {
         holder: GroupDefinition,
     },
     #[error(
-        "the holder {holder} is unreachable on the LAN from {standby}, which reaches {} on {interface}",
+        "the holder {holder} is unreachable on the LAN from {standby}, which reaches {} on \
+         {interface}",
         if *isolated { "no other host either" } else { "other hosts" }
     )]
     HolderUnreachable {
@@ -124,7 +133,10 @@ pub enum Warning {
     NoLeader,
     #[error(
         "has no quorum: {}it reaches {} of {voters} voters",
-        dead_link.as_ref().map(|name| format!("its own interface {name} is down, and ")).unwrap_or_default(),
+        dead_link
+            .as_ref()
+            .map(|name| format!("its own interface {name} is down, and "))
+            .unwrap_or_default(),
         voters - unreachable.len()
     )]
     NoQuorum {
@@ -143,7 +155,8 @@ pub enum Warning {
     #[error("cannot reach {0}")]
     NodeUnreachable(String),
     #[error(
-        "{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses level {level}"
+        "{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses \
+         level {level}"
     )]
     FormatUnsupported {
         node: String,
@@ -203,7 +216,8 @@ pub enum Warning {
     #[error("power fencing has failed: {0}")]
     PowerFencingFailed(String),
     #[error(
-        "power fencing is inactive: it needs a cluster of exactly two directors, this node and {0}, and no tie-breaker"
+        "power fencing is inactive: it needs a cluster of exactly two directors, this node and \
+         {0}, and no tie-breaker"
     )]
     PowerFencingInactive(String),
     #[error("cannot take over from {0}, which has not confirmed that it uses power fencing too")]
@@ -220,13 +234,17 @@ pub enum Warning {
     // One node's VRRP instances.
     #[error("has stopped serving, because it cannot renew its lease without a quorum")]
     LeaseExpired,
-    #[error("interface {name} is down or has no {} address", if *family == Family::V6 { "link-local IPv6" } else { "IPv4" })]
+    #[error(
+        "interface {name} is down or has no {} address",
+        if *family == Family::V6 { "link-local IPv6" } else { "IPv4" }
+    )]
     InterfaceDown { name: String, family: Family },
     #[error("interface {0} does not exist")]
     InterfaceMissing(String),
     #[error(
-        "not on the VIP's LAN: {peer} has the VIP's subnet, and {interface} is on another network. Connect \
-         {interface} to the LAN of {peer}, set mode = \"routed\", or remove this node's priority"
+        "not on the VIP's LAN: {peer} has the VIP's subnet, and {interface} is on another \
+         network. Connect {interface} to the LAN of {peer}, set mode = \"routed\", or remove this \
+         node's priority"
     )]
     OffLan { interface: String, peer: String },
     #[error("secondary interface {0} is down or does not exist")]
@@ -263,11 +281,13 @@ pub enum Warning {
     #[error("THE GATE IS OFF: its VIPs are not fenced")]
     GateDisabled,
     #[error(
-        "Linux before 6.9 lets other processes flush the gate. hamesh restores it only while it is running"
+        "Linux before 6.9 lets other processes flush the gate. \
+         hamesh restores it only while it is running"
     )]
     GateFlushable,
     #[error(
-        "Linux before 5.16 cannot gate gratuitous ARP and NDP. hamesh checks the lease before sending them"
+        "Linux before 5.16 cannot gate gratuitous ARP and NDP. \
+         hamesh checks the lease before sending them"
     )]
     AnnouncementsNotGated,
     #[error("started with --no-ipvs, so it balances no traffic")]
@@ -275,8 +295,8 @@ pub enum Warning {
     #[error("IPVS does not match the configuration: {0}")]
     Ipvs(Arc<KernelError>),
     #[error(
-        "service.{0} uses NAT, but IP forwarding is disabled. Set the sysctl net.ipv4.ip_forward or \
-         net.ipv6.conf.all.forwarding to 1"
+        "service.{0} uses NAT, but IP forwarding is disabled. \
+         Set the sysctl net.ipv4.ip_forward or net.ipv6.conf.all.forwarding to 1"
     )]
     ForwardingDisabled(String),
     #[error("{0}")]
@@ -406,22 +426,24 @@ impl Warning {
                 "Add a director or a witness with `hamesh token` and `hamesh join`"
             }
             Self::TooFewVoters { members: 3.., .. } => {
-                "The other members get a vote once they are reachable and have caught up. Run `hamesh node remove` for \
-                 one that is gone, because a tie-breaker or power fencing works only with exactly two members"
+                "The other members get a vote once they are reachable and have caught up. Run \
+                 `hamesh node remove` for one that is gone, because a tie-breaker or power \
+                 fencing works only with exactly two members"
             }
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
                 &format!("Bring {} back into service", unusable.join(", "))
             }
             Self::FailoverBlocked { unusable, .. } => &format!(
-                "Start or repair one of {}. If that is not possible, run `hamesh recover` on one director",
+                "Start or repair one of {}. If that is not possible, run `hamesh recover` on one \
+                 director",
                 unusable.join(", ")
             ),
             Self::NodeLagging(_) => {
                 "Check its disk and its log. It catches up by itself once the cause is corrected"
             }
             Self::DiskFailed(_) => {
-                "Check `dmesg` and `df` there. The node resumes when the file system works, and cannot start before. \
-                 Restart hamesh only after a new mount"
+                "Check `dmesg` and `df` there. The node resumes when the file system works, and \
+                 cannot start before. Restart hamesh only after a new mount"
             }
             Self::DiskSlow(_) => {
                 "Reduce the load on that disk, or move node.data_dir to a faster one"
@@ -430,7 +452,8 @@ impl Warning {
                 "Free some space. Until then, events and configuration changes may not be saved"
             }
             Self::ListenAddressMissing(_) => {
-                "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh upgrade` there"
+                "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh \
+                 upgrade` there"
             }
             Self::Drained(node) => {
                 &format!("Run `hamesh node undrain {node}` to return it to service")
@@ -444,7 +467,8 @@ impl Warning {
             }
             Self::NameMismatch { .. } => "Use the same name on all nodes",
             Self::ConfigDrift { .. } | Self::FileDrift { .. } | Self::DefinitionMismatch { .. } => {
-                "Run `hamesh config apply` with the intended file, or make the configurations equal and reload"
+                "Run `hamesh config apply` with the intended file, or make the configurations \
+                 equal and reload"
             }
             Self::RevisionPending(_) => "See `hamesh config history`",
             Self::UpgradeNotFinalized { .. } => {
@@ -453,8 +477,8 @@ impl Warning {
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
             Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
             Self::NotReloaded(_) => {
-                "Run `hamesh reload`, or `hamesh upgrade` for a setting such as node.listen, or undo the edit. To \
-                 change cluster.toml on all nodes, use `hamesh config apply`"
+                "Run `hamesh reload`, or `hamesh upgrade` for a setting such as node.listen, or \
+                 undo the edit. To change cluster.toml on all nodes, use `hamesh config apply`"
             }
             Self::RevisionBehind(_) => "It retries until the cause is corrected",
             Self::HolderUnreachable {
@@ -466,35 +490,38 @@ impl Warning {
                 "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`"
             }
             Self::LeaseLengthened { master_script, .. } => &format!(
-                "A failover takes that much longer until renewals are punctual again. Look for an overloaded link or \
-                 CPU{}. If the stalls are expected, raise lease.ttl",
+                "A failover takes that much longer until renewals are punctual again. \
+                 Look for an overloaded link or CPU{}. If the stalls are expected, raise lease.ttl",
                 master_script.as_ref().map_or_else(String::new, |script| {
                     format!(", and check whether the notify script {script} blocks the mesh")
                 })
             ),
             Self::ReloadRejected => "Run `hamesh config check` there, correct the file and reload",
             Self::HolderUnreachable { standby, .. } => &format!(
-                "Check the switch ports and VLANs of both. If clients can reach only {standby}, run \
-                 `hamesh vip move {vip} --to {standby}`"
+                "Check the switch ports and VLANs of both. \
+                 If clients can reach only {standby}, run `hamesh vip move {vip} --to {standby}`"
             ),
             Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => {
                 &format!("`hamesh service show {service}` lists the failed checks")
             }
             Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
             Self::Rejoining(_) => {
-                "That takes seconds if the other voters have a quorum. If they cannot form one, run `hamesh recover` on \
-                 one director. If they no longer list this node, move its data directory aside and run `hamesh join`"
+                "That takes seconds if the other voters have a quorum. If they cannot form one, \
+                 run `hamesh recover` on one director. If they no longer list this node, move its \
+                 data directory aside and run `hamesh join`"
             }
             Self::NoQuorum {
                 dead_link: Some(name),
                 ..
             } => &format!("Reconnect {name}; the other nodes may be serving"),
             Self::NoQuorum { unreachable, .. } => &format!(
-                "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on one director",
+                "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on \
+                 one director",
                 unreachable.join(", ")
             ),
             Self::SoleVoterAbsent(voter) => &format!(
-                "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one director"
+                "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one \
+                 director"
             ),
             Self::NodeUnreachable(_) => {
                 "Start hamesh there if it is stopped, or check that UDP is not blocked"
@@ -516,13 +543,15 @@ impl Warning {
                 if *is_ready { ", or power it off" } else { "" }
             ),
             Self::TieBreakerSilent(_) => {
-                "Check that host and this node's switch port, or choose another with `hamesh pair tie-breaker ADDRESS`"
+                "Check that host and this node's switch port, or choose another with `hamesh pair \
+                 tie-breaker ADDRESS`"
             }
             Self::NoTakeover {
                 peer,
                 cause: NoTakeover::TieBreakerSilent,
             } => &format!(
-                "Reconnect this node, the tie-breaker or {peer}. If {peer} is certainly not serving, run `hamesh recover`"
+                "Reconnect this node, the tie-breaker or {peer}. \
+                 If {peer} is certainly not serving, run `hamesh recover`"
             ),
             Self::NoTakeover {
                 peer,
@@ -555,6 +584,7 @@ impl Warning {
             Self::IpvsDisabled => "Start it without the flag to use IPVS",
             _ => return None,
         };
+
         Some(advice.to_owned())
     }
 
@@ -684,11 +714,9 @@ impl WarningSet {
         vips: impl IntoIterator<Item = InstanceName>,
         warning: Warning,
     ) {
-        self.0
-            .entry((warning.to_string(), warning.is_fault()))
-            .or_insert((warning, BTreeSet::new()))
-            .1
-            .extend(vips);
+        let key = (warning.to_string(), warning.is_fault());
+        let (_, affected) = self.0.entry(key).or_insert((warning, BTreeSet::new()));
+        affected.extend(vips);
     }
 
     /// `node` is the node that has these problems.
@@ -715,45 +743,49 @@ impl WarningSet {
         let mut found = BTreeMap::<String, Occurrence>::new();
         for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
             let summary = warning.summary();
-            if found
+            let is_preferred = found
                 .get(&summary)
-                .is_none_or(|known| problem.fault && !known.problem.fault)
-            {
-                found.insert(
-                    summary.clone(),
-                    Occurrence {
-                        summary,
-                        resolution: warning.resolution(),
-                        problem,
-                    },
-                );
+                .is_none_or(|known| problem.fault && !known.problem.fault);
+            if is_preferred {
+                let occurrence = Occurrence {
+                    summary: summary.clone(),
+                    resolution: warning.resolution(),
+                    problem,
+                };
+                found.insert(summary, occurrence);
             }
         }
+
         found.into_values()
     }
 }
 
 impl Extend<Warning> for WarningSet {
     fn extend<I: IntoIterator<Item = Warning>>(&mut self, warnings: I) {
-        warnings.into_iter().for_each(|warning| self.add(warning));
+        for warning in warnings {
+            self.add(warning);
+        }
     }
 }
 
 /// Finds NAT services whose replies this host would drop. Health checks miss this, because they are
 /// not forwarded.
 pub fn forwarding_warning(config: &Config) -> Option<Warning> {
-    let disabled = Vec::from_iter(
-        Family::ALL
-            .into_iter()
-            .filter(|family| !sysctl::is_forwarding_enabled(*family)),
-    );
-    let affected = config
+    let disabled: Vec<_> = Family::ALL
+        .into_iter()
+        .filter(|family| !sysctl::is_forwarding_enabled(*family))
+        .collect();
+    let names: Vec<_> = config
         .services
         .iter()
-        .filter(|(_, service)| disabled.iter().any(|family| service.uses_nat(*family)));
-    let names = Vec::from_iter(affected.map(|(name, _)| name.clone()));
-    (config.node.role == Role::Director && !names.is_empty())
-        .then(|| Warning::ForwardingDisabled(summarize_names(&names)))
+        .filter(|(_, service)| disabled.iter().any(|family| service.uses_nat(*family)))
+        .map(|(name, _)| name.clone())
+        .collect();
+    if config.node.role != Role::Director || names.is_empty() {
+        return None;
+    }
+
+    Some(Warning::ForwardingDisabled(summarize_names(&names)))
 }
 
 fn format_time(time: &WallTime) -> humantime::Rfc3339Timestamp {
@@ -761,16 +793,15 @@ fn format_time(time: &WallTime) -> humantime::Rfc3339Timestamp {
 }
 
 fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
-    Vec::from_iter(
-        nodes_by_value
-            .iter()
-            .map(|(value, nodes)| format!("{value} on {}", nodes.join(", "))),
-    )
-    .join("; ")
+    let values: Vec<_> = nodes_by_value
+        .iter()
+        .map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")))
+        .collect();
+    values.join("; ")
 }
 
 fn format_definition(definition: &GroupDefinition) -> String {
-    let addresses = Vec::from_iter(definition.addresses.iter().map(IpAddr::to_string));
+    let addresses: Vec<_> = definition.addresses.iter().map(IpAddr::to_string).collect();
     match definition.vrid {
         0 => format!("host routes for {}", addresses.join(" ")),
         vrid => format!("VRID {vrid} with {}", addresses.join(" ")),
@@ -788,5 +819,6 @@ fn format_tracker(tracker: &TrackStatus) -> String {
     } else {
         ""
     };
+
     format!("{} is {}{reason}{effect}", tracker.object, tracker.state)
 }

@@ -7,8 +7,9 @@ use axum::routing::get;
 
 /// Allows only the daemon's own files and API. Trusted Types make the browser reject `innerHTML`
 /// and similar sinks.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; \
+                      frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// The URL path, media type and content of a file.
 type Asset = (&'static str, &'static str, &'static str);
@@ -51,15 +52,16 @@ const ASSETS: &[Asset] = &[
 
 /// Serves `/` and `/assets/*`.
 pub(super) fn routes() -> Router {
-    ASSETS
-        .iter()
-        .fold(Router::new(), |router, &(path, media_type, content)| {
-            let headers = [
-                (CONTENT_TYPE, media_type),
-                (CONTENT_SECURITY_POLICY, POLICY),
-            ];
-            router.route(path, get(async move || (headers, content)))
-        })
+    let mut router = Router::new();
+    for &(path, media_type, content) in ASSETS {
+        let headers = [
+            (CONTENT_TYPE, media_type),
+            (CONTENT_SECURITY_POLICY, POLICY),
+        ];
+        router = router.route(path, get(async move || (headers, content)));
+    }
+
+    router
 }
 
 #[cfg(test)]

@@ -91,6 +91,7 @@ impl<const N: usize> Family<'_, N> {
         for (bound, count) in histogram.cumulative_counts() {
             self.write(Some("bucket"), &labels, Some(&bound.as_secs_f64()), &count);
         }
+
         self.write(Some("bucket"), &labels, Some(&"+Inf"), &histogram.count());
         self.write(Some("sum"), &labels, None, &histogram.sum().as_secs_f64());
         self.write(Some("count"), &labels, None, &histogram.count());
@@ -102,10 +103,8 @@ impl<const N: usize> Family<'_, N> {
             .into_iter()
             .zip(values)
             .map(|(name, value)| Label::new(name, value.to_string()));
-        LabelSet::from_key_and_global(
-            &Key::from_parts(self.name, Vec::from_iter(labels)),
-            &Default::default(),
-        )
+        let key = Key::from_parts(self.name, labels.collect::<Vec<_>>());
+        LabelSet::from_key_and_global(&key, &Default::default())
     }
 
     fn write(
@@ -146,9 +145,9 @@ mod tests {
     #[test]
     fn histogram_buckets_are_cumulative_and_include_their_bound() {
         let (mut page, mut histogram) = (Page::default(), Histogram::default());
-        [1000, 1001, 60_000]
-            .into_iter()
-            .for_each(|millis| histogram.record(Duration::from_millis(millis)));
+        for millis in [1000, 1001, 60_000] {
+            histogram.record(Duration::from_millis(millis));
+        }
         page.histogram("h", ["x"], "H.")
             .add_histogram([&"y"], &histogram);
         let page = page.finish();

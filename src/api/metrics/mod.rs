@@ -17,18 +17,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn render(status: &Status) -> Bytes {
     let mut page = Page::default();
-    for add in [
-        add_node,
-        add_cluster,
-        add_vips,
-        add_candidates,
-        add_vrrp,
-        add_trackers,
-        add_services,
-        add_servers,
-    ] {
-        add(&mut page, status);
-    }
+    add_node(&mut page, status);
+    add_cluster(&mut page, status);
+    add_members(&mut page, status);
+    add_vips(&mut page, status);
+    add_candidates(&mut page, status);
+    add_vrrp_states(&mut page, status);
+    add_vrrp_packets(&mut page, status);
+    add_trackers(&mut page, status);
+    add_services(&mut page, status);
+    add_servers(&mut page, status);
+
     page.finish().into()
 }
 
@@ -40,6 +39,7 @@ fn add_node(page: &mut Page, status: &Status) {
         "Always 1; the label has the version of hamesh.",
     )
     .add([&status.version], 1);
+
     let mut info = page.gauge(
         "hamesh_node_info",
         ["node", "role", "rack"],
@@ -48,12 +48,14 @@ fn add_node(page: &mut Page, status: &Status) {
     if let Some(node) = local_node(status) {
         info.add([&node.name, &node.role, &node.rack], 1);
     }
+
     page.gauge(
         "hamesh_config_last_reload_successful",
         [],
         "0 if the last reload was rejected, otherwise 1.",
     )
     .add_flag([], !local.reload_rejected);
+
     page.gauge(
         "hamesh_disk_write_seconds",
         [],
@@ -68,6 +70,7 @@ fn add_node(page: &mut Page, status: &Status) {
     if let Some(space) = local.disk.space {
         available.add([], space.available);
     }
+
     let mut expiry = page.gauge(
         "hamesh_certificate_expiry_timestamp_seconds",
         ["certificate"],
@@ -85,14 +88,12 @@ fn add_cluster(page: &mut Page, status: &Status) {
         "Health of the cluster: 0 ok, 1 degraded, 2 critical.",
     )
     .add([], health_level(status.health));
+
     let mut counts = BTreeMap::<_, u32>::new();
     for problem in &status.problems {
+        let node = problem.node.as_deref().unwrap_or_default();
         *counts
-            .entry((
-                &problem.code,
-                problem.severity,
-                problem.node.as_deref().unwrap_or_default(),
-            ))
+            .entry((&problem.code, problem.severity, node))
             .or_default() += 1;
     }
     let mut problems = page.gauge(
@@ -103,6 +104,7 @@ fn add_cluster(page: &mut Page, status: &Status) {
     for ((code, severity, node), count) in counts {
         problems.add([code, &severity, &node], count);
     }
+
     page.gauge("hamesh_quorum", [], "1 if this node reaches a quorum.")
         .add_flag([], cluster.quorum);
     page.gauge("hamesh_leader", [], "1 if this node is the Raft leader.")
@@ -119,13 +121,14 @@ fn add_cluster(page: &mut Page, status: &Status) {
         "Index of the last applied Raft entry.",
     )
     .add([], cluster.applied);
+}
 
+fn add_members(page: &mut Page, status: &Status) {
     let mut per_node = |name, help, value: fn(&NodeStatus) -> bool| {
         let mut family = page.gauge(name, ["node"], help);
-        status
-            .nodes
-            .iter()
-            .for_each(|node| family.add_flag([&node.name], value(node)));
+        for node in &status.nodes {
+            family.add_flag([&node.name], value(node));
+        }
     };
     per_node(
         "hamesh_node_reachable",
@@ -150,16 +153,16 @@ fn add_cluster(page: &mut Page, status: &Status) {
         "1 if the member is drained.",
         |node| node.drained,
     );
+
     let mut links = page.gauge(
         "hamesh_node_link_up",
         ["node", "link"],
         "1 if this link to the member works on both ports.",
     );
     for node in &status.nodes {
-        node.links
-            .iter()
-            .zip(1_usize..)
-            .for_each(|(link, number)| links.add_flag([&node.name, &number], link.up));
+        for (link, number) in node.links.iter().zip(1_usize..) {
+            links.add_flag([&node.name, &number], link.up);
+        }
     }
 }
 
@@ -169,18 +172,16 @@ fn add_vips(page: &mut Page, status: &Status) {
         ["vip", "mode"],
         "Always 1; the label has the mode of the VIP.",
     );
-    status
-        .vips
-        .iter()
-        .for_each(|vip| info.add([&vip.name, &vip.mode], 1));
+    for vip in &status.vips {
+        info.add([&vip.name, &vip.mode], 1);
+    }
+
     let mut per_vip = |name, help, value: &dyn Fn(&VipStatus) -> Option<f64>| {
         let mut family = page.gauge(name, ["vip"], help);
-        for (vip, value) in status
-            .vips
-            .iter()
-            .filter_map(|vip| Some((vip, value(vip)?)))
-        {
-            family.add([&vip.name], value);
+        for vip in &status.vips {
+            if let Some(value) = value(vip) {
+                family.add([&vip.name], value);
+            }
         }
     };
     let flag = |value: bool| Some(f64::from(value));
@@ -240,33 +241,36 @@ fn add_vips(page: &mut Page, status: &Status) {
 
 fn add_candidates(page: &mut Page, status: &Status) {
     // A node that has just restarted can be a candidate with two sessions.
-    let candidates = BTreeMap::from_iter(status.vips.iter().flat_map(|vip| {
-        vip.candidates
-            .iter()
-            .map(move |candidate| ((&vip.name, &candidate.node), candidate))
-    }));
+    let mut candidates = BTreeMap::new();
+    for vip in &status.vips {
+        for candidate in &vip.candidates {
+            candidates.insert((&vip.name, &candidate.node), candidate);
+        }
+    }
+
     let mut losses = page.gauge(
         "hamesh_vip_recent_losses",
         ["vip", "node"],
         "Recent unplanned losses of the lease by the candidate.",
     );
-    candidates
-        .iter()
-        .for_each(|((vip, node), candidate)| losses.add([vip, node], candidate.losses));
+    for ((vip, node), candidate) in &candidates {
+        losses.add([vip, node], candidate.losses);
+    }
+
     let mut hold_down = page.gauge(
         "hamesh_vip_hold_down_seconds",
         ["vip", "node"],
         "Time until the candidate may preempt again.",
     );
-    candidates.iter().for_each(|((vip, node), candidate)| {
-        hold_down.add([vip, node], candidate.hold_down_ms as f64 / 1e3)
-    });
+    for ((vip, node), candidate) in &candidates {
+        hold_down.add([vip, node], candidate.hold_down_ms as f64 / 1e3);
+    }
 }
 
-fn add_vrrp(page: &mut Page, status: &Status) {
+fn add_vrrp_states(page: &mut Page, status: &Status) {
     use StateKind::{Backup, Claiming, Fault, Init, Master};
-    let failover = &status.metrics.failover;
-    let instances = &failover.director.instances;
+
+    let instances = &status.metrics.failover.director.instances;
     let mut states = page.gauge(
         "hamesh_vrrp_state",
         ["vip", "state"],
@@ -277,19 +281,14 @@ fn add_vrrp(page: &mut Page, status: &Status) {
             states.add_flag([vip, &state], instance.vrrp.state.kind() == state);
         }
     }
+
     let mut transitions = page.counter(
         "hamesh_vrrp_transitions_total",
         ["vip", "state"],
         "Entries into the state; CLAIMING counts as BACKUP.",
     );
-    for (
-        vip,
-        InstanceStatus {
-            transitions: counts,
-            ..
-        },
-    ) in instances
-    {
+    for (vip, instance) in instances {
+        let counts = &instance.transitions;
         for (state, count) in [
             (Backup, counts.backup),
             (Master, counts.master),
@@ -298,19 +297,28 @@ fn add_vrrp(page: &mut Page, status: &Status) {
             transitions.add([vip, &state], count);
         }
     }
-    let routed = BTreeSet::from_iter(
-        status
-            .vips
-            .iter()
-            .filter(|vip| vip.mode != VipMode::Vrrp)
-            .map(|vip| &vip.name),
-    );
-    let instances = Vec::from_iter(instances.iter().filter(|(vip, _)| !routed.contains(vip)));
+}
+
+fn add_vrrp_packets(page: &mut Page, status: &Status) {
+    let failover = &status.metrics.failover;
+    let routed: BTreeSet<_> = status
+        .vips
+        .iter()
+        .filter(|vip| vip.mode != VipMode::Vrrp)
+        .map(|vip| &vip.name)
+        .collect();
+    let instances: Vec<_> = failover
+        .director
+        .instances
+        .iter()
+        .filter(|(vip, _)| !routed.contains(vip))
+        .collect();
+
     let mut per_instance = |name, help, value: fn(&InstanceStatus) -> u64| {
         let mut family = page.counter(name, ["vip"], help);
-        instances
-            .iter()
-            .for_each(|(vip, instance)| family.add([vip], value(instance)));
+        for (vip, instance) in &instances {
+            family.add([vip], value(instance));
+        }
     };
     per_instance(
         "hamesh_vip_conflicts_total",
@@ -327,17 +335,18 @@ fn add_vrrp(page: &mut Page, status: &Status) {
         "Valid advertisements received.",
         |instance| instance.vrrp.received,
     );
+
     let mut discarded = page.counter(
         "hamesh_vrrp_discarded_total",
         ["vip", "reason"],
         "Invalid advertisements discarded.",
     );
     for (vip, instance) in instances {
-        instance
-            .discard_counts
-            .iter()
-            .for_each(|(reason, count)| discarded.add([vip, reason], count));
+        for (reason, count) in &instance.discard_counts {
+            discarded.add([vip, reason], count);
+        }
     }
+
     page.counter(
         "hamesh_vrrp_adverts_dropped_total",
         [],
@@ -356,18 +365,19 @@ fn add_trackers(page: &mut Page, status: &Status) {
     // Two trackers can have the same name, for example two checks of one address.
     let mut trackers = BTreeMap::<_, Vec<_>>::new();
     for vip in &status.vips {
-        vip.track.iter().for_each(|track| {
+        for track in &vip.track {
             trackers
                 .entry((&vip.name, &track.object))
                 .or_default()
-                .push(track)
-        });
+                .push(track);
+        }
     }
+
     let mut per_tracker = |name, help, value: fn(&[&TrackStatus]) -> i64| {
         let mut family = page.gauge(name, ["vip", "tracker"], help);
-        trackers
-            .iter()
-            .for_each(|((vip, tracker), tracks)| family.add([vip, tracker], value(tracks)));
+        for ((vip, tracker), tracks) in &trackers {
+            family.add([vip, tracker], value(tracks));
+        }
     };
     per_tracker(
         "hamesh_tracker_up",
@@ -390,12 +400,12 @@ fn add_trackers(page: &mut Page, status: &Status) {
         ["session", "neighbour"],
         "1 if the BFD session counts as up.",
     );
-    status.bfd.iter().for_each(|session| {
+    for session in &status.bfd {
         bfd.add_flag(
             [&session.name, &session.neighbour],
             session.up == Some(true),
-        )
-    });
+        );
+    }
 }
 
 fn add_services(page: &mut Page, status: &Status) {
@@ -404,9 +414,10 @@ fn add_services(page: &mut Page, status: &Status) {
         ["service"],
         "1 if enough real servers are up.",
     );
-    checked_services(status)
-        .iter()
-        .for_each(|service| quorum.add_flag([&service.name], service.quorum));
+    for service in checked_services(status) {
+        quorum.add_flag([&service.name], service.quorum);
+    }
+
     let mut servers = page.gauge(
         "hamesh_service_servers",
         ["service", "state"],
@@ -422,12 +433,13 @@ fn add_services(page: &mut Page, status: &Status) {
             servers.add([&service.name, &state], count);
         }
     }
+
     // The kernel's counters restart at 0 each time this node takes over the service.
     let mut traffic = |name, help, value: fn(Traffic) -> u64| {
         let mut family = page.counter(name, ["service"], help);
-        checked_services(status)
-            .iter()
-            .for_each(|service| family.add([&service.name], service.traffic.map_or(0, value)));
+        for service in checked_services(status) {
+            family.add([&service.name], service.traffic.map_or(0, value));
+        }
     };
     traffic(
         "hamesh_service_connections_total",
@@ -454,6 +466,7 @@ fn add_services(page: &mut Page, status: &Status) {
         "Bytes to clients; only NAT counts them.",
         |traffic| traffic.bytes_out,
     );
+
     page.counter(
         "hamesh_ipvs_repaired_total",
         [],
@@ -466,10 +479,9 @@ fn add_servers(page: &mut Page, status: &Status) {
     let mut per_server = |name, help, value: fn(&ServerStatus) -> u32| {
         let mut family = page.gauge(name, ["service", "server"], help);
         for service in checked_services(status) {
-            service
-                .servers
-                .iter()
-                .for_each(|server| family.add([&service.name, &server.address], value(server)));
+            for server in &service.servers {
+                family.add([&service.name, &server.address], value(server));
+            }
         }
     };
     per_server(

@@ -70,7 +70,11 @@ impl FromRequestParts<Api> for Operator {
     responses(
         (status = OK, description = "The command has taken effect", body = CommandResponse),
         (status = SERVICE_UNAVAILABLE, description = "There is no quorum", body = ErrorResponse),
-        (status = GATEWAY_TIMEOUT, description = "Accepted, but not complete in time", body = ErrorResponse),
+        (
+            status = GATEWAY_TIMEOUT,
+            description = "Accepted, but not complete in time",
+            body = ErrorResponse
+        ),
     )
 )]
 pub(super) async fn send_command(
@@ -83,6 +87,7 @@ pub(super) async fn send_command(
     if command.is_local() {
         peer.ensure_local(&command)?;
     }
+
     let _exemption = connection.exempt();
     // In a task of its own, the command is completed and recorded even if the client disconnects.
     match tokio::spawn(execute_and_record(api, peer, command)).await {
@@ -97,9 +102,12 @@ async fn execute_and_record(
     peer: Peer,
     command: AdminCommand,
 ) -> Result<String, AdminError> {
-    let (received, sender) = (Utc::now(), spawn_blocking(move || peer.look_up_name()));
+    let received = Utc::now();
+    let sender = spawn_blocking(move || peer.look_up_name());
+
     tracing::info!(command = command.to_string(), "command received");
     let result = api.commands.execute(command.clone()).await;
+
     let sender = sender.await.unwrap_or_default();
     // The time of receipt places the command before the events that it causes.
     api.history()
@@ -113,25 +121,20 @@ fn describe(
     result: &Result<String, AdminError>,
     config: &Config,
 ) -> NewEvent {
-    let (code, severity, outcome) = match result {
-        // The output is the secret.
-        Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => (
-            "command_succeeded",
-            Severity::Info,
-            "created a join token".to_owned(),
-        ),
-        Ok(_) if matches!(command, AdminCommand::ExportState) => (
-            "command_succeeded",
-            Severity::Info,
-            "exported the state".to_owned(),
-        ),
-        Ok(output) => ("command_succeeded", Severity::Info, output.clone()),
-        Err(error) => (
-            "command_failed",
-            Severity::Warning,
-            format!("failed: {error}"),
-        ),
+    let (code, severity) = match result {
+        Ok(_) => ("command_succeeded", Severity::Info),
+        Err(_) => ("command_failed", Severity::Warning),
     };
+    let outcome = match result {
+        // The output is the secret.
+        Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => {
+            "created a join token".to_owned()
+        }
+        Ok(_) if matches!(command, AdminCommand::ExportState) => "exported the state".to_owned(),
+        Ok(output) => output.clone(),
+        Err(error) => format!("failed: {error}"),
+    };
+
     let local = &config.node.name;
     let (subject, vips) = match command {
         AdminCommand::MoveVip { vip, .. } | AdminCommand::UnpinVip { vip } => {
@@ -140,15 +143,13 @@ fn describe(
         AdminCommand::DrainNode { node, .. }
         | AdminCommand::UndrainNode { node }
         | AdminCommand::RemoveNode { node, .. } => (node, Vec::new()),
-        AdminCommand::OverrideServer { service, .. } => (
-            service,
-            Vec::from_iter(
-                config
-                    .services
-                    .get(service)
-                    .and_then(|service| service.vip.clone()),
-            ),
-        ),
+        AdminCommand::OverrideServer { service, .. } => {
+            let vip = config
+                .services
+                .get(service)
+                .and_then(|service| service.vip.clone());
+            (service, vip.into_iter().collect())
+        }
         AdminCommand::CreateToken { .. }
         | AdminCommand::RevokeToken { .. }
         | AdminCommand::RotateCertificate
@@ -162,6 +163,7 @@ fn describe(
         | AdminCommand::RemoveTieBreaker { .. }
         | AdminCommand::ExportState => (local, Vec::new()),
     };
+
     let message = format!("command `{command}` from {sender} on {local}: {outcome}");
     NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips)
 }

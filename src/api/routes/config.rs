@@ -36,9 +36,9 @@ impl FromRequestParts<Api> for LocalOperator {
         if let Some(peer) = request.extensions.get::<Peer>() {
             peer.ensure_local("config")?;
         }
-        Operator::from_request_parts(request, api)
-            .await
-            .map(|Operator(peer)| Self(peer))
+
+        let Operator(peer) = Operator::from_request_parts(request, api).await?;
+        Ok(Self(peer))
     }
 }
 
@@ -87,9 +87,8 @@ pub(super) async fn get_config(
     _: LocalOperator,
     Query(query): Query<TextParameters>,
 ) -> Result<Json<ConfigText>, ApiError> {
-    Ok(Json(ConfigText {
-        text: api.commands.rollout.text(query.revision).await?,
-    }))
+    let text = api.commands.rollout.text(query.revision).await?;
+    Ok(Json(ConfigText { text }))
 }
 
 /// Validates a `cluster.toml` on all reachable directors, and commits it as a pending revision. Not
@@ -116,12 +115,10 @@ pub(super) async fn apply_config(
         .map_err(|_| RolloutError::TooLarge)?;
     let change = serde_json::from_slice(&body)
         .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
-    Ok(Json(
-        api.commands
-            .rollout
-            .apply(change, &operator.name().await)
-            .await?,
-    ))
+
+    let author = operator.name().await;
+    let plan = api.commands.rollout.apply(change, &author).await?;
+    Ok(Json(plan))
 }
 
 /// Lists the recent revisions. Not permitted over TCP.
@@ -135,7 +132,8 @@ pub(super) async fn list_revisions(
     _: LocalOperator,
     _: Query<NoParameters>,
 ) -> Json<RevisionList> {
-    let (rollout, mut revisions) = (&api.commands.rollout, Vec::new());
+    let rollout = &api.commands.rollout;
+    let mut revisions = Vec::new();
     for revision in rollout.state().revisions.iter() {
         let mut entry = RevisionEntry::from(revision);
         if let Some(trial) = revision.trial() {
@@ -143,6 +141,7 @@ pub(super) async fn list_revisions(
         }
         revisions.push(entry);
     }
+
     Json(RevisionList { revisions })
 }
 

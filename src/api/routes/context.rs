@@ -42,10 +42,9 @@ impl Api {
     /// Succeeds if this node or another one has a VIP of this name. This is much cheaper than a
     /// status.
     pub(super) fn find_vip(&self, name: &str) -> Result<(), NotFound> {
-        let (config, state) = (
-            self.config(),
-            self.collector.raft.view().borrow().state.clone(),
-        );
+        let config = self.config();
+        let state = self.collector.raft.view().borrow().state.clone();
+
         let leased = state.groups.keys().map(|group| public_name(group));
         let remote = leased.filter(|name| !config.sync_groups.contains_key(*name));
         let key = format!("{}{name}", PeerLinkState::KEY_PREFIX);
@@ -57,13 +56,20 @@ impl Api {
                 .values()
                 .any(|facts| facts.values.contains_key(&key))
         };
+
         if config.instances.contains_key(name)
             || remote.clone().any(|vip| vip == name)
             || is_gossiped()
         {
             return Ok(());
         }
-        let names = BTreeSet::from_iter(config.instances.keys().map(String::as_str).chain(remote));
+
+        let names: BTreeSet<_> = config
+            .instances
+            .keys()
+            .map(String::as_str)
+            .chain(remote)
+            .collect();
         Err(NotFound::new("VIP", name, names.into_iter()))
     }
 }

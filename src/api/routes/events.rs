@@ -59,21 +59,21 @@ impl EventParameters {
             kind,
             limit,
         } = self;
-        if let Some(name) = vip
-            .as_ref()
-            .filter(|name| !api.config().sync_groups.contains_key(*name))
+
+        if let Some(name) = &vip
+            && !api.config().sync_groups.contains_key(name)
             && let Err(unknown) = api.find_vip(name)
-            && api
-                .history()
-                .query(&EventFilter {
-                    vip: vip.clone(),
-                    limit: Some(1),
-                    ..EventFilter::default()
-                })
-                .is_empty()
         {
-            return Err(unknown.into());
+            let last_event = EventFilter {
+                vip: vip.clone(),
+                limit: Some(1),
+                ..EventFilter::default()
+            };
+            if api.history().query(&last_event).is_empty() {
+                return Err(unknown.into());
+            }
         }
+
         Ok(EventFilter {
             since,
             after,
@@ -97,14 +97,13 @@ pub(super) async fn list_events(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let filter = parameters.into_filter(&api)?;
-    api.summaries
-        .clone()
-        .json(uri.to_string(), async move {
-            Ok(EventList {
-                events: api.history().query(&filter),
-            })
-        })
-        .await
+
+    let renderer = api.summaries.clone();
+    let collect = async move {
+        let events = api.history().query(&filter);
+        Ok(EventList { events })
+    };
+    renderer.json(uri.to_string(), collect).await
 }
 
 /// Sends events as they arrive, until the daemon stops or restarts.
@@ -114,8 +113,16 @@ pub(super) async fn list_events(
 #[utoipa::path(
     get,
     path = "/v1/events/stream",
-    params(EventParameters, ("Last-Event-ID" = Option<u64>, Header, nullable = false, description = "Overrides `after`")),
-    responses((status = OK, description = "Server-sent events", body = String, content_type = "text/event-stream"))
+    params(
+        EventParameters,
+        ("Last-Event-ID" = Option<u64>, Header, nullable = false, description = "Overrides `after`")
+    ),
+    responses((
+        status = OK,
+        description = "Server-sent events",
+        body = String,
+        content_type = "text/event-stream"
+    ))
 )]
 pub(super) async fn stream_events(
     State(api): State<Api>,
@@ -131,16 +138,11 @@ pub(super) async fn stream_events(
                 "Last-Event-ID must be the sequence of an event",
             )
         };
-        (filter.after, filter.limit) = (
-            Some(
-                id.to_str()
-                    .ok()
-                    .and_then(|id| id.parse().ok())
-                    .ok_or_else(invalid)?,
-            ),
-            None,
-        );
+        let sequence = id.to_str().ok().and_then(|id| id.parse().ok());
+        filter.after = Some(sequence.ok_or_else(invalid)?);
+        filter.limit = None;
     }
+
     let permit = api.streams.clone().try_acquire_owned().map_err(|_| {
         ApiError::new(
             StatusCode::TOO_MANY_REQUESTS,
@@ -148,6 +150,7 @@ pub(super) async fn stream_events(
         )
     })?;
     let reservation = (permit, connection.exempt());
+
     let (start, events) = follow(api.history().clone(), filter);
     let events = events.map(move |event| {
         let _held_by_stream = &reservation;
@@ -155,6 +158,7 @@ pub(super) async fn stream_events(
             .id(event.sequence.to_string())
             .json_data(&*event)
     });
+
     // With this ID, a client that reconnects before its first event also misses nothing.
     let messages = stream::iter([Ok(sse::Event::default().id(start.to_string()))]).chain(events);
     let messages = messages.take_until(connection.wait_for_shutdown());
@@ -168,39 +172,35 @@ pub(super) async fn stream_events(
 fn follow(history: History, mut filter: EventFilter) -> (u64, impl Stream<Item = Arc<Event>>) {
     let mut sequences = history.subscribe();
     let newest = *sequences.borrow();
+
     // The client can be ahead if this node has lost the end of its history.
-    let start = filter
-        .after
-        .or(filter.since.map(|_| 0))
-        .map_or(newest, |after| after.min(newest));
+    let start = match filter.after {
+        Some(after) => after.min(newest),
+        None if filter.since.is_some() => 0,
+        None => newest,
+    };
     filter.after = Some(start);
-    filter.limit.take_if(|_| start == newest);
+    if start == newest {
+        filter.limit = None;
+    }
+
     sequences.mark_changed();
     let batches = stream::unfold(
         (history, sequences, filter),
-        |(history, mut sequences, filter)| async move {
+        |(history, mut sequences, mut filter)| async move {
             sequences.changed().await.ok()?;
             let examined = *sequences.borrow_and_update();
             let events = history.query(&filter);
-            let after = Some(
-                events
-                    .last()
-                    .map_or(examined, |event| event.sequence.max(examined)),
-            );
-            Some((
-                stream::iter(events),
-                (
-                    history,
-                    sequences,
-                    EventFilter {
-                        after,
-                        limit: None,
-                        ..filter
-                    },
-                ),
-            ))
+
+            let after = events
+                .last()
+                .map_or(examined, |event| event.sequence.max(examined));
+            filter.after = Some(after);
+            filter.limit = None;
+            Some((stream::iter(events), (history, sequences, filter)))
         },
     );
+
     (start, batches.flatten())
 }
 
@@ -264,9 +264,8 @@ mod tests {
             record();
             let mut events = Box::pin(follow(history.clone(), filter).1);
             let mut receive = || {
-                Vec::from_iter(std::iter::from_fn(|| {
-                    Some(events.next().now_or_never()??.sequence)
-                }))
+                std::iter::from_fn(|| Some(events.next().now_or_never()??.sequence))
+                    .collect::<Vec<_>>()
             };
             assert_eq!(receive(), past);
             record();

@@ -65,7 +65,8 @@ fn documented_routes() -> OpenApiRouter<Api> {
 }
 
 pub(super) fn router(api: Api) -> Router {
-    with_common_rules(Router::from(documented_routes().with_state(api)).merge(dashboard::routes()))
+    let api_routes = Router::from(documented_routes().with_state(api));
+    with_common_rules(api_routes.merge(dashboard::routes()))
 }
 
 /// Adds the behaviour that does not depend on the route.
@@ -82,6 +83,7 @@ fn with_common_rules(router: Router) -> Router {
             format!("{} does not support {method}", uri.path()),
         )
     };
+
     router
         .fallback(unknown_path)
         .method_not_allowed_fallback(unknown_method)
@@ -100,11 +102,16 @@ async fn add_default_headers(mut response: Response) -> Response {
             .entry(name)
             .or_insert(HeaderValue::from_static(value));
     }
+
     response
 }
 
 /// Returns this document.
-#[utoipa::path(get, path = "/v1/openapi.json", responses((status = OK, description = "OpenAPI 3.1", body = Object)))]
+#[utoipa::path(
+    get,
+    path = "/v1/openapi.json",
+    responses((status = OK, description = "OpenAPI 3.1", body = Object))
+)]
 async fn get_openapi(_: Query<NoParameters>) -> Json<utoipa::openapi::OpenApi> {
     Json(openapi_document())
 }
@@ -116,24 +123,27 @@ fn openapi_document() -> utoipa::openapi::OpenApi {
         .components
         .get_or_insert_default()
         .add_security_scheme("token", bearer);
+
     let content = Content::new(Some(Ref::from_schema_name("ErrorResponse")));
-    let rejected = ResponseBuilder::new().description("The request is invalid or not permitted");
-    let rejected = rejected.content("application/json", content).build();
+    let rejected = ResponseBuilder::new()
+        .description("The request is invalid or not permitted")
+        .content("application/json", content)
+        .build();
     for path in document.paths.paths.values_mut() {
         // The probes have one handler for GET and OPTIONS, but operation IDs must be unique.
-        path.options
-            .iter_mut()
-            .for_each(|operation| operation.operation_id = None);
-        for operation in [&mut path.get, &mut path.options, &mut path.post]
-            .into_iter()
-            .flatten()
-        {
+        if let Some(operation) = &mut path.options {
+            operation.operation_id = None;
+        }
+
+        let operations = [&mut path.get, &mut path.options, &mut path.post];
+        for operation in operations.into_iter().flatten() {
             operation
                 .responses
                 .responses
                 .insert("4XX".to_owned(), rejected.clone().into());
         }
     }
+
     document
 }
 
@@ -250,11 +260,10 @@ mod tests {
             document.components.unwrap().schemas,
         );
         let pattern = Regex::new(r##""#/components/schemas/([^"]+)""##).unwrap();
-        let names = Vec::from_iter(
-            pattern
-                .captures_iter(&text)
-                .map(|found| found[1].to_owned()),
-        );
+        let names: Vec<_> = pattern
+            .captures_iter(&text)
+            .map(|found| found[1].to_owned())
+            .collect();
         assert!(names.iter().any(|name| name == "Event"));
         assert_eq!(names.iter().find(|name| !schemas.contains_key(*name)), None);
     }

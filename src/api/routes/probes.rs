@@ -55,7 +55,11 @@ pub(super) async fn check_liveness(State(api): State<Api>, _: Query<NoParameters
 /// Checks that this node has a quorum, and that all VIPs of the cluster are served.
 #[utoipa::path(method(get, options), path = "/readyz", responses(
     (status = OK, description = "Ready", body = ProbeResponse),
-    (status = SERVICE_UNAVAILABLE, description = "There is no quorum, or a VIP is not served", body = ErrorResponse),
+    (
+        status = SERVICE_UNAVAILABLE,
+        description = "There is no quorum, or a VIP is not served",
+        body = ErrorResponse
+    ),
 ))]
 pub(super) async fn check_readiness(
     State(api): State<Api>,
@@ -64,7 +68,9 @@ pub(super) async fn check_readiness(
     let renderer = api.readiness.clone();
     let check = async move {
         query_lease_thread(&api).await?;
-        Ok(conclude(&api, api.collector.check_readiness().await.err())?.0)
+        let failure = api.collector.check_readiness().await.err();
+        let Json(response) = conclude(&api, failure)?;
+        Ok(response)
     };
     renderer.json(String::new(), check).await
 }
@@ -85,18 +91,16 @@ pub(super) async fn check_master(
     _: Query<NoParameters>,
 ) -> ProbeResult {
     api.find_vip(&name)?;
-    let failure = match query_lease_thread(&api)
-        .await?
-        .director
-        .instances
-        .get(&name)
-    {
+
+    let status = query_lease_thread(&api).await?;
+    let failure = match status.director.instances.get(&name) {
         None => Some(format!("this node is not a candidate for {name}")),
         Some(vip) if vip.vrrp.state.kind() != StateKind::Master => Some(format!(
             "{name} is in the state {} on this node",
             vip.vrrp.state.kind()
         )),
-        Some(vip) => (!vip.gate_open).then(|| format!("this node has no valid lease for {name}")),
+        Some(vip) if !vip.gate_open => Some(format!("this node has no valid lease for {name}")),
+        Some(_) => None,
     };
     conclude(&api, failure)
 }

@@ -42,11 +42,8 @@ pub(super) async fn get_status(
 ) -> Result<Response, ApiError> {
     let servers = parameters.servers.unwrap_or(true);
     let renderer = if servers { api.listings } else { api.summaries };
-    renderer
-        .json("status".to_owned(), async move {
-            Ok(api.collector.collect(servers).await)
-        })
-        .await
+    let collect = async move { Ok(api.collector.collect(servers).await) };
+    renderer.json("status".to_owned(), collect).await
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -84,13 +81,15 @@ pub(super) async fn get_service(
     }): Query<ServiceParameters>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
-    let (config, limit) = (api.config(), limit.unwrap_or(DEFAULT_PAGE_SIZE));
+    let config = api.config();
+    let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
     if limit > MAX_PAGE_SIZE {
         return Err(ApiError::new(
             StatusCode::BAD_REQUEST,
             format!("limit must be at most {MAX_PAGE_SIZE}"),
         ));
     }
+
     let query = ServerQuery {
         state,
         search: search.unwrap_or_default(),
@@ -118,6 +117,7 @@ pub(super) async fn get_vip(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     api.find_vip(&name)?;
+
     let explain = async move {
         let removed = || {
             ApiError::new(
@@ -134,7 +134,12 @@ pub(super) async fn get_vip(
 #[utoipa::path(
     get,
     path = "/metrics",
-    responses((status = OK, description = "The Prometheus text format", body = String, content_type = "text/plain"))
+    responses((
+        status = OK,
+        description = "The Prometheus text format",
+        body = String,
+        content_type = "text/plain"
+    ))
 )]
 pub(super) async fn get_metrics(
     State(api): State<Api>,

@@ -16,9 +16,6 @@ pub(super) async fn get_survey(
     State(api): State<Api>,
     _: Query<NoParameters>,
 ) -> Result<Response, ApiError> {
-    api.surveys
-        .json("survey".to_owned(), async move {
-            Ok(survey::collect(&api.collector).await)
-        })
-        .await
+    let collect = async move { Ok(survey::collect(&api.collector).await) };
+    api.surveys.json("survey".to_owned(), collect).await
 }

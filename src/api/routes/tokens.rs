@@ -34,25 +34,29 @@ pub struct TokenStatus {
 }
 
 /// Returns the join tokens that can still admit a node. Not permitted over TCP.
-#[utoipa::path(get, path = "/v1/tokens", responses((status = OK, description = "The tokens", body = TokenList)))]
+#[utoipa::path(
+    get,
+    path = "/v1/tokens",
+    responses((status = OK, description = "The tokens", body = TokenList))
+)]
 pub(super) async fn list_tokens(
     State(api): State<Api>,
     Extension(peer): Extension<Peer>,
     _: Query<NoParameters>,
 ) -> Result<Json<TokenList>, ApiError> {
     peer.ensure_local("token list")?;
+
     let state = api.collector.raft.view().borrow().state.clone();
-    let mut tokens =
-        Vec::from_iter(
-            state
-                .open_invitations(wall_now())
-                .map(|(id, invitation)| TokenStatus {
-                    id: id.to_string(),
-                    role: invitation.role,
-                    expires_at: (UNIX_EPOCH + invitation.expires_at).into(),
-                    remaining: invitation.remaining(),
-                }),
-        );
+    let mut tokens: Vec<_> = state
+        .open_invitations(wall_now())
+        .map(|(id, invitation)| TokenStatus {
+            id: id.to_string(),
+            role: invitation.role,
+            expires_at: (UNIX_EPOCH + invitation.expires_at).into(),
+            remaining: invitation.remaining(),
+        })
+        .collect();
     tokens.sort_by_key(|token| token.expires_at);
+
     Ok(Json(TokenList { tokens }))
 }

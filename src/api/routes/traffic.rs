@@ -40,22 +40,25 @@ struct NodeTraffic {
     get,
     path = "/v1/services/{name}/traffic",
     params(("name" = String, Path, example = "web")),
-    responses((status = OK, description = "The counters of each node that serves it", body = ServiceTraffic))
+    responses((
+        status = OK,
+        description = "The counters of each node that serves it",
+        body = ServiceTraffic
+    ))
 )]
 pub(super) async fn get_traffic(
     State(api): State<Api>,
     Path(name): Path<String>,
     _: Query<NoParameters>,
 ) -> Result<Json<ServiceTraffic>, ApiError> {
-    let (config, state) = (
-        api.config(),
-        api.collector.raft.view().borrow().state.clone(),
-    );
+    let config = api.config();
+    let state = api.collector.raft.view().borrow().state.clone();
     let service = config
         .services
         .get(&name)
         .ok_or_else(|| NotFound::new("service", &name, config.services.keys()))?;
-    let serving = state
+
+    let serving: Vec<_> = state
         .members
         .iter()
         .filter(|(node, member)| match &service.vip {
@@ -63,14 +66,15 @@ pub(super) async fn get_traffic(
                 .iter()
                 .any(|group| state.holder_node(group) == Some(**node)),
             None => member.role == Role::Director,
-        });
-    let serving = Vec::from_iter(serving.map(|(node, _)| *node));
-    let results = join_all(
-        serving
-            .iter()
-            .map(|node| read_counters(&api.collector, *node, &name, service)),
-    )
-    .await;
+        })
+        .map(|(node, _)| *node)
+        .collect();
+
+    let requests = serving
+        .iter()
+        .map(|node| read_counters(&api.collector, *node, &name, service));
+    let results = join_all(requests).await;
+
     let nodes = serving.into_iter().zip(results).map(|(node, result)| {
         let (counters, error) = match result {
             Ok(Some(counters)) => (Some(counters), None),
@@ -86,6 +90,7 @@ pub(super) async fn get_traffic(
             error,
         }
     });
+
     Ok(Json(ServiceTraffic {
         nodes: nodes.collect(),
     }))
@@ -100,14 +105,13 @@ async fn read_counters(
     if node == collector.identity.record.id {
         return Ok(collector.lvs.counters(service));
     }
+
     let _permit = timeout(REQUEST_TIMEOUT, MESH_REQUESTS.acquire())
         .await
         .map_err(|_| "too many requests")?;
-    match collector
-        .rpc
-        .request(node, &Request::Counters(name.to_owned()), REQUEST_TIMEOUT)
-        .await
-    {
+
+    let request = Request::Counters(name.to_owned());
+    match collector.rpc.request(node, &request, REQUEST_TIMEOUT).await {
         Ok(Reply::Counters(counters)) => Ok(counters),
         Ok(_) => Err(RpcError::UnexpectedMessage.to_string()),
         Err(error) => Err(error.to_string()),
