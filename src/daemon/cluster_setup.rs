@@ -9,10 +9,10 @@ use crate::cluster::membership::peer_list;
 use crate::cluster::membership::relocation::Relocations;
 use crate::cluster::power_fencing::task::{PowerHandle, VipCheck};
 use crate::cluster::proposer::Proposer;
-use crate::cluster::rpc::RpcClient;
+use crate::cluster::rpc::{MemberList, RpcClient};
 use crate::cluster::rpc_server::{Delegates, RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration};
-use crate::config::Config;
+use crate::config::{Config, NodeConfig};
 use crate::failover::{ClusterHandles, has_lease_record};
 use crate::history::HistoryInputs;
 use crate::lvs::Lvs;
@@ -25,7 +25,9 @@ use hamesh_fencing::grantor::Grantor;
 use hamesh_fencing::voter::Voter;
 use hamesh_gossip::Gossip;
 use hamesh_raft::command::NodeId;
+use hamesh_raft::state::State;
 use hamesh_raft::{Raft, Store};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -61,51 +63,36 @@ impl Cluster {
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
-        let (node, address, dir) = (
-            identity.record.id,
-            &config.node.address,
-            &config.node.data_dir,
-        );
+        let node = identity.record.id;
+        let dir = &config.node.data_dir;
+
         data_dir::check_log_origin(dir, &store, &identity.record)?;
-        let incarnation = incarnation::next(
-            &identity.credentials().key,
-            store.incarnation(),
-            fastrand::u16(..),
-        );
-        store.save_incarnation(incarnation)?;
+        let incarnation = begin_incarnation(&identity, &store)?;
 
         let server = Arc::new(RpcServer::default());
         let stored_state = registration::replay_membership(&store);
         let known =
             registration::last_known_members(node, &store, &stored_state, read_members(dir)?);
         let mesh = Mesh::bind(
-            address,
+            &config.node.address,
             identity.clone(),
             incarnation,
             ConnectionTiming::MESH,
             server.clone(),
         )?;
 
-        // The only member may be a snapshot from before the others joined. It cannot contact them,
-        // so it waits for them.
-        let may_have_unknown_peers = stored_state.members.len() == 1
-            && !restart::is_restarted_in_place()
-            && !has_lease_record(&config);
+        let delay = registration_delay(&stored_state, &config);
         let refusals = RefusalHandler {
             identity: identity.clone(),
             incarnation,
             data_dir: dir.clone(),
             store: store.clone(),
             mesh: mesh.clone(),
-            registers_at: Instant::now()
-                + if may_have_unknown_peers {
-                    DIAL_WAIT
-                } else {
-                    Duration::ZERO
-                },
+            registers_at: Instant::now() + delay,
         };
         refusals.publish_log(&stored_state, &store.latest_membership(), 0);
         mesh.set_members(known.members.clone());
+
         // A restart in place has replaced the process at the previous address.
         if !restart::is_restarted_in_place() {
             refusals.check_start(&config.node, &known.members).await?;
@@ -124,19 +111,7 @@ impl Cluster {
         )
         .await?;
 
-        let members = raft.view().borrow().state.members.keys().copied().collect();
-        let (cluster_id, transport) = (identity.record.cluster.to_string(), Arc::new(mesh.clone()));
-        let gossip = Gossip::start(
-            node,
-            incarnation,
-            &cluster_id,
-            members,
-            transport,
-            hamesh_gossip::INTERVAL,
-        )
-        .await?;
-        gossip.set_fact(facts::VERSION_KEY, env!("CARGO_PKG_VERSION"));
-        facts::publish_config(&gossip, &config, None);
+        let gossip = start_gossip(&identity, incarnation, &config, &mesh, &raft).await?;
 
         let proposer = Proposer::new(
             node,
@@ -162,45 +137,8 @@ impl Cluster {
             rpc.clone(),
             could_restore_vip,
         )?;
-        let relocations = Relocations::default();
-        let delegates = Arc::new(Delegates::default());
-        server.enable(RpcHandlers {
-            raft: raft.clone(),
-            rpc: rpc.clone(),
-            gossip: gossip.clone(),
-            proposer: proposer.clone(),
-            certificates: certificates.clone(),
-            admission: admission.clone(),
-            power: power.clone(),
-            relocations: relocations.clone(),
-            read_counters: Arc::new(move |service| {
-                let config = config_updates.borrow().clone();
-                lvs.counters(config.services.get(service)?)
-            }),
-            delegates: delegates.clone(),
-        });
-        if data_dir::needs_bootstrap(dir, node) {
-            registration::bootstrap(&raft, &identity, &config.node)
-                .await
-                .context("cannot bootstrap the cluster")?;
-            data_dir::finish_bootstrap(dir)?;
-        }
 
-        tokio::spawn(peer_list::maintain(
-            node,
-            raft.clone(),
-            rpc.clone(),
-            gossip.clone(),
-            dir.clone(),
-            relocations.clone(),
-            known,
-        ));
-        tokio::spawn(peer_list::reset_backoff_on_reconnect(
-            mesh.clone(),
-            raft.clone(),
-        ));
-        tokio::spawn(certificates.renew_when_due());
-        Ok(Self {
+        let cluster = Self {
             node,
             incarnation,
             identity,
@@ -210,13 +148,69 @@ impl Cluster {
             proposer,
             admission,
             power,
-            relocations,
-            delegates,
+            relocations: Relocations::default(),
+            delegates: Arc::default(),
             rpc,
             refusals,
             voter,
             grantor,
-        })
+        };
+        server.enable(cluster.rpc_handlers(certificates.clone(), config_updates, lvs));
+        cluster.bootstrap_if_requested(&config.node).await?;
+        cluster.spawn_maintenance_tasks(dir, known, certificates);
+
+        Ok(cluster)
+    }
+
+    fn rpc_handlers(
+        &self,
+        certificates: Certificates,
+        config: watch::Receiver<Arc<Config>>,
+        lvs: Lvs,
+    ) -> RpcHandlers {
+        RpcHandlers {
+            raft: self.raft.clone(),
+            rpc: self.rpc.clone(),
+            gossip: self.gossip.clone(),
+            proposer: self.proposer.clone(),
+            certificates,
+            admission: self.admission.clone(),
+            power: self.power.clone(),
+            relocations: self.relocations.clone(),
+            read_counters: Arc::new(move |service| {
+                let config = config.borrow().clone();
+                lvs.counters(config.services.get(service)?)
+            }),
+            delegates: self.delegates.clone(),
+        }
+    }
+
+    async fn bootstrap_if_requested(&self, config: &NodeConfig) -> Result<()> {
+        if !data_dir::needs_bootstrap(&config.data_dir, self.node) {
+            return Ok(());
+        }
+
+        registration::bootstrap(&self.raft, &self.identity, config)
+            .await
+            .context("cannot bootstrap the cluster")?;
+        data_dir::finish_bootstrap(&config.data_dir)
+    }
+
+    fn spawn_maintenance_tasks(&self, dir: &Path, known: MemberList, certificates: Certificates) {
+        tokio::spawn(peer_list::maintain(
+            self.node,
+            self.raft.clone(),
+            self.rpc.clone(),
+            self.gossip.clone(),
+            dir.to_owned(),
+            self.relocations.clone(),
+            known,
+        ));
+        tokio::spawn(peer_list::reset_backoff_on_reconnect(
+            self.mesh.clone(),
+            self.raft.clone(),
+        ));
+        tokio::spawn(certificates.renew_when_due());
     }
 
     /// Returns the handles for the history thread.
@@ -238,6 +232,7 @@ impl Cluster {
     pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>) -> ClusterHandles {
         let (proposals, queue) = mpsc::unbounded_channel();
         tokio::spawn(self.proposer.clone().serve_queue(queue));
+
         ClusterHandles {
             node: self.node,
             incarnation: self.incarnation,
@@ -251,4 +246,53 @@ impl Cluster {
             proposals,
         }
     }
+}
+
+/// Numbers this start of the node, and stores the number.
+fn begin_incarnation(identity: &Identity, store: &Store) -> Result<u64> {
+    let incarnation = incarnation::next(
+        &identity.credentials().key,
+        store.incarnation(),
+        fastrand::u16(..),
+    );
+    store.save_incarnation(incarnation)?;
+    Ok(incarnation)
+}
+
+fn registration_delay(stored_state: &State, config: &Config) -> Duration {
+    // The only member may be a snapshot from before the others joined. It cannot contact them,
+    // so it waits for them.
+    let may_have_unknown_peers = stored_state.members.len() == 1
+        && !restart::is_restarted_in_place()
+        && !has_lease_record(config);
+    if may_have_unknown_peers {
+        DIAL_WAIT
+    } else {
+        Duration::ZERO
+    }
+}
+
+/// Starts gossip, and publishes this node's version and configuration.
+async fn start_gossip(
+    identity: &Identity,
+    incarnation: u64,
+    config: &Config,
+    mesh: &Mesh,
+    raft: &Raft,
+) -> Result<Gossip> {
+    let members = raft.view().borrow().state.members.keys().copied().collect();
+    let cluster_id = identity.record.cluster.to_string();
+    let gossip = Gossip::start(
+        identity.record.id,
+        incarnation,
+        &cluster_id,
+        members,
+        Arc::new(mesh.clone()),
+        hamesh_gossip::INTERVAL,
+    )
+    .await?;
+
+    gossip.set_fact(facts::VERSION_KEY, env!("CARGO_PKG_VERSION"));
+    facts::publish_config(&gossip, config, None);
+    Ok(gossip)
 }

@@ -27,11 +27,9 @@ const FIRST_MEMBER: NodeId = NodeId(1);
 pub fn request_bootstrap(data_dir: &Path) -> Result<()> {
     create_private_directory(data_dir)
         .with_context(|| format!("cannot create {}", data_dir.display()))?;
-    Ok(write_atomically(
-        &data_dir.join(BOOTSTRAP_MARKER),
-        b"",
-        0o600,
-    )?)
+
+    let marker = data_dir.join(BOOTSTRAP_MARKER);
+    Ok(write_atomically(&marker, b"", 0o600)?)
 }
 
 /// A node that has joined ignores the marker of an interrupted `hamesh init`.
@@ -70,10 +68,13 @@ pub fn archive(data_dir: &Path, name: &str, kept: &str) -> Result<PathBuf> {
         fs::create_dir_all(&archive)?;
         let mut entries = fs::read_dir(data_dir)?.collect::<io::Result<Vec<_>>>()?;
         entries.retain(|entry| entry.file_name() != kept && entry.path().is_file());
-        entries
-            .iter()
-            .try_for_each(|entry| fs::rename(entry.path(), archive.join(entry.file_name())))
+
+        for entry in entries {
+            fs::rename(entry.path(), archive.join(entry.file_name()))?;
+        }
+        Ok(())
     };
+
     move_files()
         .with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
     Ok(archive)
@@ -84,12 +85,14 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     ensure!(
         identity.record.name == node.name,
         DaemonError::Unusable(anyhow!(
-            "node.name is {}, but {} belongs to {}. Restore the name, or remove the node and join it under the new name",
+            "node.name is {}, but {} belongs to {}. Restore the name, or remove the node and \
+             join it under the new name",
             node.name,
             node.data_dir.display(),
             identity.record.name
         ))
     );
+
     certificate::renew_at_start(&identity, &node.data_dir);
     Ok(identity)
 }
@@ -131,6 +134,7 @@ pub(super) fn open_store(data_dir: &Path, record: &NodeRecord) -> Result<Store> 
     if is_finished {
         store.clear()?;
     }
+
     Ok(store)
 }
 
@@ -139,7 +143,8 @@ pub(super) fn check_log_origin(data_dir: &Path, store: &Store, record: &NodeReco
     ensure!(
         !has_other_log(store, record),
         DaemonError::Unusable(anyhow!(
-            "{} and {RECORD_FILE} in {} belong to different cluster epochs. Move {0} away, and the node rejoins",
+            "{} and {RECORD_FILE} in {} belong to different cluster epochs. Move {0} away, \
+             and the node rejoins",
             store::FILE,
             data_dir.display()
         ))
@@ -158,13 +163,11 @@ fn has_other_log(store: &Store, record: &NodeRecord) -> bool {
 /// Otherwise a clone could replace the original while that restarts, and an excluded node could
 /// serve while it is cut off.
 pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::Error {
-    if let Err(error) = write_atomically(
-        &data_dir.join(REFUSED_MARKER),
-        reason.to_string().as_bytes(),
-        0o600,
-    ) {
+    let marker = data_dir.join(REFUSED_MARKER);
+    if let Err(error) = write_atomically(&marker, reason.to_string().as_bytes(), 0o600) {
         tracing::error!(%error, "cannot record the refusal; do not start this node again");
     }
+
     refusal_error(reason).into()
 }
 
@@ -187,7 +190,7 @@ pub(super) fn clear_refusal(data_dir: &Path) -> Result<()> {
 
 fn refusal_error(reason: impl Display) -> DaemonError {
     DaemonError::Refused(format!(
-        "{reason}. To return as a new node, run `hamesh join` with a token from a member. If the cluster has lost its \
-         quorum for good, run `hamesh recover` on a director"
+        "{reason}. To return as a new node, run `hamesh join` with a token from a member. If the \
+         cluster has lost its quorum for good, run `hamesh recover` on a director"
     ))
 }

@@ -48,6 +48,7 @@ impl From<anyhow::Error> for DaemonError {
 fn is_permanent(error: &anyhow::Error) -> bool {
     use FailoverError::{Gate, GuardUnsupported, OtherMaster};
     use IdentityError::{Corrupt, Exposed, NotAMember};
+
     error.is::<ConfigErrors>()
         || matches!(
             error.downcast_ref(),
@@ -61,5 +62,8 @@ fn is_permanent(error: &anyhow::Error) -> bool {
             error.downcast_ref(),
             Some(OtherMaster(_) | GuardUnsupported | Gate(GateError::NoNfTables))
         )
-        || matches!(error.downcast_ref(), Some(Gate(GateError::Io { source, .. })) if source.kind() == PermissionDenied)
+        || matches!(
+            error.downcast_ref(),
+            Some(Gate(GateError::Io { source, .. })) if source.kind() == PermissionDenied
+        )
 }

@@ -15,13 +15,13 @@ const REFUSAL_PREFIX: &str = "the cluster uses format level";
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     #[error(
-        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. A finalized upgrade cannot be undone; \
-         install the newer version again"
+        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. A finalized upgrade cannot \
+         be undone; install the newer version again"
     )]
     BinaryTooOld(FormatLevel),
     #[error(
-        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. Upgrade one release at a time, and run \
-         `hamesh upgrade --finalize` after each"
+        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. Upgrade one release at a \
+         time, and run `hamesh upgrade --finalize` after each"
     )]
     BinaryTooNew(FormatLevel),
     #[error("{VARIABLE} is `{0}`, which is not a format level")]
@@ -34,7 +34,10 @@ pub fn is_upgrade_check() -> Result<bool, FormatError> {
     let Ok(text) = env::var(VARIABLE) else {
         return Ok(false);
     };
-    check_level(text.parse().map_err(|_| FormatError::Invalid(text))?).map(|()| true)
+
+    let level = text.parse().map_err(|_| FormatError::Invalid(text))?;
+    check_level(level)?;
+    Ok(true)
 }
 
 /// Returns the refusal if that is the error output of a failed check. Unlike other errors, it never

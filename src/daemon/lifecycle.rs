@@ -10,6 +10,7 @@ use super::restart::{RESTART_EXIT_CODE, Restart};
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
 use super::{data_dir, logging, readiness, recovery, restart, takeover};
 use crate::api::command_handler::{CommandHandler, RestartRequest};
+use crate::api::host_check::Finding;
 use crate::api::server::ApiServer;
 use crate::api::status_collector::StatusCollector;
 use crate::api::{host_check, monitor, survey};
@@ -22,7 +23,7 @@ use crate::config::Config;
 use crate::director::StartMode;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
-use crate::history::HistoryTask;
+use crate::history::{History, HistoryTask};
 use crate::kernel::watchdog::Watchdog;
 use crate::kernel::{files, main_thread, memory, thread};
 use crate::lvs::{IpvsMode, Lvs};
@@ -54,11 +55,12 @@ const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
     let result = run_process(ipvs)
         .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
-    result.inspect_err(|error| {
-        drop(privsep::call_blocking::<()>(&Request::Failed(
-            error.to_string(),
-        )))
-    })
+    if let Err(error) = &result {
+        let report = Request::Failed(error.to_string());
+        privsep::call_blocking::<()>(&report).ok();
+    }
+
+    result
 }
 
 fn run_process(ipvs: IpvsMode) -> Result<()> {
@@ -66,10 +68,13 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     privsep::attach().context("only the supervisor can start the daemon; use `hamesh run`")?;
     // Executing /proc/self/exe has named the process `exe`.
     rustix::thread::set_name(c"hamesh-daemon")?;
+
     let (startup, _) = privsep::call_blocking::<Startup>(&Request::Start)?;
     let confinement = give_up_privileges(&startup)?;
-    let (config, follows_crash) = (parse_snapshot(&startup.config)?, startup.follows_crash);
+    let config = parse_snapshot(&startup.config)?;
+    let follows_crash = startup.follows_crash;
     drop(startup);
+
     main_thread::serve("lifecycle", || {
         run_confined(config, confinement, follows_crash, ipvs)
     })?
@@ -87,13 +92,16 @@ fn run_confined(
             "the daemon keeps user ID 0, because this container or namespace permits no other user"
         );
     }
+
     prepare_data_dir(&config.node.data_dir);
+
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
     let Signals {
         mut exit,
         hangup,
         dump,
     } = Signals::install()?;
+
     // A second worker would be woken for almost every packet.
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
@@ -101,6 +109,7 @@ fn run_confined(
         .build()?;
     runtime.spawn(ignore_dump_requests(dump));
     runtime.spawn(privsep::exchange_heartbeats());
+
     let reports = ReportWriter::connect()?;
     let result = runtime.block_on(run_node(
         config,
@@ -110,6 +119,7 @@ fn run_confined(
         &mut exit,
         hangup,
     ));
+
     if result
         .as_ref()
         .is_err_and(|error| error.is::<RestartRequired>())
@@ -117,6 +127,7 @@ fn run_confined(
         drop(log);
         std::process::exit(RESTART_EXIT_CODE.into());
     }
+
     // The daemon is not dropped, so that it renews its lease until the process ends.
     if let Ok(Some((restart, _daemon))) = result {
         drop(log);
@@ -129,6 +140,7 @@ fn run_confined(
             std::thread::park();
         }
     }
+
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     result.map(drop)
 }
@@ -147,6 +159,7 @@ fn give_up_privileges(
     if !data_dir.join(RECORD_FILE).try_exists().unwrap_or(true) {
         return Err(IdentityError::NotAMember(data_dir.to_owned()).into());
     }
+
     let confinement = privsep::confine(*role, data_dir, runtime_dir.as_ref());
     Ok(confinement
         .context("cannot give up privileges")
@@ -174,10 +187,13 @@ async fn run_node(
 ) -> Result<Option<(Restart, Daemon)>> {
     let new_log = begin_new_log(&config).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
+
     let is_director = config.node.role == Role::Director;
+
     if is_director && !config.node.guard {
         failover::check_no_other_master(&config).await?;
     }
+
     // A lease that could be resumed would expire during the script.
     if is_director
         && !follows_crash
@@ -196,6 +212,7 @@ async fn run_node(
         daemon.prepare_restart(restart).await;
         return Ok(Some((restart, daemon)));
     }
+
     if let Ok(ExitRequest::Rejoin) = request {
         // Another log may have granted the same VIPs, so the gate must not stay open until the
         // lease ends.
@@ -203,15 +220,15 @@ async fn run_node(
         daemon.prepare_restart(Restart::Daemon).await;
         return Ok(Some((Restart::Daemon, daemon)));
     }
+
     tracing::info!("stopping");
     if request.is_ok() {
         tokio::spawn(privsep::call::<()>(&Request::Stopping));
     }
     daemon.monitor_task.abort();
-    daemon
-        .history
-        .history()
-        .record_stop(request.as_ref().err().map(ToString::to_string));
+    let error = request.as_ref().err().map(ToString::to_string);
+    daemon.history.history().record_stop(error);
+
     if request.is_ok() {
         // The VIPs stay up here while the successor starts.
         daemon.membership.wait_for_successor().await;
@@ -313,6 +330,7 @@ impl Daemon {
             could_restore_vip,
         )
         .await?;
+
         let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
@@ -333,60 +351,22 @@ impl Daemon {
             history.record(log.event);
         }
 
-        let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
-        let (mut health, mut trackers) = (None, TrackHandle::default());
-        if is_director {
-            let (director, anycast_director) = (failover.clone(), failover.clone());
-            health = Some(HealthChecker::start(HealthHandles {
-                node: cluster.node,
-                config: config.clone(),
-                view: cluster.raft.view(),
-                gossip: cluster.gossip.clone(),
-                bfd: bfd.status(),
-                lvs: lvs.clone(),
-                notifications: notify.clone(),
-                history: history.clone(),
-                on_path_degraded: Box::new(move |instance, degraded| {
-                    director.set_path_degraded(instance, degraded)
-                }),
-                on_services_ready: Box::new(move |instance| {
-                    anycast_director.set_services_ready(instance)
-                }),
-            })?);
-            let director = failover.clone();
-            trackers = track::start(TrackInputs {
-                config: config.clone(),
-                interfaces: failover.interface_states(),
-                bfd: bfd.status(),
-                report: Box::new(move |instance, effect| {
-                    director.set_track_effect(instance, effect)
-                }),
-            })?;
-            host_check::start(config.clone(), findings_sender)
-                .context("cannot start the host-check thread")?;
-        }
+        let wiring = Wiring {
+            config: &config,
+            cluster: &cluster,
+            failover: &failover,
+            lvs: &lvs,
+            history: &history,
+        };
+        let checks = if is_director {
+            wiring.start_checks(&bfd, &notify)?
+        } else {
+            Checks::none()
+        };
 
         let (rejected, reload_rejected) = watch::channel(false);
         let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
-        let collector = Arc::new(StatusCollector {
-            incarnation: cluster.incarnation,
-            identity: cluster.identity.clone(),
-            config: config.clone(),
-            raft: cluster.raft.clone(),
-            mesh: cluster.mesh.clone(),
-            rpc: cluster.rpc.clone(),
-            gossip: cluster.gossip.clone(),
-            failover: failover.clone(),
-            lvs: lvs.clone(),
-            health: health.clone(),
-            trackers: trackers.clone(),
-            bfd: bfd.status(),
-            host_findings,
-            reload_rejected,
-            rollout: rollout_status,
-            power: cluster.power.clone(),
-            history: history.clone(),
-        });
+        let collector = wiring.create_collector(&checks, &bfd, reload_rejected, rollout_status);
         cluster
             .delegates
             .report
@@ -395,35 +375,13 @@ impl Daemon {
             collector.clone(),
             history_task.follows_crash(),
         ));
-        let reloader = Arc::new(Reloader {
-            config: config_sender,
-            rejected,
-            node: cluster.node,
-            raft: cluster.raft.clone(),
-            gossip: cluster.gossip.clone(),
-            failover: failover.clone(),
-            lvs,
-            bfd,
-            history: history.clone(),
-            exclusive: Mutex::new(()),
-            static_network: Mutex::new(is_director.then(|| StaticNetwork::start(&initial.statics))),
-        });
-        let rollout = Rollout::load(RolloutInputs {
-            node: cluster.node,
-            incarnation: cluster.incarnation,
-            config: config.clone(),
-            raft: cluster.raft.clone(),
-            rpc: cluster.rpc.clone(),
-            proposer: cluster.proposer.clone(),
-            gossip: cluster.gossip.clone(),
-            failover: failover.clone(),
-            trackers: trackers.clone(),
-            health: health.clone(),
-            history,
-            reload: reloader.clone(),
-            status: rollout_sender,
-        });
-        let rollout = Arc::new(rollout.await);
+
+        let static_network = is_director.then(|| StaticNetwork::start(&initial.statics));
+        let reloader = wiring.create_reloader(config_sender, rejected, bfd, static_network);
+        let rollout = wiring
+            .load_rollout(&checks, reloader.clone(), rollout_sender)
+            .await;
+
         let (reloads, reload_requests) = mpsc::channel(1);
         let (restarts, restart_requests) = mpsc::channel(1);
         let commands = Arc::new(CommandHandler {
@@ -445,23 +403,29 @@ impl Daemon {
             .rollout
             .serve(&admin_thread, rollout.clone(), Rollout::respond);
         let api = ApiServer::start(&admin_thread, collector, commands)?;
+
         // This must be the last fallible step: exiting with an armed watchdog would reset the
         // machine.
         if let Some(device) = &initial.node.watchdog {
             failover.attach_watchdog(open_watchdog(device)?);
         }
+
         let reloads = reloader.clone().run(reload_requests, hangup);
+        let membership_task = tokio::spawn(membership.clone().run());
+        let lease_thread_exit = tokio::spawn(exited);
+        let reload_task =
+            admin_thread.spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 });
+
         Ok(Self {
-            membership_task: tokio::spawn(membership.clone().run()),
-            trackers,
-            lease_thread_exit: tokio::spawn(exited),
-            reload_task: admin_thread
-                .spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 }),
+            membership_task,
+            trackers: checks.trackers,
+            lease_thread_exit,
+            reload_task,
             config,
             cluster,
             membership,
             failover,
-            health,
+            health: checks.health,
             notify,
             history: history_task,
             monitor_task,
@@ -489,23 +453,33 @@ impl Daemon {
             raft.view(),
             self.failover.clone(),
         ));
+
         let restart_accepted = restart::wait_for_request(
             &mut signals.restart,
             &mut self.restart_requests,
             &self.reloader,
         );
+        let history = self.history.history();
+        let tie_break = takeover::follow_tie_breaker(
+            &self.cluster,
+            &self.failover,
+            &settings.data_dir,
+            history,
+        );
+        let entry = refusals.enter(raft, proposer, power, &settings, history);
+        let raft_failure = wait_for_raft_failure(&self.cluster, &self.failover);
+
         let request = tokio::select! {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
             restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
             () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
-            () = takeover::follow_tie_breaker(&self.cluster, &self.failover, &settings.data_dir, self.history.history()) => {
-                Ok(ExitRequest::Restart(Restart::Daemon))
-            }
+            () = tie_break => Ok(ExitRequest::Restart(Restart::Daemon)),
             restart = refusals.watch(raft, proposer) => restart.map(ExitRequest::from),
-            restart = refusals.enter(raft, proposer, power, &settings, self.history.history()) => restart.map(ExitRequest::from),
-            cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),
+            restart = entry => restart.map(ExitRequest::from),
+            cause = raft_failure => Err(anyhow!("Raft has stopped: {cause}")),
             Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
         };
+
         readiness.abort();
         request
     }
@@ -518,6 +492,7 @@ impl Daemon {
         self.trackers.stop();
         self.monitor_task.abort();
         self.history.history().record_restart();
+
         // The next process cannot clean up objects that are no longer in its configuration.
         if let Some(mut static_network) = self.stop_reloads().await
             && let Restart::InPlace = restart
@@ -530,6 +505,7 @@ impl Daemon {
         if let Restart::InPlace = restart {
             self.notify.finish(false).await;
         }
+
         self.leave_mesh().await;
     }
 
@@ -543,11 +519,13 @@ impl Daemon {
         if let Some(mut static_network) = static_network {
             static_network.remove().await;
         }
+
         self.membership.depart(&self.cluster.proposer).await;
         self.membership_task.abort();
         self.leave_cluster_if_requested().await;
         self.leave_mesh().await;
         self.cluster.raft.stop().await;
+
         let config = self.config.borrow().clone();
         if config.node.role == Role::Director {
             notify::run_lifecycle_script("shutdown", config.notify.shutdown.as_ref()).await;
@@ -560,6 +538,7 @@ impl Daemon {
         if !data_dir::is_leaving(&directory) {
             return;
         }
+
         self.membership.resign().await;
         let Cluster {
             node,
@@ -595,6 +574,163 @@ impl Daemon {
     }
 }
 
+/// The checks that run on a director.
+struct Checks {
+    health: Option<HealthChecker>,
+    trackers: TrackHandle,
+    host_findings: watch::Receiver<BTreeSet<Finding>>,
+}
+
+impl Checks {
+    /// The placeholders for a witness.
+    fn none() -> Self {
+        let (_, host_findings) = watch::channel(BTreeSet::new());
+        Self {
+            health: None,
+            trackers: TrackHandle::default(),
+            host_findings,
+        }
+    }
+}
+
+/// The running components that the later steps of [`Daemon::start`] depend on.
+struct Wiring<'a> {
+    config: &'a watch::Receiver<Arc<Config>>,
+    cluster: &'a Cluster,
+    failover: &'a Failover,
+    lvs: &'a Lvs,
+    history: &'a History,
+}
+
+impl Wiring<'_> {
+    fn start_checks(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<Checks> {
+        let health = self.start_health_checker(bfd, notify)?;
+        let trackers = self.start_trackers(bfd)?;
+
+        let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
+        host_check::start(self.config.clone(), findings_sender)
+            .context("cannot start the host-check thread")?;
+
+        Ok(Checks {
+            health: Some(health),
+            trackers,
+            host_findings,
+        })
+    }
+
+    fn start_health_checker(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<HealthChecker> {
+        let director = self.failover.clone();
+        let anycast_director = self.failover.clone();
+        let handles = HealthHandles {
+            node: self.cluster.node,
+            config: self.config.clone(),
+            view: self.cluster.raft.view(),
+            gossip: self.cluster.gossip.clone(),
+            bfd: bfd.status(),
+            lvs: self.lvs.clone(),
+            notifications: notify.clone(),
+            history: self.history.clone(),
+            on_path_degraded: Box::new(move |instance, degraded| {
+                director.set_path_degraded(instance, degraded);
+            }),
+            on_services_ready: Box::new(move |instance| {
+                anycast_director.set_services_ready(instance);
+            }),
+        };
+
+        Ok(HealthChecker::start(handles)?)
+    }
+
+    fn start_trackers(&self, bfd: &Bfd) -> Result<TrackHandle> {
+        let director = self.failover.clone();
+        let inputs = TrackInputs {
+            config: self.config.clone(),
+            interfaces: self.failover.interface_states(),
+            bfd: bfd.status(),
+            report: Box::new(move |instance, effect| director.set_track_effect(instance, effect)),
+        };
+
+        Ok(track::start(inputs)?)
+    }
+
+    fn create_collector(
+        &self,
+        checks: &Checks,
+        bfd: &Bfd,
+        reload_rejected: watch::Receiver<bool>,
+        rollout: watch::Receiver<LocalStatus>,
+    ) -> Arc<StatusCollector> {
+        let cluster = self.cluster;
+        Arc::new(StatusCollector {
+            incarnation: cluster.incarnation,
+            identity: cluster.identity.clone(),
+            config: self.config.clone(),
+            raft: cluster.raft.clone(),
+            mesh: cluster.mesh.clone(),
+            rpc: cluster.rpc.clone(),
+            gossip: cluster.gossip.clone(),
+            failover: self.failover.clone(),
+            lvs: self.lvs.clone(),
+            health: checks.health.clone(),
+            trackers: checks.trackers.clone(),
+            bfd: bfd.status(),
+            host_findings: checks.host_findings.clone(),
+            reload_rejected,
+            rollout,
+            power: cluster.power.clone(),
+            history: self.history.clone(),
+        })
+    }
+
+    fn create_reloader(
+        &self,
+        config: watch::Sender<Arc<Config>>,
+        rejected: watch::Sender<bool>,
+        bfd: Bfd,
+        static_network: Option<StaticNetwork>,
+    ) -> Arc<Reloader> {
+        Arc::new(Reloader {
+            config,
+            rejected,
+            node: self.cluster.node,
+            raft: self.cluster.raft.clone(),
+            gossip: self.cluster.gossip.clone(),
+            failover: self.failover.clone(),
+            lvs: self.lvs.clone(),
+            bfd,
+            history: self.history.clone(),
+            exclusive: Mutex::new(()),
+            static_network: Mutex::new(static_network),
+        })
+    }
+
+    async fn load_rollout(
+        &self,
+        checks: &Checks,
+        reloader: Arc<Reloader>,
+        status: watch::Sender<LocalStatus>,
+    ) -> Arc<Rollout> {
+        let cluster = self.cluster;
+        let inputs = RolloutInputs {
+            node: cluster.node,
+            incarnation: cluster.incarnation,
+            config: self.config.clone(),
+            raft: cluster.raft.clone(),
+            rpc: cluster.rpc.clone(),
+            proposer: cluster.proposer.clone(),
+            gossip: cluster.gossip.clone(),
+            failover: self.failover.clone(),
+            trackers: checks.trackers.clone(),
+            health: checks.health.clone(),
+            history: self.history.clone(),
+            reload: reloader,
+            status,
+        };
+
+        Arc::new(Rollout::load(inputs).await)
+    }
+}
+
 fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipCheck {
     Arc::new(move || {
         let failover = failover.clone();
@@ -620,8 +756,13 @@ async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String
         .ok()
         .and_then(|status| status.fatal.clone());
     let cause = cause.unwrap_or_else(|| "its task exited".to_owned());
+
     cluster.gossip.set_fact(RAFT_ERROR_KEY, cause.clone());
-    tracing::error!(%cause, "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it");
+    tracing::error!(
+        %cause,
+        "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it"
+    );
+
     while failover
         .status()
         .await
@@ -632,6 +773,7 @@ async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String
     {
         sleep(HELD_VIP_POLL_INTERVAL).await;
     }
+
     cause
 }
 
@@ -643,6 +785,7 @@ fn open_watchdog(device: &Path) -> Result<Watchdog> {
                 device.display()
             )
         })?;
+
     tracing::info!(device = %device.display(), "watchdog armed");
     Ok(Watchdog::new(descriptor.into()))
 }

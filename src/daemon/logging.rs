@@ -22,28 +22,27 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Starts the log thread.
 pub fn init() -> LogGuard {
-    let (style, filter) = (
-        Style::from_environment(),
-        env::var(FILTER_VARIABLE).ok().map(EnvFilter::try_new),
-    );
+    let style = Style::from_environment();
+    let filter = env::var(FILTER_VARIABLE).ok().map(EnvFilter::try_new);
     let (queue, guard) = non_blocking(io::stderr(), style);
     let (filter, filter_error) = match filter.transpose() {
         Ok(filter) => (filter, None),
         Err(error) => (None, Some(error)),
     };
     tracing::dispatcher::set_global_default(dispatch(style, filter, queue)).ok();
+
     if let Some(error) = filter_error {
         tracing::warn!(%error, "{FILTER_VARIABLE} is invalid; using the default filter");
     }
-    if let Some(value) = env::var(FORMAT_VARIABLE)
-        .ok()
-        .filter(|value| !["text", "json"].contains(&value.as_str()))
+    if let Ok(value) = env::var(FORMAT_VARIABLE)
+        && !["text", "json"].contains(&value.as_str())
     {
         tracing::warn!(
             value,
             "{FORMAT_VARIABLE} is neither `text` nor `json`; using text"
         );
     }
+
     guard
 }
 
@@ -77,7 +76,12 @@ impl Style {
     fn format(self, level: Level, message: &str) -> Vec<u8> {
         let text = if self.json {
             let timestamp = Utc::now().to_rfc3339_opts(SecondsFormat::Micros, true);
-            serde_json::json!({ "timestamp": timestamp, "level": level.as_str(), "message": message }).to_string()
+            let record = serde_json::json!({
+                "timestamp": timestamp,
+                "level": level.as_str(),
+                "message": message,
+            });
+            record.to_string()
         } else {
             message.to_owned()
         };
@@ -93,6 +97,7 @@ impl Style {
             Level::INFO => b"<6>",
             _ => b"<7>",
         };
+
         text.split_inclusive(|byte| *byte == b'\n')
             .flat_map(|line| [prefix, line])
             .collect::<Vec<_>>()
@@ -111,6 +116,7 @@ fn dispatch(style: Style, filter: Option<EnvFilter>, queue: NonBlocking) -> Disp
         style,
         level: Level::INFO,
     });
+
     match style {
         Style { json: true, .. } => builder.json().flatten_event(true).into(),
         Style { journal: true, .. } => builder.without_time().into(),
@@ -166,6 +172,7 @@ fn non_blocking(output: impl Write + Send + 'static, style: Style) -> (NonBlocki
         dropped: dropped.clone(),
         reported: 0,
     });
+
     dropped.get_or_init(|| writer.error_counter());
     (writer, LogGuard(Some(guard)))
 }
@@ -177,11 +184,13 @@ impl Drop for LogGuard {
     fn drop(&mut self) {
         // With a full queue, `WorkerGuard` prints to stdout. That can be the same blocked pipe as
         // stderr.
-        let (guard, (done, flushed)) = (self.0.take(), mpsc::channel());
+        let guard = self.0.take();
+        let (done, flushed) = mpsc::channel();
         let flush = move || {
             drop(guard);
             done.send(())
         };
+
         std::thread::Builder::new().spawn(flush).ok();
         flushed.recv_timeout(FLUSH_TIMEOUT).ok();
     }
@@ -207,6 +216,7 @@ impl<W: Write> Write for LossReporter<W> {
                 .write_all(&self.style.format(Level::WARN, &message))?;
             self.reported = dropped;
         }
+
         self.output.write(line)
     }
 
@@ -257,11 +267,14 @@ mod tests {
             .map(|line| serde_json::from_str(line).unwrap())
             .collect();
         assert_eq!(
-            Vec::from_iter(lines.iter().map(|line| &line["message"])),
+            lines
+                .iter()
+                .map(|line| &line["message"])
+                .collect::<Vec<_>>(),
             ["claimed", "rejected", "a\nb"]
         );
         assert_eq!(
-            Vec::from_iter(lines.iter().map(|line| &line["level"])),
+            lines.iter().map(|line| &line["level"]).collect::<Vec<_>>(),
             ["INFO", "ERROR", "ERROR"]
         );
         assert!(lines.iter().all(|line| line["timestamp"].is_string()));

@@ -28,6 +28,7 @@ pub async fn report_ready(
     if timeout(QUORUM_TIMEOUT, participating).await.is_err() {
         tracing::warn!("started without a quorum; see `hamesh status`");
     }
+
     if let Err(error) = privsep::call::<()>(&Request::Ready).await {
         tracing::error!(%error, "cannot report readiness; check NOTIFY_SOCKET");
     }
@@ -40,13 +41,13 @@ async fn is_participating(
     failover: &Failover,
 ) -> bool {
     let state = view.borrow().state.clone();
-    let Some(member) = state
-        .members
-        .get(&node)
-        .filter(|member| member.incarnation == incarnation)
-    else {
+    let Some(member) = state.members.get(&node) else {
         return false;
     };
+    if member.incarnation != incarnation {
+        return false;
+    }
+
     let status = failover.status().await;
     match member.role {
         Role::Director => status

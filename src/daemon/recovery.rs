@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::history::{EventKind, NewEvent, Severity};
 use crate::kernel::files::write_atomically;
 use crate::mesh::pki::identity::{
-    Identity, NodeRecord, Peer, peers, read_members, write_members, write_record,
+    Identity, NodeRecord, peers, read_members, write_members, write_record,
 };
 use crate::mesh::wall_now;
 use anyhow::{Context, Result};
@@ -51,7 +51,7 @@ pub(super) struct NewLog {
 
 /// Makes the next start recover the cluster without the `excluded` members.
 pub fn request(data_dir: &Path, excluded: &BTreeSet<String>) -> io::Result<()> {
-    let names = String::from_iter(excluded.iter().map(|name| format!("{name}\n")));
+    let names: String = excluded.iter().map(|name| format!("{name}\n")).collect();
     write_atomically(&data_dir.join(RECOVER_MARKER), names.as_bytes(), 0o600)
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn recover(config: &Config) -> Result<NewLog> {
     let marker = data_dir.join(RECOVER_MARKER);
     let names =
         fs::read_to_string(&marker).with_context(|| format!("cannot read {}", marker.display()))?;
-    let excluded = BTreeSet::from_iter(names.lines().map(str::to_owned));
+    let excluded: BTreeSet<_> = names.lines().map(str::to_owned).collect();
 
     data_dir::clear_refusal(data_dir)?;
     let identity = Identity::load(data_dir)?;
@@ -79,13 +79,11 @@ pub(super) async fn recover(config: &Config) -> Result<NewLog> {
 
     // The operator has confirmed what a fence agent otherwise would.
     if let Some(stored) = power_record::load(data_dir)? {
-        power_record::store(
-            data_dir,
-            Some(Record {
-                stage: Stage::Cleared,
-                ..stored.record
-            }),
-        )?;
+        let cleared = Record {
+            stage: Stage::Cleared,
+            ..stored.record
+        };
+        power_record::store(data_dir, Some(cleared))?;
     }
     remove_marker(data_dir, RECOVER_MARKER)?;
 
@@ -101,6 +99,7 @@ pub(super) async fn recover(config: &Config) -> Result<NewLog> {
         &record.name,
         message,
     );
+
     Ok(NewLog {
         store,
         is_takeover: false,
@@ -124,28 +123,16 @@ pub(super) fn read_last_state(
 /// The state of a node without a complete log. Only the members are known, from `members.toml`.
 fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
     let mut members = BTreeMap::new();
-    for (
-        node,
-        Peer {
-            name,
-            role,
-            address,
-            key,
-            ..
-        },
-    ) in read_members(&config.node.data_dir)?
-    {
-        // Each member registers its rack when it starts.
-        members.insert(
-            node,
-            NewMember {
-                name,
-                role,
-                rack: config.node.rack.clone(),
-                address,
-                key,
-            },
-        );
+    for (node, peer) in read_members(&config.node.data_dir)? {
+        let member = NewMember {
+            name: peer.name,
+            role: peer.role,
+            // Each member registers its rack when it starts.
+            rack: config.node.rack.clone(),
+            address: peer.address,
+            key: peer.key,
+        };
+        members.insert(node, member);
     }
 
     let record = &identity.record;
@@ -157,10 +144,9 @@ fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
         key: identity.credentials().key.hash(),
     };
     members.insert(record.id, own);
-    Ok(State::from_members(
-        Cluster::new(record.cluster, record.cluster_name.clone(), record.epoch),
-        members,
-    ))
+
+    let cluster = Cluster::new(record.cluster, record.cluster_name.clone(), record.epoch);
+    Ok(State::from_members(cluster, members))
 }
 
 /// A marker that reappeared after a power failure would undo everything that has happened since.

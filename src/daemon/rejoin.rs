@@ -111,11 +111,15 @@ impl RefusalHandler {
             .get(&self.identity.record.id)
             .into_iter()
             .flat_map(|own| own.address.links());
-        let vacated = Vec::from_iter(
-            registered.filter(|link| node.address.listen().all(|listen| listen != link.listen)),
-        );
+        let vacated: Vec<_> = registered
+            .filter(|link| node.address.listen().all(|listen| listen != link.listen))
+            .collect();
         for link in &vacated {
-            tracing::info!(previous = %link.advertise, address = %node.address, "address changed; probing the previous address");
+            tracing::info!(
+                previous = %link.advertise,
+                address = %node.address,
+                "address changed; probing the previous address"
+            );
         }
 
         let limit = if vacated.is_empty() {
@@ -129,6 +133,7 @@ impl RefusalHandler {
         let mut judge = RefusalJudge::default();
         let mut verdict = None;
         let mut is_finished = false;
+
         while !is_finished {
             tokio::select! {
                 () = &mut contact => is_finished = true,
@@ -151,15 +156,16 @@ impl RefusalHandler {
     /// A witness cannot disable a director. But a director that has moved, and that no member
     /// accepts, may be a clone.
     fn check_not_reported_as_clone(&self) -> Result<()> {
-        if self
+        let is_accepted = self
             .mesh
             .connectivity()
             .borrow()
             .values()
-            .any(|peer| peer.outgoing.is_some())
-        {
+            .any(|peer| peer.outgoing.is_some());
+        if is_accepted {
             return Ok(());
         }
+
         for refusal in self.mesh.refused_by().borrow().values() {
             if let HandshakeRefusal::Duplicate { .. } = refusal.reason {
                 bail!(
@@ -168,6 +174,7 @@ impl RefusalHandler {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -181,6 +188,7 @@ impl RefusalHandler {
         let mut judge = RefusalJudge::default();
         let mut had_quorum = false;
         let mut grace_end = None;
+
         loop {
             let log_fault = *log_faults.borrow();
             if let Some(fault) = log_fault {
@@ -191,11 +199,14 @@ impl RefusalHandler {
             let view = views.borrow().clone();
             let supporters = self.count_supporters(raft);
             self.publish_log(&view.state, &view.effective, supporters);
+
             if had_quorum && supporters == 0 {
                 grace_end = Some(Instant::now() + QUORUM_GRACE);
             }
             had_quorum = supporters > 0;
-            grace_end = grace_end.filter(|end| !had_quorum && Instant::now() < *end);
+            if had_quorum || grace_end.is_some_and(|end| Instant::now() >= end) {
+                grace_end = None;
+            }
 
             let situation = Situation {
                 had_quorum_recently: grace_end.is_some(),
@@ -225,13 +236,14 @@ impl RefusalHandler {
                 None => {}
             }
 
+            let wake_at = grace_end.unwrap_or_else(Instant::now);
             tokio::select! {
                 Ok(()) = views.changed() => {}
                 Ok(()) = connectivity.changed() => {}
                 Ok(()) = refusals.changed() => {}
                 Ok(()) = refused_peers.changed() => {}
                 Ok(()) = log_faults.changed() => {}
-                () = sleep_until(grace_end.unwrap_or_else(Instant::now)), if grace_end.is_some() => {}
+                () = sleep_until(wake_at), if grace_end.is_some() => {}
             }
         }
     }
@@ -337,6 +349,7 @@ impl RefusalHandler {
             Verdict::Overrule(_) => Ok(()),
         };
         spawn_blocking(write).await??;
+
         Ok(if fault.is_some() {
             RestartRequired::EndingLeases
         } else {
@@ -368,7 +381,11 @@ impl RefusalHandler {
             return pending().await;
         };
 
-        tracing::warn!(reason = %fault, "rejoining the cluster; this node neither votes nor serves meanwhile");
+        tracing::warn!(
+            reason = %fault,
+            "rejoining the cluster; this node neither votes nor serves meanwhile"
+        );
+
         let demotion = async {
             // A sole voter may have issued tokens between the revert and its detection.
             let was_sole_voter = fault == LogFault::Reverted
@@ -381,7 +398,8 @@ impl RefusalHandler {
         let warning = async {
             sleep(DEMOTION_WARNING_DELAY).await;
             tracing::error!(
-                "cannot rejoin without a quorum. Start the other voters, or run `hamesh recover` on a director"
+                "cannot rejoin without a quorum. Start the other voters, or run `hamesh recover` \
+                 on a director"
             );
             pending().await
         };

@@ -36,11 +36,13 @@ enum ReloadError {
     #[error("the new configuration has no VIP group; to give up all VIPs, drain or stop this node")]
     NoGroups,
     #[error(
-        "the new configuration has no VIP group and no service; to remove all services, stop this node"
+        "the new configuration has no VIP group and no service; to remove all services, stop \
+         this node"
     )]
     NoServices,
     #[error(
-        "{0} is empty or missing and may be truncated; put a comment line in it if this is intended"
+        "{0} is empty or missing and may be truncated; put a comment line in it if this is \
+         intended"
     )]
     EmptiedFile(PathBuf),
     #[error("the new text is empty")]
@@ -48,7 +50,8 @@ enum ReloadError {
     #[error("the file may be truncated; correct this problem and reload again:\n{}", .0.summary())]
     Truncated(Box<Diagnostic>),
     #[error(
-        "the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change"
+        "the sync group of vip.{0} cannot change while this node holds it; restart hamesh to \
+         apply the change"
     )]
     HeldSyncGroup(GroupName),
     #[error(transparent)]
@@ -94,6 +97,7 @@ impl Reloader {
                 Some(()) = hangup.recv() => None,
                 else => return,
             };
+
             let result = self.reload().await;
             self.rejected.send_replace(result.is_err());
             match &result {
@@ -106,7 +110,10 @@ impl Reloader {
                     );
                 }
                 Err(error) => {
-                    tracing::error!(%error, "reload rejected; the running configuration stays in effect");
+                    tracing::error!(
+                        %error,
+                        "reload rejected; the running configuration stays in effect"
+                    );
                     self.record(
                         "reload_rejected",
                         Severity::Warning,
@@ -114,6 +121,7 @@ impl Reloader {
                     );
                 }
             }
+
             if let Some(client) = client {
                 client.send(result.map_err(Into::into)).ok();
             }
@@ -163,21 +171,29 @@ impl Reloader {
         let mut static_network = self.static_network.lock().await;
         if new.node.role == Role::Director {
             // Starts IPVS if this is the first configuration that needs it.
-            let (lvs, config) = (self.lvs.clone(), new.clone());
+            let lvs = self.lvs.clone();
+            let config = new.clone();
             spawn_blocking(move || lvs.start(&config, BTreeSet::new())).await??;
+
             let result = self.failover.reload(new.clone()).await;
             self.lvs.configure(if result.is_ok() { &new } else { &old });
             result?;
         }
+
         if let Some(static_network) = static_network.as_mut() {
             static_network.update(&new.statics).await;
         }
         self.bfd.apply(bfd_setup);
+
         // This follows the director's reload, so that removed instances still run their old notify
         // scripts.
         if let Err(error) = candidate.perform(ReloadStep::Commit).await {
-            tracing::error!(%error, "the supervisor has not applied the configuration; restart hamesh");
+            tracing::error!(
+                %error,
+                "the supervisor has not applied the configuration; restart hamesh"
+            );
         }
+
         publish_config(&self.gossip, &new, Some(&old));
         self.config.send_replace(new.clone());
         Ok(diff::summary(&old, &new))
@@ -188,16 +204,15 @@ impl Reloader {
             return Err(change.into());
         }
         self.check_nothing_is_taken(old, new).await?;
+
         // The instance would need a new lease, which would interrupt its traffic.
-        match self
-            .held_instances(old)
-            .await
-            .into_iter()
-            .find(|name| diff::sync_group_changed(old, new, name))
-        {
-            Some(name) => Err(ReloadError::HeldSyncGroup(name)),
-            None => Ok(()),
+        for name in self.held_instances(old).await {
+            if diff::sync_group_changed(old, new, &name) {
+                return Err(ReloadError::HeldSyncGroup(name));
+            }
         }
+
+        Ok(())
     }
 
     /// Fails if `new` adds an address, a device or an IPVS service that exists and that hamesh did
@@ -212,11 +227,15 @@ impl Reloader {
             return Ok(());
         }
 
-        let (old, new) = (old.clone(), new.clone());
+        let old = old.clone();
+        let new = new.clone();
         let taken = spawn_blocking(move || find_taken_service(&old, &new))
             .await
             .unwrap_or_default();
-        taken.map_or(Ok(()), |key| Err(LvsError::ServiceTaken(key).into()))
+        match taken {
+            Some(key) => Err(LvsError::ServiceTaken(key).into()),
+            None => Ok(()),
+        }
     }
 
     /// The instances that this node serves, or that it has been granted and is about to serve.
@@ -231,6 +250,7 @@ impl Reloader {
                 .is_some_and(|instance| instance.gate_open)
         };
         let is_granted = |name: &str| state.holder_node(config.group_of(name)) == Some(self.node);
+
         config
             .instances
             .keys()
@@ -246,6 +266,7 @@ impl Reload for Reloader {
             if text.trim().is_empty() {
                 return Err(ReloadError::EmptyText.into());
             }
+
             let (old, mut candidate) = self.load(Some(text)).await?;
             check_complete(&old, &candidate.config)?;
             let scripts = candidate
@@ -261,6 +282,7 @@ impl Reload for Reloader {
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>> {
         Box::pin(async move {
             let _exclusive = self.exclusive.lock().await;
+
             // A rollback may have to remove the only VIP, so only the files on disk are checked for
             // completeness.
             let running = self
@@ -272,6 +294,7 @@ impl Reload for Reloader {
             if let Ok((old, reread)) = self.load(Some(running)).await {
                 check_complete(&old, &reread.config)?;
             }
+
             let (old, candidate) = self.load(Some(text)).await?;
             let changes = self.activate(old, candidate).await?;
             self.rejected.send_replace(false);
@@ -294,5 +317,6 @@ fn check_complete(old: &Config, new: &Config) -> Result<(), ReloadError> {
     if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
         return Err(ReloadError::NoServices);
     }
+
     Ok(())
 }

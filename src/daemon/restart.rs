@@ -11,8 +11,8 @@ use super::{format_check, recovery};
 use crate::api::command_handler::RestartRequest;
 use crate::api::server::{ListenError, check_tcp_listener};
 use crate::bfd::BfdError;
-use crate::config::ConfigErrors;
 use crate::config::diff::{self, DisruptiveChange};
+use crate::config::{Config, ConfigErrors};
 use crate::director::{InstanceChange, lease_definition};
 use crate::failover::FailoverError;
 use crate::history::Severity;
@@ -51,7 +51,8 @@ pub enum RestartError {
     #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
     LeaseTtlChanged,
     #[error(
-        "vip.{0} has changed while this node holds it; reload first, or use `systemctl restart hamesh`"
+        "vip.{0} has changed while this node holds it; reload first, or use \
+         `systemctl restart hamesh`"
     )]
     HeldInstanceChanged(GroupName),
     #[error("vip.{0} is waiting for an address that another group still holds; retry later")]
@@ -98,16 +99,17 @@ pub(super) async fn wait_for_request(
             Some(request) = requests.recv() => Some(request),
             _ = signal.recv() => None,
         };
-        let result = if let Some(excluded) = request
+
+        let recover_without = request
             .as_ref()
-            .and_then(|request| request.recover_without.as_ref())
-        {
-            recovery::request(&reloader.config.borrow().node.data_dir, excluded)
+            .and_then(|request| request.recover_without.as_ref());
+        let result = match recover_without {
+            Some(excluded) => recovery::request(&reloader.config.borrow().node.data_dir, excluded)
                 .map(|()| Restart::Daemon)
-                .map_err(Into::into)
-        } else {
-            validate(reloader).await.map(|()| Restart::InPlace)
+                .map_err(Into::into),
+            None => validate(reloader).await.map(|()| Restart::InPlace),
         };
+
         if let Err(error) = &result {
             tracing::error!(%error, "restart rejected; the daemon keeps running");
             reloader.record(
@@ -117,11 +119,10 @@ pub(super) async fn wait_for_request(
             );
         }
         if let Some(request) = request {
-            request
-                .reply
-                .send(result.as_ref().map(drop).map_err(RestartError::summary))
-                .ok();
+            let reply = result.as_ref().map(drop).map_err(RestartError::summary);
+            request.reply.send(reply).ok();
         }
+
         if let Ok(restart) = result {
             return restart;
         }
@@ -134,6 +135,7 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     if let Some((status, stderr)) = privsep::call(&check).await? {
         return Err(RestartError::CheckFailed { status, stderr });
     }
+
     let mut candidate = Candidate::load(None).await??;
     let new = candidate.config.clone();
     let old = reloader.config.borrow().clone();
@@ -141,28 +143,46 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
         None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
         Some(change) => return Err(change.into()),
     }
-    let current_ports = Vec::from_iter(
-        old.node
-            .address
-            .listen()
-            .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]),
-    );
-    for endpoint in [|mesh| mesh, lease_address] {
-        let mut addresses = Vec::from_iter(new.node.address.listen().map(endpoint));
-        // This process has these ports, so only the IP address can be tested.
-        addresses
-            .iter_mut()
-            .filter(|address| current_ports.contains(&address.port()))
-            .for_each(|address| address.set_port(0));
-        bind_links(&addresses)
-            .map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
-    }
+
+    check_mesh_addresses(&old, &new)?;
     let socket_check = candidate.perform(ReloadStep::CheckAdminSocket).await;
     socket_check.map_err(|error| ListenError::Admin(new.admin.socket.clone(), error))?;
     check_tcp_listener(&old.admin, &new.admin)?;
     reloader.bfd.prepare(&new.bfd)?;
     reloader.check_nothing_is_taken(&old, &new).await?;
 
+    check_leases_can_resume(reloader, &old, &new).await
+}
+
+/// Checks that the next process could bind the mesh port and the lease port.
+fn check_mesh_addresses(old: &Config, new: &Config) -> Result<(), RestartError> {
+    let current_ports: Vec<_> = old
+        .node
+        .address
+        .listen()
+        .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()])
+        .collect();
+
+    for endpoint in [|mesh| mesh, lease_address] {
+        let mut addresses: Vec<_> = new.node.address.listen().map(endpoint).collect();
+        for address in &mut addresses {
+            // This process has these ports, so only the IP address can be tested.
+            if current_ports.contains(&address.port()) {
+                address.set_port(0);
+            }
+        }
+        bind_links(&addresses)
+            .map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
+    }
+
+    Ok(())
+}
+
+async fn check_leases_can_resume(
+    reloader: &Reloader,
+    old: &Config,
+    new: &Config,
+) -> Result<(), RestartError> {
     let disk = reloader.raft.disk_health();
     if disk.fault.is_some() {
         return Err(RestartError::DiskFailed);
@@ -171,31 +191,34 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
 
     // A session is resumed as a whole, so one changed instance would end all of its leases.
     let state = reloader.raft.view().borrow().state.clone();
-    for name in reloader.held_instances(&old).await {
+    for name in reloader.held_instances(old).await {
         if old.lease.ttl != new.lease.ttl {
             return Err(RestartError::LeaseTtlChanged);
         }
         if is_too_slow {
             return Err(RestartError::DiskSlow);
         }
+
         let change = new
             .local_instance(&name)
             .map(|instance| InstanceChange::between(&old.instances[&name], instance));
-        if !matches!(
+        let is_resumable = matches!(
             change,
             Some(InstanceChange::Unchanged | InstanceChange::InPlace)
-        ) || diff::sync_group_changed(&old, &new, &name)
-        {
+        );
+        if !is_resumable || diff::sync_group_changed(old, new, &name) {
             return Err(RestartError::HeldInstanceChanged(name));
         }
+
         let group = new.group_of(&name);
         if state
             .holder(group)
-            .is_some_and(|grant| Some(&grant.definition) != lease_definition(&new, group).as_ref())
+            .is_some_and(|grant| Some(&grant.definition) != lease_definition(new, group).as_ref())
         {
             return Err(RestartError::AddressPending(name));
         }
     }
+
     Ok(())
 }
 

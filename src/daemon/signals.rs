@@ -33,16 +33,14 @@ impl Signals {
         // tokio's handlers are global, so the streams keep working with later runtimes.
         let runtime = Builder::new_current_thread().enable_io().build()?;
         let _context = runtime.enter();
-        let (terminate, interrupt) = (
-            signal(SignalKind::terminate())?,
-            signal(SignalKind::interrupt())?,
-        );
-        let (dump, restart) = (
-            signal(SignalKind::user_defined1())?,
-            signal(SignalKind::user_defined2())?,
-        );
+
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
+        let dump = signal(SignalKind::user_defined1())?;
+        let restart = signal(SignalKind::user_defined2())?;
         let hangup = signal(SignalKind::hangup())?;
         handled_signals().thread_unblock()?;
+
         Ok(Self {
             exit: ExitSignals {
                 stop: StopSignals {
@@ -85,5 +83,7 @@ pub async fn ignore_dump_requests(mut signal: Signal) {
 }
 
 fn handled_signals() -> SigSet {
-    SigSet::from_iter([SIGTERM, SIGINT, SIGUSR1, SIGUSR2, SIGHUP])
+    [SIGTERM, SIGINT, SIGUSR1, SIGUSR2, SIGHUP]
+        .into_iter()
+        .collect()
 }

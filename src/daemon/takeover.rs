@@ -63,17 +63,15 @@ pub(super) async fn follow_tie_breaker(
             }
         } else {
             let marker = data_dir.join(MARKER);
-            match spawn_blocking(move || write_atomically(&marker, b"", 0o600))
-                .await
-                .map_err(io::Error::from)
-                .flatten()
-            {
+            let write = spawn_blocking(move || write_atomically(&marker, b"", 0o600));
+            match write.await.map_err(io::Error::from).flatten() {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::error!(%error, "cannot store the decision to take over; retrying")
+                    tracing::error!(%error, "cannot store the decision to take over; retrying");
                 }
             }
         }
+
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -116,17 +114,16 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
         // The peer may have taken over while this machine was off. The log may already have been
         // replaced.
         if let Some(cluster) = &state.cluster {
-            write_record(
-                data_dir,
-                &NodeRecord {
-                    log_origin: cluster.log_origin,
-                    epoch: cluster.epoch,
-                    ..record
-                },
-            )?;
+            let record = NodeRecord {
+                log_origin: cluster.log_origin,
+                epoch: cluster.epoch,
+                ..record
+            };
+            write_record(data_dir, &record)?;
         }
         return power_record::store(data_dir, Some(power)).map(|()| None);
     }
+
     // A log that was lost meanwhile has no tie-breaker, and its successor would serve without a
     // mandate.
     if matches!(evidence, Evidence::TieBreaker) && state.active_tie_breaker().is_none() {
@@ -144,16 +141,17 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
     let continued = state
         .continued(epoch)
         .context("the state names no cluster")?;
+
     store.replace(continued, epoch.first_token, record.id)?;
     write_record(data_dir, &record.in_new_log(epoch))?;
     match evidence {
-        Evidence::PowerOff(power) => power_record::store(
-            data_dir,
-            Some(Record {
+        Evidence::PowerOff(power) => {
+            let cleared = Record {
                 stage: Stage::Cleared,
                 ..power
-            }),
-        )?,
+            };
+            power_record::store(data_dir, Some(cleared))?;
+        }
         Evidence::TieBreaker => remove_marker(data_dir, MARKER)?,
     }
 
@@ -177,12 +175,14 @@ fn takeover_event(
         Evidence::PowerOff(_) => ("peer_fenced", "the fence agent reports as off"),
         Evidence::TieBreaker => ("peer_silent", "was silent while the tie-breaker answered"),
     };
+
     tracing::warn!(
         peer,
         epoch = epoch.counter,
         cause = code,
         "took over from the peer"
     );
+
     let message = format!(
         "took over from {peer}, which {reason} (epoch {})",
         epoch.counter
