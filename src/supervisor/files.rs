@@ -23,17 +23,23 @@ impl Drop for SocketFile {
 }
 
 pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)> {
-    socket.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(directory) = socket.parent() {
+        fs::create_dir_all(directory)?;
+    }
+
     // An existing socket is stale: a running daemon would have kept this node from binding the mesh
     // port.
     fs::remove_file(socket).ok();
-    let (listener, file) = (UnixListener::bind(socket)?, SocketFile(socket.to_owned()));
+    let listener = UnixListener::bind(socket)?;
+    let file = SocketFile(socket.to_owned());
+
     let mode = if assign_to_readers(socket) {
         0o660
     } else {
         0o600
     };
     fs::set_permissions(socket, Permissions::from_mode(mode))?;
+
     Ok((listener, file))
 }
 
@@ -42,10 +48,13 @@ fn assign_to_readers(socket: &Path) -> bool {
     let Ok(Some(group)) = Group::from_name(READER_GROUP) else {
         return false;
     };
-    let result = chown(socket, None, Some(group.gid.as_raw()));
-    result
-        .inspect_err(|error| tracing::info!(group = READER_GROUP, %error, "no group access to the admin socket"))
-        .is_ok()
+
+    if let Err(error) = chown(socket, None, Some(group.gid.as_raw())) {
+        tracing::info!(group = READER_GROUP, %error, "no group access to the admin socket");
+        return false;
+    }
+
+    true
 }
 
 /// Returns the file behind a director's `node.cluster` if it may be replaced. A symbolic link stays
@@ -54,32 +63,33 @@ fn assign_to_readers(socket: &Path) -> bool {
 /// The file's own write permission counts even for root, so that an operator can refuse replicated
 /// configuration.
 pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
-    let file = config
-        .cluster_file
-        .as_ref()
-        .filter(|_| config.node.role == Role::Director);
-    let target = fs::canonicalize(&file.ok_or(ErrorKind::NotFound)?.path)?;
-    accessat(
-        CWD,
-        target.parent().unwrap_or(&target),
-        Access::WRITE_OK,
-        AtFlags::EACCESS,
-    )?;
+    if config.node.role != Role::Director {
+        return Err(ErrorKind::NotFound.into());
+    }
+
+    let file = config.cluster_file.as_ref().ok_or(ErrorKind::NotFound)?;
+    let target = fs::canonicalize(&file.path)?;
+
+    let directory = target.parent().unwrap_or(&target);
+    accessat(CWD, directory, Access::WRITE_OK, AtFlags::EACCESS)?;
     if target.metadata()?.permissions().readonly() {
         return Err(io::Error::other("the file is read-only"));
     }
+
     Ok(target)
 }
 
 pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io::Result<()> {
     let target = find_writable_cluster_file(config)?;
     let metadata = target.metadata()?;
+
     if keeps_copy {
         let digest = digest_of(&String::from_utf8_lossy(&fs::read(&target)?));
         let copy = target.with_added_extension(format!("replaced-{}", digest.abbreviated()));
         fs::copy(&target, &copy)?;
         tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
     }
+
     write_atomically(&target, text.as_bytes(), metadata.mode() & 0o777)?;
     // The file is complete even if its owner cannot be restored.
     chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
@@ -91,16 +101,22 @@ pub fn warn_of_exposed_config(node_file: &Path, config: &Config) {
     let Ok(data_dir) = config.node.data_dir.canonicalize() else {
         return;
     };
+
     let files = config
         .cluster_file
         .iter()
         .map(|file| file.path.as_path())
         .chain([node_file]);
-    for file in files.filter(|file| {
-        file.canonicalize()
+    for file in files {
+        if file
+            .canonicalize()
             .is_ok_and(|file| file.starts_with(&data_dir))
-    }) {
-        tracing::warn!(file = %file.display(), "the unprivileged daemon can change this file; move it out of data_dir");
+        {
+            tracing::warn!(
+                file = %file.display(),
+                "the unprivileged daemon can change this file; move it out of data_dir"
+            );
+        }
     }
 }
 
@@ -123,9 +139,11 @@ fn initialize_file(path: &Path, init: FileInit) {
         .create(true)
         .truncate(true)
         .create_new(!init.overwrite);
-    if let Err(error) = options
+
+    let result = options
         .open(path)
-        .and_then(|mut file| writeln!(file, "{}", init.initial_value))
+        .and_then(|mut file| writeln!(file, "{}", init.initial_value));
+    if let Err(error) = result
         && error.kind() != ErrorKind::AlreadyExists
     {
         tracing::error!(path = %path.display(), %error, "cannot initialize a tracked file");

@@ -36,12 +36,13 @@ impl Inbox {
 
     /// Reads from `stream` until the daemon closes it.
     pub async fn follow(&self, stream: UnixStream) -> io::Result<()> {
-        lock(&self.source).reader = Some(ReportReader::new(
-            stream.as_fd().try_clone_to_owned()?.into(),
-        ));
+        let socket = stream.as_fd().try_clone_to_owned()?;
+        lock(&self.source).reader = Some(ReportReader::new(socket.into()));
+
         stream
             .async_io(Interest::READABLE, || {
-                if self.read() {
+                let is_open = self.read();
+                if is_open {
                     Err(ErrorKind::WouldBlock.into())
                 } else {
                     Ok(())
@@ -52,13 +53,11 @@ impl Inbox {
 
     /// Reads everything that the lease thread has sent up to now. Returns whether more can follow.
     pub fn read(&self) -> bool {
-        let Source {
-            reader: Some(reader),
-            unread,
-        } = &mut *lock(&self.source)
-        else {
+        let Source { reader, unread } = &mut *lock(&self.source);
+        let Some(reader) = reader else {
             return false;
         };
+
         reader.read(|report| {
             if let Report::Lease(event) = &report {
                 self.leases.send(event.clone()).ok();

@@ -14,6 +14,7 @@ use crate::failover::{self, FailoverError, fault_injection};
 use crate::kernel::thread::lock;
 use crate::kernel::{memory, netns};
 use crate::lvs::IpvsMode;
+use crate::model::event::Event;
 use crate::notify::open_fifos;
 use crate::privsep::Listener;
 use anyhow::{Context, Result};
@@ -38,36 +39,42 @@ const TRANSIENT_FAILURE: u8 = 1;
 /// Runs the daemon until it is stopped or fails permanently, and returns its exit code.
 pub fn run(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode, DaemonError> {
     let result = run_process(node_file, ipvs).map_err(DaemonError::from);
-    // The error is also printed to stderr.
-    result.inspect_err(|error| drop(systemd::report_failure(&error.to_string())))
+    if let Err(error) = &result {
+        // The error is also printed to stderr.
+        systemd::report_failure(&error.to_string()).ok();
+    }
+    result
 }
 
 fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     memory::configure_allocator(memory::Arenas::Shared);
     let _log = logging::init();
+
     let loaded = LoadedConfig::load(ConfigSnapshot::new(node_file, None))?;
     // Only the log thread exists yet, and it uses no network.
     netns::enter(loaded.config.net_namespace.as_deref())?;
     files::warn_of_exposed_config(node_file, &loaded.config);
+
     let signals = Signals::install()?;
     let monitor = Monitor::new(LeaseInstant::now(), is_restarted_in_place());
     let state = Arc::new(State::new(node_file, loaded, monitor));
+
     // The daemon is killed when the thread that started it exits, so this must be the main thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(async {
         tokio::spawn(systemd::feed_watchdog());
         let predecessor = Arc::new(Predecessor::find());
-        Supervisor {
+        let supervisor = Supervisor {
             state,
             ipvs,
             signals,
             predecessor,
             daemon: None,
             last_exit: None,
-        }
-        .run()
-        .await
+        };
+        supervisor.run().await
     });
+
     runtime.shutdown_background();
     Ok(code)
 }
@@ -88,6 +95,12 @@ struct Daemon {
     server_task: JoinHandle<()>,
 }
 
+impl Daemon {
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.process.id()?.try_into().ok()?)
+    }
+}
+
 enum DaemonEvent {
     Exited(io::Result<ExitStatus>),
     RestartRequested,
@@ -99,6 +112,7 @@ impl Supervisor {
             self.state.process_reports();
             let now = LeaseInstant::now();
             let action = lock(&self.state.monitor).poll(now);
+
             match action {
                 None => self.wait(now).await,
                 Some(Action::Start { rereads_config }) => self.start_daemon(rereads_config).await,
@@ -108,26 +122,13 @@ impl Supervisor {
                     self.state.inbox.disconnect();
                 }
                 Some(Action::CleanUp) => self.clean_up().await,
-                Some(Action::Demote(events)) => {
-                    tracing::warn!(
-                        subjects = events.len(),
-                        "the previous daemon's lease has ended; notifying BACKUP"
-                    );
-                    self.clean_up().await;
-                    if let Err(error) = self.state.start_notifier().await {
-                        tracing::error!(%error, "cannot start the notification thread");
-                    }
-                    events
-                        .into_iter()
-                        .for_each(|event| self.state.notify(event));
-                }
+                Some(Action::Demote(events)) => self.demote(events).await,
                 Some(Action::Exit) => {
                     self.state.finish_notifier(true).await;
-                    return self
-                        .last_exit
-                        .filter(|code| *code != RESTART_EXIT_CODE)
-                        .unwrap_or_default()
-                        .into();
+                    return match self.last_exit {
+                        None | Some(RESTART_EXIT_CODE) => ExitCode::SUCCESS,
+                        Some(code) => code.into(),
+                    };
                 }
             }
         }
@@ -136,8 +137,9 @@ impl Supervisor {
     /// Handles one signal or event, or returns when the monitor is due.
     async fn wait(&mut self, now: LeaseInstant) {
         let timeout = lock(&self.state.monitor).timeout(now);
-        let (Signals { exit, hangup, dump }, has_daemon) =
-            (&mut self.signals, self.daemon.is_some());
+        let has_daemon = self.daemon.is_some();
+        let Signals { exit, hangup, dump } = &mut self.signals;
+
         tokio::select! {
             () = exit.stop.recv() => {
                 lock(&self.state.monitor).on_stop_request();
@@ -156,10 +158,25 @@ impl Supervisor {
         }
     }
 
+    async fn demote(&self, events: Vec<Event>) {
+        tracing::warn!(
+            subjects = events.len(),
+            "the previous daemon's lease has ended; notifying BACKUP"
+        );
+        self.clean_up().await;
+
+        if let Err(error) = self.state.start_notifier().await {
+            tracing::error!(%error, "cannot start the notification thread");
+        }
+        for event in events {
+            self.state.notify(event);
+        }
+    }
+
     async fn clean_up(&self) {
         match failover::remove_claims(&self.state.config()).await {
             Ok(()) => {
-                tracing::warn!("removed the addresses, routes and rules of the previous daemon")
+                tracing::warn!("removed the addresses, routes and rules of the previous daemon");
             }
             // A daemon that has the lock removes them itself. If it exits instead, this is
             // repeated.
@@ -172,32 +189,38 @@ impl Supervisor {
         if rereads_config {
             self.reread_config().await;
         }
+
         match self.spawn_daemon() {
             Ok(daemon) => self.daemon = Some(daemon),
             Err(error) => {
-                self.on_exit(Err(io::Error::other(format!("{error:#}"))))
-                    .await
+                let error = io::Error::other(format!("{error:#}"));
+                self.on_exit(Err(error)).await;
             }
         }
     }
 
     fn spawn_daemon(&self) -> Result<Daemon> {
         let (listener, input) = Listener::new().context("cannot create a socket")?;
+
         // This is the running binary even if an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
         command
             .arg0(upgrade::binary())
             .args(["daemon", "--config"])
             .arg(&self.state.node_file);
-        command.args(matches!(self.ipvs, IpvsMode::Disabled).then_some("--no-ipvs"));
+        if self.ipvs == IpvsMode::Disabled {
+            command.arg("--no-ipvs");
+        }
         command.stdin(input).env_remove("NOTIFY_SOCKET");
         match self.last_exit {
             None => &mut command,
             Some(RESTART_EXIT_CODE) => command.env(RESTARTED_VARIABLE, ""),
             Some(_) => command.env_remove(RESTARTED_VARIABLE),
         };
+
         let process =
             with_signals_blocked(|| command.spawn()).context("cannot execute /proc/self/exe")?;
+
         let server = Arc::new(Server {
             state: self.state.clone(),
             daemon_id: process.id().unwrap_or_default(),
@@ -213,24 +236,23 @@ impl Supervisor {
 
     /// Lets the operator correct a configuration with which the daemon fails.
     async fn reread_config(&self) {
-        let (snapshot, running) = (
-            ConfigSnapshot::new(&self.state.node_file, None),
-            self.state.config(),
-        );
+        let snapshot = ConfigSnapshot::new(&self.state.node_file, None);
+        let running = self.state.config();
         let load = move || {
             let loaded = LoadedConfig::load(snapshot).ok()?;
             let change = disruptive_change(&running, &loaded.config);
-            let is_usable = !matches!(
-                change,
-                Some(DisruptiveChange::Rejoin(_) | DisruptiveChange::Stop(_))
-            );
-            let fifos = is_usable.then(|| open_fifos(&loaded.config).ok())??;
+            if let Some(DisruptiveChange::Rejoin(_) | DisruptiveChange::Stop(_)) = change {
+                return None;
+            }
+
+            let fifos = open_fifos(&loaded.config).ok()?;
             Some((loaded, fifos))
         };
+
         match spawn_blocking(load).await {
             Ok(Some((loaded, fifos))) => self.state.activate(loaded, fifos).await,
             Ok(None) | Err(_) => {
-                tracing::warn!("cannot apply the configuration files; keeping the one in effect")
+                tracing::warn!("cannot apply the configuration files; keeping the one in effect");
             }
         }
     }
@@ -240,12 +262,14 @@ impl Supervisor {
         self.predecessor.end(&self.state).await;
         self.state.inbox.disconnect();
         self.state.process_reports();
+
         if let Some(Daemon { server_task, .. }) = daemon {
             server_task.abort();
             server_task.await.ok();
             // The cancelled requests remove the admin socket and kill their scripts.
             tokio::task::yield_now().await;
         }
+
         let code = status
             .as_ref()
             .ok()
@@ -265,16 +289,17 @@ impl Supervisor {
             (Ok(_), Some(RESTART_EXIT_CODE)) => Ending::Interrupted,
             (Ok(_), Some(_)) => Ending::Final,
         };
+
         self.last_exit = Some(code.unwrap_or(TRANSIENT_FAILURE));
         lock(&self.state.monitor).on_exit(LeaseInstant::now(), ending);
     }
 
     fn signal_daemon(&self, signal: Signal) {
-        let id = self
-            .daemon
-            .as_ref()
-            .and_then(|daemon| Pid::from_raw(daemon.process.id()?.try_into().ok()?));
-        if let Some(Err(error)) = id.map(|id| kill_process(id, signal)) {
+        let Some(id) = self.daemon.as_ref().and_then(Daemon::pid) else {
+            return;
+        };
+
+        if let Err(error) = kill_process(id, signal) {
             tracing::error!(%error, "cannot signal the daemon");
         }
     }
@@ -285,31 +310,33 @@ impl Supervisor {
         let Some(daemon_id) = self.daemon.as_ref().map(|daemon| daemon.server.daemon_id) else {
             return;
         };
+
         let error = with_signals_blocked(|| {
             // The daemon no longer handles a stop request, so it is left pending for the next
             // supervisor.
-            if self.signals.exit.stop.recv().now_or_never().is_some()
-                || lock(&self.state.monitor).is_stop_requested()
-            {
+            let has_stop_signal = self.signals.exit.stop.recv().now_or_never().is_some();
+            if has_stop_signal || lock(&self.state.monitor).is_stop_requested() {
                 nix::sys::signal::raise(nix::sys::signal::SIGTERM).ok();
             }
             upgrade::exec(daemon_id)
         });
-        tracing::error!(%error, "cannot execute the binary on disk; restarting the running version");
+
+        tracing::error!(
+            %error,
+            "cannot execute the binary on disk; restarting the running version"
+        );
         self.signal_daemon(Signal::KILL);
     }
 }
 
 /// Cancel safe. Never returns without a daemon.
 async fn wait_for_daemon(daemon: Option<&mut Daemon>) -> DaemonEvent {
-    let Some(Daemon {
-        process, server, ..
-    }) = daemon
-    else {
+    let Some(daemon) = daemon else {
         return pending().await;
     };
+
     tokio::select! {
-        status = process.wait() => DaemonEvent::Exited(status),
-        () = server.restart_requested.notified() => DaemonEvent::RestartRequested,
+        status = daemon.process.wait() => DaemonEvent::Exited(status),
+        () = daemon.server.restart_requested.notified() => DaemonEvent::RestartRequested,
     }
 }

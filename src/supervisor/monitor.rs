@@ -114,7 +114,8 @@ impl Monitor {
     pub fn adopt(&mut self, masters: impl IntoIterator<Item = Event>, lease_end: LeaseInstant) {
         for event in masters {
             self.orphans.insert(event.subject.clone(), event);
-            (self.orphans_end, self.needs_cleanup) = (lease_end, true);
+            self.orphans_end = lease_end;
+            self.needs_cleanup = true;
         }
     }
 
@@ -144,13 +145,16 @@ impl Monitor {
         if !event.kind.is_transition() {
             return true;
         }
+
         self.orphans.remove(&event.subject);
         if event.kind == EventKind::Master {
             self.masters.insert(event.subject.clone(), event.clone());
         } else {
             self.masters.remove(&event.subject);
         }
-        !(self.demoted.remove(&event.subject) && event.kind == EventKind::Backup)
+
+        let was_demoted = self.demoted.remove(&event.subject);
+        !(was_demoted && event.kind == EventKind::Backup)
     }
 
     pub fn on_ready(&mut self) {
@@ -185,6 +189,7 @@ impl Monitor {
             Phase::Killed { started } => (started, true),
             Phase::Waiting { .. } | Phase::Exiting => return,
         };
+
         self.orphan_masters();
         if self.is_stop_requested
             || ending == Ending::Final
@@ -193,6 +198,7 @@ impl Monitor {
             self.phase = Phase::Exiting;
             return;
         }
+
         if now.since(started) >= STABLE_RUN_TIME {
             self.restart_delay = Duration::ZERO;
         }
@@ -207,38 +213,26 @@ impl Monitor {
     /// Returns the next action. Call it until it returns `None`, and again after an input or
     /// [`Self::timeout`].
     pub fn poll(&mut self, now: LeaseInstant) -> Option<Action> {
-        if now.since(std::mem::replace(&mut self.last_poll, now)) > MAX_POLL_GAP
-            && let Phase::Running {
-                started,
-                runtime_heard,
-                lease_thread_heard,
-            } = &mut self.phase
-        {
-            runtime_heard
-                .iter_mut()
-                .chain(lease_thread_heard)
-                .chain([started])
-                .for_each(|heard| *heard = now);
+        if now.since(self.last_poll) > MAX_POLL_GAP {
+            self.restart_timeouts(now);
         }
+        self.last_poll = now;
+
         // If the supervisor exits, no daemon will resume the lease.
         let has_lease_ended = now.reached(self.orphans_end) || matches!(self.phase, Phase::Exiting);
         let has_daemon = matches!(self.phase, Phase::Running { .. } | Phase::Killed { .. });
         if has_lease_ended && !self.orphans.is_empty() {
-            let events = take(&mut self.orphans).into_values().map(|event| Event {
-                kind: EventKind::Backup,
-                ..event
-            });
-            let events = Vec::from_iter(events);
-            self.demoted
-                .extend(events.iter().map(|event| event.subject.clone()));
+            let events = self.demote_orphans();
             self.needs_cleanup &= has_daemon;
             return Some(Action::Demote(events));
         }
+
         let is_cleanup_due = has_lease_ended && self.needs_cleanup;
         if is_cleanup_due && !has_daemon {
             self.needs_cleanup = false;
             return Some(Action::CleanUp);
         }
+
         match self.phase {
             Phase::Waiting {
                 until,
@@ -251,28 +245,8 @@ impl Monitor {
                 };
                 Some(Action::Start { rereads_config })
             }
-            Phase::Running {
-                started,
-                runtime_heard,
-                lease_thread_heard,
-            } => {
-                let is_overdue = !self.masters.is_empty() && now.reached(self.lease_end);
-                let lease_thread_timeout = if is_overdue {
-                    HOLDER_TIMEOUT
-                } else {
-                    HANG_TIMEOUT
-                };
-                let threads = match (lease_thread_heard, runtime_heard) {
-                    (Some(heard), _) if now.since(heard) >= lease_thread_timeout => {
-                        "the lease thread"
-                    }
-                    (_, Some(heard)) if now.since(heard) >= HANG_TIMEOUT => "the worker threads",
-                    (None, _) if is_cleanup_due && now.since(started) >= HANG_TIMEOUT => {
-                        "the main thread"
-                    }
-                    (_, None) if now.since(started) >= START_TIMEOUT => "the main thread",
-                    _ => return None,
-                };
+            Phase::Running { started, .. } => {
+                let threads = self.find_hung_threads(now, is_cleanup_due)?;
                 self.phase = Phase::Killed { started };
                 // The process may be stuck in the kernel, so the notifications do not wait for its
                 // exit.
@@ -282,6 +256,65 @@ impl Monitor {
             Phase::Exiting => Some(Action::Exit),
             Phase::Waiting { .. } | Phase::Killed { .. } => None,
         }
+    }
+
+    /// Keeps a pause of the supervisor from counting against the daemon.
+    fn restart_timeouts(&mut self, now: LeaseInstant) {
+        let Phase::Running {
+            started,
+            runtime_heard,
+            lease_thread_heard,
+        } = &mut self.phase
+        else {
+            return;
+        };
+
+        *started = now;
+        if let Some(heard) = runtime_heard {
+            *heard = now;
+        }
+        if let Some(heard) = lease_thread_heard {
+            *heard = now;
+        }
+    }
+
+    /// Returns a BACKUP event for each orphan.
+    fn demote_orphans(&mut self) -> Vec<Event> {
+        let mut events = Vec::new();
+        for mut event in take(&mut self.orphans).into_values() {
+            event.kind = EventKind::Backup;
+            self.demoted.insert(event.subject.clone());
+            events.push(event);
+        }
+        events
+    }
+
+    /// Names the threads of a running daemon whose heartbeat has timed out.
+    fn find_hung_threads(&self, now: LeaseInstant, is_cleanup_due: bool) -> Option<&'static str> {
+        let Phase::Running {
+            started,
+            runtime_heard,
+            lease_thread_heard,
+        } = self.phase
+        else {
+            return None;
+        };
+
+        let is_overdue = !self.masters.is_empty() && now.reached(self.lease_end);
+        let lease_thread_timeout = if is_overdue {
+            HOLDER_TIMEOUT
+        } else {
+            HANG_TIMEOUT
+        };
+
+        let threads = match (lease_thread_heard, runtime_heard) {
+            (Some(heard), _) if now.since(heard) >= lease_thread_timeout => "the lease thread",
+            (_, Some(heard)) if now.since(heard) >= HANG_TIMEOUT => "the worker threads",
+            (None, _) if is_cleanup_due && now.since(started) >= HANG_TIMEOUT => "the main thread",
+            (_, None) if now.since(started) >= START_TIMEOUT => "the main thread",
+            _ => return None,
+        };
+        Some(threads)
     }
 
     /// The longest time until the next call of [`Self::poll`].
@@ -297,6 +330,7 @@ impl Monitor {
         let pending = deadlines
             .map(|deadline| now.until(deadline))
             .filter(|remaining| !remaining.is_zero());
+
         // Normally the next heartbeat comes first.
         pending.fold(HEARTBEAT_INTERVAL * 5 / 4, Ord::min)
     }

@@ -1,7 +1,7 @@
 //! Limits the daemon to the scripts and files that its configuration names.
 
 use crate::api::host_check::FIREWALL_FILES;
-use crate::config::{Config, Probe, ScriptCommand, TrackTarget};
+use crate::config::{Config, Probe, ScriptCommand, ServiceConfig, TrackTarget};
 use hamesh_raft::command::Role;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,61 +16,64 @@ pub struct Policy {
 impl Policy {
     pub fn new(config: &Config) -> Self {
         let mut policy = Self::default();
-        policy
-            .files
-            .extend(config.cluster_file.iter().map(|file| file.path.clone()));
+        if let Some(file) = &config.cluster_file {
+            policy.files.insert(file.path.clone());
+        }
         if config.node.role == Role::Witness {
             return policy;
         }
-        policy
-            .commands
-            .extend(config.scripts.values().map(|script| script.command.clone()));
-        let fence_agent = config
-            .power_fencing
-            .iter()
-            .flat_map(|fencing| [&fencing.off, &fencing.status]);
-        policy
-            .commands
-            .extend(fence_agent.map(|script| script.command.clone()));
-        let lifecycle = config.notify.startup.iter().chain(&config.notify.shutdown);
-        policy
-            .commands
-            .extend(lifecycle.map(|script| script.command.clone()));
+
+        policy.permit_node_scripts(config);
         for service in config.services.values() {
-            policy.commands.extend(
-                service
-                    .quorum_up
-                    .iter()
-                    .chain(&service.quorum_down)
-                    .cloned(),
-            );
-            for server in &service.servers {
-                policy.commands.extend(server.notify_scripts().cloned());
-                server
-                    .checks
-                    .iter()
-                    .for_each(|check| policy.permit_probe(&check.probe));
+            policy.permit_service(service);
+        }
+        policy.permit_node_files(config);
+        policy
+    }
+
+    fn permit_node_scripts(&mut self, config: &Config) {
+        for script in config.scripts.values() {
+            self.commands.insert(script.command.clone());
+        }
+
+        if let Some(fencing) = &config.power_fencing {
+            self.commands.insert(fencing.off.command.clone());
+            self.commands.insert(fencing.status.command.clone());
+        }
+
+        for script in config.notify.startup.iter().chain(&config.notify.shutdown) {
+            self.commands.insert(script.command.clone());
+        }
+    }
+
+    fn permit_node_files(&mut self, config: &Config) {
+        for instance in config.instances.values() {
+            for track in &instance.track {
+                if let TrackTarget::File(path) = &track.target {
+                    self.files.insert(path.clone());
+                }
             }
         }
-        for track in config
-            .instances
-            .values()
-            .flat_map(|instance| &instance.track)
+
+        if let Some(mail) = &config.notify.mail
+            && let Some(login) = &mail.login
         {
-            if let TrackTarget::File(path) = &track.target {
-                policy.files.insert(path.clone());
+            self.files.insert(login.password_file.clone());
+        }
+
+        self.files.extend(FIREWALL_FILES.map(PathBuf::from));
+    }
+
+    fn permit_service(&mut self, service: &ServiceConfig) {
+        let quorum_scripts = service.quorum_up.iter().chain(&service.quorum_down);
+        self.commands.extend(quorum_scripts.cloned());
+
+        for server in &service.servers {
+            self.commands.extend(server.notify_scripts().cloned());
+            for check in server.checks.iter() {
+                self.permit_probe(&check.probe);
             }
         }
-        let login = config
-            .notify
-            .mail
-            .as_ref()
-            .and_then(|mail| mail.login.as_ref());
-        policy
-            .files
-            .extend(login.map(|login| login.password_file.clone()));
-        policy.files.extend(FIREWALL_FILES.map(PathBuf::from));
-        policy
     }
 
     fn permit_probe(&mut self, probe: &Probe) {

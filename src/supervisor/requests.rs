@@ -8,7 +8,7 @@ use crate::kernel::process::{Job, Output};
 use crate::kernel::realtime::{self, LEASE_THREAD_PRIORITY};
 use crate::kernel::thread::lock;
 use crate::kernel::{memory, process};
-use crate::notify::{Notice, open_fifos};
+use crate::notify::{Notice, ServiceChange, open_fifos};
 use crate::privsep::{Connection, Listener, ReloadStep, Request, Startup};
 use crate::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use futures_util::future::join_all;
@@ -39,7 +39,9 @@ impl Server {
         loop {
             tokio::select! {
                 accepted = listener.accept(), if is_open => match accepted {
-                    Ok(connection) => drop(handlers.spawn(self.clone().serve(connection))),
+                    Ok(connection) => {
+                        handlers.spawn(self.clone().serve(connection));
+                    }
                     Err(error) if error.raw_os_error() == Some(libc::EMFILE) => {
                         tracing::error!(%error, "request of the daemon dropped");
                     }
@@ -85,64 +87,43 @@ impl Server {
             },
             Request::Ready => {
                 lock(&state.monitor).on_ready();
-                connection
-                    .reply(blocking(systemd::report_ready).await)
-                    .await
+                let result = blocking(systemd::report_ready).await;
+                connection.reply(result).await
             }
             Request::Stopping => {
-                connection
-                    .reply(blocking(systemd::report_stopping).await)
-                    .await
+                let result = blocking(systemd::report_stopping).await;
+                connection.reply(result).await
             }
             Request::Failed(error) => {
-                connection
-                    .reply(blocking(move || systemd::report_failure(&error)).await)
-                    .await
+                let result = blocking(move || systemd::report_failure(&error)).await;
+                connection.reply(result).await
             }
             Request::LoadConfig { cluster_text } => {
                 release_memory_after(self.serve_reload(connection, cluster_text)).await
             }
             Request::FindEditedFile => {
-                let (snapshot, config) = (state.loaded().snapshot.clone(), state.config());
+                let snapshot = state.loaded().snapshot.clone();
+                let config = state.config();
                 let find = move || {
-                    Ok(snapshot
-                        .find_edited_file(config.cluster_file.as_ref().map(|file| &*file.path)))
+                    let cluster_file = config.cluster_file.as_ref().map(|file| &*file.path);
+                    Ok(snapshot.find_edited_file(cluster_file))
                 };
                 connection.reply(blocking(find).await).await
             }
             Request::CheckClusterFile => {
                 let config = state.config();
-                connection
-                    .reply(
-                        blocking(move || files::find_writable_cluster_file(&config).map(drop))
-                            .await,
-                    )
-                    .await
+                let check = move || files::find_writable_cluster_file(&config).map(drop);
+                connection.reply(blocking(check).await).await
             }
             Request::WriteClusterFile { text, keeps_copy } => {
                 let config = state.config();
-                connection
-                    .reply(
-                        blocking(move || files::replace_cluster_file(&config, &text, keeps_copy))
-                            .await,
-                    )
-                    .await
+                let write = move || files::replace_cluster_file(&config, &text, keeps_copy);
+                connection.reply(blocking(write).await).await
             }
-            Request::Run(job) => {
-                if let Err(error) = state.permits(|policy| policy.permits_command(&job.command)) {
-                    tracing::error!(command = %job.command, "the daemon requested a script that is not configured");
-                    return connection.reply::<()>(Err(error)).await;
-                }
-                tokio::select! {
-                    biased;
-                    () = connection.closed() => Ok(()),
-                    completion = process::run(&job) => connection.reply(Ok(completion)).await,
-                }
-            }
+            Request::Run(job) => self.serve_script(connection, &job).await,
             Request::CommandLines(name) => {
-                connection
-                    .reply(blocking(move || process::list_command_lines(&name)).await)
-                    .await
+                let result = blocking(move || process::list_command_lines(&name)).await;
+                connection.reply(result).await
             }
             Request::OpenFile(path) => {
                 let permitted = state.permits(|policy| policy.permits_file(&path));
@@ -152,36 +133,21 @@ impl Server {
             Request::OpenWatchdog => {
                 let config = state.config();
                 let open = move || {
-                    File::options()
-                        .write(true)
-                        .open(config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?)
+                    let path = config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?;
+                    File::options().write(true).open(path)
                 };
-                connection
-                    .reply_with_descriptor(blocking(open).await.map(Into::into))
-                    .await
+                let file = blocking(open).await;
+                connection.reply_with_descriptor(file.map(Into::into)).await
             }
-            Request::BindAdminSocket => {
-                let path = state.config().admin.socket.clone();
-                match blocking(move || files::bind_admin_socket(&path)).await {
-                    Ok((listener, _file)) => {
-                        connection
-                            .reply_with_descriptor(Ok(listener.into()))
-                            .await?;
-                        connection.closed().await;
-                        Ok(())
-                    }
-                    Err(error) => connection.reply::<()>(Err(error)).await,
-                }
-            }
+            Request::BindAdminSocket => self.serve_admin_socket(connection).await,
             Request::Realtime { thread, priority } => {
+                // The thread must belong to the daemon.
                 let task = Path::new("/proc")
                     .join(format!("{}/task/{thread}", self.daemon_id))
                     .metadata();
-                connection
-                    .reply(task.and_then(|_| {
-                        realtime::schedule(thread, priority.min(LEASE_THREAD_PRIORITY))
-                    }))
-                    .await
+                let priority = priority.min(LEASE_THREAD_PRIORITY);
+                let result = task.and_then(|_| realtime::schedule(thread, priority));
+                connection.reply(result).await
             }
             Request::CheckUpgrade(level) => {
                 connection.reply(upgrade::check(state, level).await).await
@@ -194,6 +160,40 @@ impl Server {
         }
     }
 
+    async fn serve_script(&self, mut connection: Connection, job: &Job) -> io::Result<()> {
+        if let Err(error) = self
+            .state
+            .permits(|policy| policy.permits_command(&job.command))
+        {
+            tracing::error!(
+                command = %job.command,
+                "the daemon requested a script that is not configured"
+            );
+            return connection.reply::<()>(Err(error)).await;
+        }
+
+        tokio::select! {
+            biased;
+            () = connection.closed() => Ok(()),
+            completion = process::run(job) => connection.reply(Ok(completion)).await,
+        }
+    }
+
+    /// The socket is removed when the daemon closes `connection`.
+    async fn serve_admin_socket(&self, mut connection: Connection) -> io::Result<()> {
+        let path = self.state.config().admin.socket.clone();
+        let (listener, _file) = match blocking(move || files::bind_admin_socket(&path)).await {
+            Ok(bound) => bound,
+            Err(error) => return connection.reply::<()>(Err(error)).await,
+        };
+
+        connection
+            .reply_with_descriptor(Ok(listener.into()))
+            .await?;
+        connection.closed().await;
+        Ok(())
+    }
+
     async fn serve_notices(&self, mut connection: Connection) -> io::Result<()> {
         let state = &self.state;
         // The files keep their values across a crash of the daemon.
@@ -202,27 +202,33 @@ impl Server {
             spawn_blocking(move || files::initialize_tracked_files(&config, None)).await?;
         }
         connection.reply(state.start_notifier().await).await?;
+
         loop {
             match connection.receive().await? {
                 Notice::Event(event) => state.notify(event),
-                Notice::Service(mut change) => {
-                    let is_refused = |script: &mut _| {
-                        state
-                            .permits(|policy| policy.permits_command(script))
-                            .is_err()
-                    };
-                    if let Some(command) = change.script.take_if(is_refused) {
-                        tracing::error!(%command, "the daemon requested a script that is not configured");
-                    }
-                    if let Some(notifier) = state.notifier() {
-                        notifier.send_service_change(change).await;
-                    }
-                }
+                Notice::Service(change) => self.notify_service_change(change).await,
                 Notice::Finish { is_stopped } => {
                     state.finish_notifier(is_stopped).await;
                     return connection.reply(Ok(())).await;
                 }
             }
+        }
+    }
+
+    /// A script that is not configured is left out, and the rest of the notification is sent.
+    async fn notify_service_change(&self, mut change: ServiceChange) {
+        if let Some(command) = &change.script
+            && self
+                .state
+                .permits(|policy| policy.permits_command(command))
+                .is_err()
+        {
+            tracing::error!(%command, "the daemon requested a script that is not configured");
+            change.script = None;
+        }
+
+        if let Some(notifier) = self.state.notifier() {
+            notifier.send_service_change(change).await;
         }
     }
 
@@ -234,10 +240,9 @@ impl Server {
         let running = self.state.config();
         let is_new_text =
             cluster_text.is_some() && cluster_text.as_deref() != running.cluster_text();
-        let (snapshot, current) = (
-            ConfigSnapshot::new(&self.state.node_file, cluster_text),
-            running.clone(),
-        );
+        let snapshot = ConfigSnapshot::new(&self.state.node_file, cluster_text);
+
+        let current = running.clone();
         let source = snapshot.clone();
         let load = move || {
             // A text can name any script or file, so it needs the same permission as replacing the
@@ -247,14 +252,27 @@ impl Server {
             }
             Ok(LoadedConfig::load(source).ok())
         };
-        // The daemon finds any errors in the snapshot again, and reports them.
         let loaded = match blocking(load).await {
-            Ok(loaded) => connection.reply(Ok(snapshot)).await.map(|()| loaded)?,
+            Ok(loaded) => loaded,
             Err(error) => return connection.reply::<()>(Err(error)).await,
         };
-        let (loaded, mut fifos) = (loaded.ok_or(ErrorKind::InvalidInput)?, Vec::new());
+
+        // The daemon finds any errors in the snapshot again, and reports them.
+        connection.reply(Ok(snapshot)).await?;
+        let loaded = loaded.ok_or(ErrorKind::InvalidInput)?;
+
+        self.serve_reload_steps(connection, running, loaded).await
+    }
+
+    async fn serve_reload_steps(
+        &self,
+        mut connection: Connection,
+        running: Arc<Config>,
+        loaded: LoadedConfig,
+    ) -> io::Result<()> {
+        let mut fifos = Vec::new();
         loop {
-            let (config, running) = (loaded.config.clone(), running.clone());
+            let config = loaded.config.clone();
             let result = match connection.receive().await? {
                 ReloadStep::CheckAdminSocket if config.admin.socket == running.admin.socket => {
                     Ok(())
@@ -263,23 +281,28 @@ impl Server {
                     blocking(move || files::bind_admin_socket(&config.admin.socket).map(drop)).await
                 }
                 ReloadStep::RunTrackScripts(names) => {
-                    connection
-                        .reply(Ok(run_track_scripts(&config, &names).await))
-                        .await?;
+                    let outcomes = run_track_scripts(&config, &names).await;
+                    connection.reply(Ok(outcomes)).await?;
                     continue;
                 }
                 ReloadStep::Prepare => {
-                    blocking(move || open_fifos(&config).map_err(io::Error::other))
-                        .await
-                        .map(|opened| fifos = opened)
+                    let open = move || open_fifos(&config).map_err(io::Error::other);
+                    match blocking(open).await {
+                        Ok(opened) => {
+                            fifos = opened;
+                            Ok(())
+                        }
+                        Err(error) => Err(error),
+                    }
                 }
                 ReloadStep::Commit => {
                     if config.node.role == Role::Director {
                         spawn_blocking(move || {
-                            files::initialize_tracked_files(&config, Some(&running))
+                            files::initialize_tracked_files(&config, Some(&running));
                         })
                         .await?;
                     }
+
                     self.state.activate(loaded, fifos).await;
                     return connection.reply(Ok(())).await;
                 }
@@ -292,9 +315,13 @@ impl Server {
 /// The daemon gains nothing by this: it could also commit `config`, which would permit these
 /// scripts.
 async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
+    if config.node.role != Role::Director {
+        return BTreeMap::new();
+    }
+
     let mut runs = Vec::new();
     for (name, script) in &config.scripts {
-        if config.node.role == Role::Director && names.contains(name) {
+        if names.contains(name) {
             let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
             runs.push(async move {
                 let completion = timeout(REHEARSAL_TIMEOUT, process::run(&job)).await.ok()?;
@@ -302,6 +329,7 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
             });
         }
     }
+
     join_all(runs).await.into_iter().flatten().collect()
 }
 

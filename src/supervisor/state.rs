@@ -40,13 +40,16 @@ impl LoadedConfig {
 
     fn new(snapshot: ConfigSnapshot, mut config: Config) -> Self {
         let policy = Arc::new(Policy::new(&config));
+
         config.services.clear();
         config.warnings.clear();
+
         // A witness starts no script, whatever its daemon reports.
         if config.node.role == Role::Witness {
             config.notify = NotifyConfig::default();
             config.instances.clear();
         }
+
         Self {
             snapshot,
             config: Arc::new(config),
@@ -70,10 +73,11 @@ pub struct State {
 
 impl State {
     pub fn new(node_file: &Path, loaded: LoadedConfig, monitor: Monitor) -> Self {
-        let ((lease_sender, lease_events), (mail_sender, mails)) =
-            (std::sync::mpsc::channel(), mpsc::channel(MAX_QUEUED_MAILS));
+        let (lease_sender, lease_events) = std::sync::mpsc::channel();
+        let (mail_sender, mails) = mpsc::channel(MAX_QUEUED_MAILS);
         let inbox = Arc::new(Inbox::new(lease_sender));
         let source = inbox.clone();
+
         Self {
             node_file: node_file.to_owned(),
             monitor: Mutex::new(monitor),
@@ -103,6 +107,7 @@ impl State {
         if check(&current.policy) || check(previous) {
             return Ok(());
         }
+
         Err(io::Error::other(
             "the supervisor refused, because the configuration in effect does not name it",
         ))
@@ -111,8 +116,11 @@ impl State {
     pub async fn activate(&self, loaded: LoadedConfig, fifos: Vec<Fifo>) {
         // Instances that the reload has removed still run their old notify scripts.
         self.process_reports();
-        let (config, previous) = (loaded.config.clone(), self.loaded().policy.clone());
+
+        let config = loaded.config.clone();
+        let previous = self.loaded().policy.clone();
         *lock(&self.loaded) = (Arc::new(loaded), previous);
+
         if let Some(notifier) = self.notifier() {
             notifier.reload(&config, fifos).await;
         }
@@ -120,14 +128,21 @@ impl State {
 
     /// Passes the lease thread's reports to the monitor and the notification thread.
     pub fn process_reports(&self) {
-        let (reports, now) = (self.inbox.take(), LeaseInstant::now());
+        let reports = self.inbox.take();
+        let now = LeaseInstant::now();
+
         let mut monitor = lock(&self.monitor);
         for report in reports {
             match report {
                 Report::Heartbeat => monitor.on_lease_heartbeat(now),
                 Report::Lease(LeaseEvent::Renewed(lease_end)) => monitor.on_renewal(lease_end),
-                Report::Event(event) if monitor.on_event(&event) => self.notify(event),
-                Report::Lease(_) | Report::Event(_) => {}
+                Report::Lease(_) => {}
+                Report::Event(event) => {
+                    let should_notify = monitor.on_event(&event);
+                    if should_notify {
+                        self.notify(event);
+                    }
+                }
             }
         }
     }
@@ -147,6 +162,7 @@ impl State {
         if self.notifier().is_some() {
             return Ok(());
         }
+
         let state = self.clone();
         let start = move || {
             NotifyHandle::start(
@@ -156,6 +172,7 @@ impl State {
             )
         };
         let notifier = spawn_blocking(start).await??;
+
         lock(&self.notifier).get_or_insert(notifier);
         Ok(())
     }
@@ -167,6 +184,7 @@ impl State {
         if is_stopped {
             lock(&self.monitor).on_released();
         }
+
         let notifier = lock(&self.notifier).take();
         if let Some(notifier) = notifier {
             notifier.finish(is_stopped).await;

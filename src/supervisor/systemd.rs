@@ -21,7 +21,8 @@ pub fn report_stopping() -> io::Result<()> {
 /// Shows the start of `error` in `systemctl status`. A configuration error has its location in the
 /// second line.
 pub fn report_failure(error: &str) -> io::Result<()> {
-    let summary = Vec::from_iter(error.lines().take(2).map(str::trim)).join(" ");
+    let lines: Vec<_> = error.lines().take(2).map(str::trim).collect();
+    let summary = lines.join(" ");
     sd_notify::notify(&[NotifyState::Status(&summary)])
 }
 
@@ -31,11 +32,13 @@ pub async fn feed_watchdog() {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
+
     loop {
-        if let Ok(Err(error)) = spawn_blocking(|| sd_notify::notify(&[NotifyState::Watchdog])).await
-        {
+        let result = spawn_blocking(|| sd_notify::notify(&[NotifyState::Watchdog])).await;
+        if let Ok(Err(error)) = result {
             tracing::error!(%error, "cannot feed the watchdog of systemd");
         }
+
         sleep(timeout / FEEDS_PER_WATCHDOG_TIMEOUT).await;
     }
 }

@@ -34,21 +34,21 @@ const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Fails if the next supervisor would not find the network namespace.
 pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<(String, String)>> {
-    if let Some(name) = state
-        .config()
-        .net_namespace
-        .as_ref()
-        .filter(|name| !netns::is_current(name))
+    if let Some(name) = &state.config().net_namespace
+        && !netns::is_current(name)
     {
         return Err(io::Error::other(format!(
-            "the network namespace `{name}` has been deleted or replaced; use `systemctl restart hamesh`"
+            "the network namespace `{name}` has been deleted or replaced; \
+             use `systemctl restart hamesh`"
         )));
     }
+
     let mut command = tokio::process::Command::new(binary());
     command
         .args(["config", "check"])
         .arg(&state.node_file)
         .env(format_check::VARIABLE, level.to_string());
+
     let output = timeout(CONFIG_CHECK_TIMEOUT, command.kill_on_drop(true).output())
         .await
         .map_err(|_| {
@@ -57,8 +57,12 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<(Stri
             ))
         })?
         .map_err(|error| io::Error::other(format!("cannot run {}: {error}", binary().display())))?;
+    if output.status.success() {
+        return Ok(None);
+    }
+
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Ok((!output.status.success()).then(|| (output.status.to_string(), stderr)))
+    Ok(Some((output.status.to_string(), stderr)))
 }
 
 /// Executes the original command line again. Returns only on failure.
@@ -87,28 +91,24 @@ impl Predecessor {
         let Ok(daemon) = env::var(RESTARTED_VARIABLE) else {
             return Self::default();
         };
-        let tasks = fs::read_dir("/proc/self/task")
-            .into_iter()
-            .flatten()
-            .flatten();
-        let children: String = tasks
-            .filter_map(|task| fs::read_to_string(task.path().join("children")).ok())
-            .collect();
-        let parse = |id: &str| Pid::from_raw(id.parse().ok()?);
+
+        let children = list_children();
         // As PID 1 of a container, this process also adopts unrelated orphans.
-        for script in children
-            .split_whitespace()
-            .filter(|id| *id != daemon && process::id() != 1)
-            .filter_map(parse)
-        {
-            // Each script is the leader of its own process group.
-            kill_process_group(script, Signal::KILL).ok();
-            spawn_blocking(move || waitid(WaitId::Pid(script), WaitIdOptions::EXITED));
+        if process::id() != 1 {
+            let scripts = children
+                .split_whitespace()
+                .filter(|id| *id != daemon)
+                .filter_map(parse_pid);
+            for script in scripts {
+                // Each script is the leader of its own process group.
+                kill_process_group(script, Signal::KILL).ok();
+                spawn_blocking(move || waitid(WaitId::Pid(script), WaitIdOptions::EXITED));
+            }
         }
+
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        Self(Mutex::new(parse(&daemon).filter(|daemon| {
-            waitid(WaitId::Pid(*daemon), options).is_ok()
-        })))
+        let is_child = |id: &Pid| waitid(WaitId::Pid(*id), options).is_ok();
+        Self(Mutex::new(parse_pid(&daemon).filter(is_child)))
     }
 
     /// Kills the old daemon, if there is one, and waits until it has released its sockets and
@@ -117,7 +117,9 @@ impl Predecessor {
         let Some(daemon) = lock(&self.0).take() else {
             return;
         };
+
         kill_process(daemon, Signal::KILL).ok();
+
         let config = state.config();
         if let Ok(Some(record)) = RecordFile::in_directory(&config.admin.runtime_dir()).read() {
             lock(&state.monitor).adopt(
@@ -125,10 +127,27 @@ impl Predecessor {
                 LeaseInstant::now() + record.ttl,
             );
         }
+
         spawn_blocking(move || waitid(WaitId::Pid(daemon), WaitIdOptions::EXITED))
             .await
             .ok();
     }
+}
+
+/// Returns the IDs of the children of all threads, separated by spaces.
+fn list_children() -> String {
+    let Ok(tasks) = fs::read_dir("/proc/self/task") else {
+        return String::new();
+    };
+
+    tasks
+        .flatten()
+        .filter_map(|task| fs::read_to_string(task.path().join("children")).ok())
+        .collect()
+}
+
+fn parse_pid(id: &str) -> Option<Pid> {
+    Pid::from_raw(id.parse().ok()?)
 }
 
 fn master_events(config: &Config, record: &LeaseRecord) -> Vec<Event> {
@@ -140,16 +159,18 @@ fn master_events(config: &Config, record: &LeaseRecord) -> Vec<Event> {
             priority,
             token: Some(token.0),
         };
+
         for name in config.instances_of(group) {
-            let priority = config
-                .instances
-                .get(&name)
-                .and_then(|instance| instance.priority);
-            events.extend(priority.map(|priority| event(Subject::Instance(name), priority)));
+            if let Some(instance) = config.instances.get(&name)
+                && let Some(priority) = instance.priority
+            {
+                events.push(event(Subject::Instance(name), priority));
+            }
         }
         if config.sync_groups.contains_key(group) {
             events.push(event(Subject::SyncGroup(group.clone()), 0));
         }
     }
+
     events
 }
