@@ -41,28 +41,36 @@ impl Backup {
         let read = |path: &Path| {
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
         };
+
         let record = Identity::load(&config.node.data_dir)?.record;
+        let (_, cluster_state) = import_state(&state)?;
         ensure!(
-            import_state(&state)?.1.members.contains_key(&record.id),
+            cluster_state.members.contains_key(&record.id),
             "{} has not received the cluster's state yet. Wait until it has a quorum",
             record.name
         );
-        let paths = FILES
-            .into_iter()
-            .map(|(name, _)| (name, config.node.data_dir.join(name)));
-        let identity = paths
-            .filter(|(_, path)| path.exists())
-            .map(|(name, path)| Ok((name.to_owned(), read(&path)?)));
+
+        let created = Utc::now().trunc_subsecs(0);
+        let node_config = read(config_file)?;
+
+        let mut identity = BTreeMap::new();
+        for (name, _) in FILES {
+            let path = config.node.data_dir.join(name);
+            if path.exists() {
+                identity.insert(name.to_owned(), read(&path)?);
+            }
+        }
+
         Ok(Self {
             format: FORMAT,
-            created: Utc::now().trunc_subsecs(0),
+            created,
             node: record.name,
-            node_config: read(config_file)?,
+            node_config,
             cluster_config: config
                 .cluster_file
                 .as_ref()
                 .and_then(|file| file.text.clone()),
-            identity: identity.collect::<Result<_>>()?,
+            identity,
             state,
         })
     }
@@ -70,22 +78,22 @@ impl Backup {
     /// Replaces `path` atomically with a file that only its owner can read.
     pub fn write(&self, path: &Path) -> Result<()> {
         // The rename would replace a device or a link such as /dev/stdout.
+        let is_special = path
+            .symlink_metadata()
+            .is_ok_and(|existing| !existing.is_file());
         ensure!(
-            !path
-                .symlink_metadata()
-                .is_ok_and(|existing| !existing.is_file()),
+            !is_special,
             "cannot write the backup to {}, which is not a regular file. Give the name of a file",
             path.display()
         );
-        Ok(write_atomically(
-            path,
-            &serde_json::to_vec_pretty(self)?,
-            0o600,
-        )?)
+
+        let json = serde_json::to_vec_pretty(self)?;
+        Ok(write_atomically(path, &json, 0o600)?)
     }
 
     pub fn read(path: &Path) -> Result<Self> {
         let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+
         let parse = || -> Result<Self> {
             let backup: Self = serde_json::from_slice(&bytes)?;
             ensure!(
@@ -96,6 +104,7 @@ impl Backup {
             import_state(&backup.state)?;
             Ok(backup)
         };
+
         parse().with_context(|| {
             format!(
                 "{} is not a usable file from `hamesh backup`",
@@ -106,12 +115,8 @@ impl Backup {
 
     /// The names of the members at the time of the backup.
     pub fn members(&self) -> Result<BTreeSet<String>> {
-        Ok(self
-            .cluster_state()?
-            .members
-            .into_values()
-            .map(|member| member.name)
-            .collect())
+        let members = self.cluster_state()?.members;
+        Ok(members.into_values().map(|member| member.name).collect())
     }
 
     /// Creates the node in `data_dir` as the only voter of a new epoch. An interrupted call can be
@@ -120,9 +125,11 @@ impl Backup {
         identity::ensure_not_member(data_dir)?;
         ensure!(
             Utc::now() >= self.created,
-            "the backup is from {}, which is in the future. Set this host's clock, because fencing tokens depend on it",
+            "the backup is from {}, which is in the future. Set this host's clock, because \
+             fencing tokens depend on it",
             self.created
         );
+
         // The identity is validated in a subdirectory, so that `node.toml` never appears here with
         // the old epoch.
         let staging = data_dir.join("restoring");
@@ -131,6 +138,7 @@ impl Backup {
             .mode(0o700)
             .create(&staging);
         created.with_context(|| format!("cannot create {}", staging.display()))?;
+
         let record = self
             .write_identity(&staging, None)
             .and_then(|()| Ok(Identity::load(&staging)?.record));
@@ -140,13 +148,9 @@ impl Backup {
 
         self.write_identity(data_dir, Some(RECORD_FILE))?;
         let (index, state) = import_state(&self.state)?;
-        begin_epoch(
-            data_dir,
-            &Store::open(data_dir)?,
-            &record,
-            &LastState { index, state },
-            excluded,
-        )
+        let store = Store::open(data_dir)?;
+        let last_state = LastState { index, state };
+        begin_epoch(data_dir, &store, &record, &last_state, excluded)
     }
 
     /// The replicated state at the time of the backup.
@@ -155,8 +159,10 @@ impl Backup {
     }
 
     fn write_identity(&self, directory: &Path, except: Option<&str>) -> Result<()> {
-        for (name, mode) in FILES.into_iter().filter(|(name, _)| Some(*name) != except) {
-            if let Some(text) = self.identity.get(name) {
+        for (name, mode) in FILES {
+            if Some(name) != except
+                && let Some(text) = self.identity.get(name)
+            {
                 write_atomically(&directory.join(name), text.as_bytes(), mode)?;
             }
         }

@@ -49,6 +49,7 @@ impl NodeFile {
         if !path.exists() {
             return Ok(None);
         }
+
         let config = config::load_for_join(&path)?;
         check_overrides(&path, &config, overrides)?;
         Ok(Some(Self {
@@ -74,9 +75,10 @@ impl NodeFile {
 
     /// Writes a draft.
     pub fn save(&self) -> Result<()> {
-        self.draft
-            .as_ref()
-            .map_or(Ok(()), |text| write(&self.path, text))
+        match &self.draft {
+            Some(text) => write(&self.path, text),
+            None => Ok(()),
+        }
     }
 }
 
@@ -87,9 +89,13 @@ pub fn configured_keepalived() -> Result<Option<(PathBuf, Option<String>)>> {
         .with_context(|| format!("cannot read {NODE_FILE}"))?
         .parse()?;
     let value = |key| file.get("node")?.get(key)?.as_str();
-    let path =
-        value("keepalived_config").map(|path| Path::new(NODE_FILE).with_file_name("").join(path));
-    Ok(path.map(|path| (path, value("keepalived_id").map(str::to_owned))))
+
+    let Some(path) = value("keepalived_config") else {
+        return Ok(None);
+    };
+    let path = Path::new(NODE_FILE).with_file_name("").join(path);
+    let id = value("keepalived_id").map(str::to_owned);
+    Ok(Some((path, id)))
 }
 
 /// Writes a world-readable file atomically, and creates its directory.
@@ -99,6 +105,7 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
     write_atomically(path, text.as_bytes(), 0o644)?;
+
     // An unprivileged witness must be able to read the file, whatever the operator's umask is.
     let readable = Permissions::from_mode(0o644);
     fs::set_permissions(path, readable)
@@ -115,6 +122,7 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
         ("name", Value::from(node.name.as_str())),
         ("listen", listen),
     ];
+
     match source {
         VipSource::None => keys.push(("role", "witness".into())),
         VipSource::ClusterFile => {
@@ -125,16 +133,17 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
         }
         VipSource::Keepalived(path, id) => {
             keys.push(("keepalived_config", path.display().to_string().into()));
-            keys.extend(id.map(|id| ("keepalived_id", id.into())));
+            if let Some(id) = id {
+                keys.push(("keepalived_id", id.into()));
+            }
         }
     }
-    let lines = keys
-        .into_iter()
-        .map(|(key, value)| format!("{key} = {value}\n"));
-    format!(
-        "# The settings of this node.\n[node]\n{}",
-        String::from_iter(lines)
-    )
+
+    let mut text = "# The settings of this node.\n[node]\n".to_owned();
+    for (key, value) in keys {
+        text += &format!("{key} = {value}\n");
+    }
+    text
 }
 
 /// Generates a `cluster.toml` in which every director can hold `vips`.
@@ -146,15 +155,21 @@ pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>) -> String {
     let families = [v4, v6]
         .into_iter()
         .filter(|addresses| !addresses.is_empty());
-    let sections = ["main", "main6"].into_iter().zip(families).map(|(name, addresses)| {
+
+    let mut text = "# VIPs and services. Keep this file identical on all directors.\n".to_owned();
+    for (name, addresses) in ["main", "main6"].into_iter().zip(families) {
         let vrid = vrid.unwrap_or_else(|| default_vrid(addresses[0].addr()));
-        let addresses = Value::from(Vec::from_iter(addresses.iter().map(ToString::to_string)));
-        format!("\n[vip.{name}]\ninterface = \"{AUTO_INTERFACE}\"\nvrid = {vrid}\naddresses = {addresses}\n")
-    });
-    format!(
-        "# VIPs and services. Keep this file identical on all directors.\n{}",
-        String::from_iter(sections)
-    )
+        let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+        let addresses = Value::from(addresses);
+        text += &format!(
+            "\n[vip.{name}]\n\
+             interface = \"{AUTO_INTERFACE}\"\n\
+             vrid = {vrid}\n\
+             addresses = {addresses}\n"
+        );
+    }
+
+    text
 }
 
 /// The last byte of the VIP, so that clusters in one /24 have different VRIDs.
@@ -175,25 +190,24 @@ fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Resul
                 .values()
                 .any(|group| group.interface == *name)
     };
-    let conflict = if let Some(name) = overrides
-        .node_name
-        .as_ref()
-        .filter(|name| **name != node.name)
+
+    let listen = node.address.first().listen;
+    let conflict = if let Some(name) = &overrides.node_name
+        && *name != node.name
     {
         format!("names this node {}, not {name}", node.name)
-    } else if let Some(address) = overrides
-        .address
-        .filter(|address| *address != node.address.first().listen)
+    } else if let Some(address) = overrides.address
+        && address != listen
     {
-        format!(
-            "has the address {}, not {address}",
-            node.address.first().listen
-        )
-    } else if let Some(interface) = overrides.interface.as_ref().filter(|name| !uses(name)) {
+        format!("has the address {listen}, not {address}")
+    } else if let Some(interface) = &overrides.interface
+        && !uses(interface)
+    {
         format!("does not use the interface {interface}")
     } else {
         return Ok(());
     };
+
     bail!(
         "{} {conflict}. Omit the option, or edit the file. Nothing was changed",
         path.display()
@@ -204,6 +218,7 @@ fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Resul
 pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<()> {
     let advice =
         "Omit the option, or edit the configuration and run `hamesh reload`. Nothing was changed";
+
     for vip in vips {
         let has_vip =
             |group: &&InstanceConfig| group.all_addresses().any(|address| address == *vip);
@@ -211,12 +226,14 @@ pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<(
         let group = group.with_context(|| {
             format!("the existing configuration does not have the VIP {vip}. {advice}")
         })?;
+
         ensure!(
             vrid.is_none_or(|vrid| vrid == group.vrid),
             "{vip} is configured with VRID {}. {advice}",
             group.vrid
         );
     }
+
     Ok(())
 }
 
@@ -263,7 +280,7 @@ mod tests {
             ("main", "ens5", 100, 2, Some(100)),
             ("main6", "ens5", 255, 1, Some(100)),
         ];
-        assert_eq!(Vec::from_iter(groups), expected);
+        assert_eq!(groups.collect::<Vec<_>>(), expected);
         assert_eq!(config.warnings, []);
     }
 

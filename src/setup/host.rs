@@ -72,6 +72,7 @@ impl Host {
         } else {
             members
         };
+
         Self {
             name: Disk.short_host_name(),
             addresses: Disk.interface_addresses(),
@@ -99,7 +100,9 @@ impl Host {
         let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else {
             return Ok(None);
         };
-        Ok(find_users(&own.interface, own.address.addr(), &[vip].into())?.remove(&vip))
+
+        let mut users = find_users(&own.interface, own.address.addr(), &[vip].into())?;
+        Ok(users.remove(&vip))
     }
 
     /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs
@@ -120,15 +123,19 @@ impl Host {
             let Some(source) = own.find(|own| Family::of(*own) == family) else {
                 continue;
             };
+
             let targets = targets
                 .iter()
                 .copied()
                 .filter(|target| Family::of(*target) == family)
                 .collect();
-            if let Some(user) = find_users(interface, source, &targets)?.pop_first() {
-                return Ok(Some(user));
+            let mut users = find_users(interface, source, &targets)?;
+            let user = users.pop_first();
+            if user.is_some() {
+                return Ok(user);
             }
         }
+
         Ok(None)
     }
 
@@ -145,16 +152,19 @@ impl Host {
             Some(address) => address,
             None => SocketAddr::new(self.select_address(lan, vips)?, DEFAULT_PORT),
         };
+
         let own_interface = self.interface_with(listen.ip()).with_context(|| {
             format!(
                 "{} is not on an interface of this host. Pass one of its addresses with --address",
                 listen.ip()
             )
         })?;
-        let name = overrides
-            .node_name
-            .clone()
-            .map_or_else(|| node_name(&self.name), Ok)?;
+
+        let name = match &overrides.node_name {
+            Some(name) => name.clone(),
+            None => node_name(&self.name)?,
+        };
+
         Ok(Detected {
             name,
             listen,
@@ -192,6 +202,7 @@ impl Host {
                 candidates.find(|own| own.address.contains(&director) && answers(own))
             }),
         };
+
         Ok(Detected {
             second_link: second.map(|own| SocketAddr::new(own.address.addr(), DEFAULT_PORT)),
             ..detected
@@ -215,34 +226,34 @@ impl Host {
     }
 
     fn select_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Result<IpAddr> {
-        let fixed = Vec::from_iter(
-            self.addresses
-                .iter()
-                .filter(|own| !vips.contains(&own.address.addr())),
-        );
         let routed = self.route_source.filter(|source| !vips.contains(source));
         if self.is_joining {
             return routed.context(
                 "this host has no route to the cluster. Check its network, or pass --address",
             );
         }
+
+        let fixed: Vec<_> = self
+            .addresses
+            .iter()
+            .filter(|own| !vips.contains(&own.address.addr()))
+            .collect();
+        let only = match fixed.as_slice() {
+            [own] => Some(own.address.addr()),
+            _ => None,
+        };
+
         // IPv4 is preferred because the first IPv6 address of an interface is often a temporary
         // one.
-        let rank = |own: &&&InterfaceAddress| {
-            (
-                own.address.addr().is_ipv6(),
-                !vips.iter().any(|vip| own.address.contains(vip)),
-            )
-        };
         let on_lan = fixed
             .iter()
             .filter(|own| Some(own.interface.as_str()) == lan)
-            .min_by_key(rank);
-        let only = fixed.first().filter(|_| fixed.len() == 1);
-        let selected = on_lan
-            .map(|own| own.address.addr())
-            .or(routed)
-            .or(only.map(|own| own.address.addr()));
+            .min_by_key(|own| {
+                let shares_vip_subnet = vips.iter().any(|vip| own.address.contains(vip));
+                (own.address.addr().is_ipv6(), !shares_vip_subnet)
+            });
+
+        let selected = on_lan.map(|own| own.address.addr()).or(routed).or(only);
         selected.context("cannot detect this node's address. Pass it with --address")
     }
 }
@@ -268,11 +279,9 @@ fn is_wired(interface: &str) -> bool {
                 .flags
                 .intersects(InterfaceFlags::IFF_NOARP | InterfaceFlags::IFF_POINTOPOINT)
     });
-    is_connected
-        && !Path::new("/sys/class/net")
-            .join(interface)
-            .join("bridge")
-            .exists()
+
+    let bridge = Path::new("/sys/class/net").join(interface).join("bridge");
+    is_connected && !bridge.exists()
 }
 
 /// Connecting a UDP socket selects its source address.
@@ -282,6 +291,7 @@ pub fn source_address(peer: SocketAddr) -> Option<IpAddr> {
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
+
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(peer).ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -297,6 +307,7 @@ fn node_name(host_name: &str) -> Result<String> {
         !label.is_empty(),
         "the host name `{host_name}` is not usable as a node name. Pass one with --node-name"
     );
+
     Ok(label.to_owned())
 }
 
@@ -374,10 +385,10 @@ mod tests {
         let host = host(None, false);
         let others = |first: &str| {
             let vips = ["10.0.0.100".parse().unwrap()];
-            Vec::from_iter(
-                host.other_networks(first.parse().unwrap(), &vips)
-                    .map(|own| own.address.to_string()),
-            )
+
+            host.other_networks(first.parse().unwrap(), &vips)
+                .map(|own| own.address.to_string())
+                .collect::<Vec<_>>()
         };
         assert_eq!(others("10.0.0.11"), ["172.16.0.11/24"]);
         assert_eq!(

@@ -55,7 +55,8 @@ impl Keepalived {
             [] => Ok(Self::parse(configured_options())),
             [process] => Ok(Self::of_process(process)),
             several => bail!(
-                "{} keepalived daemons run on this host, but one hamesh replaces one keepalived. Merge their files",
+                "{} keepalived daemons run on this host, but one hamesh replaces one keepalived. \
+                 Merge their files",
                 several.len()
             ),
         }
@@ -70,6 +71,7 @@ impl Keepalived {
                 .ok()
                 .map(|file| file.ino())
         };
+
         let mut processes = main_processes();
         processes.retain(|process| namespace(&process.pid.to_string()) == namespace("thread-self"));
         processes.iter().map(Self::of_process).collect()
@@ -91,15 +93,16 @@ impl Keepalived {
             config_file: default.into(),
             ..Self::default()
         };
+
         let mut words = arguments.into_iter();
         while let Some(word) = words.next() {
             for (option, attached) in split_options(&word) {
-                let value = attached.map(str::to_owned);
-                let value = if REQUIRED_VALUE.contains(option) {
-                    value.or_else(|| words.next())
-                } else {
-                    None
+                let value = match attached {
+                    _ if !REQUIRED_VALUE.contains(option) => None,
+                    Some(value) => Some(value.to_owned()),
+                    None => words.next(),
                 };
+
                 match option {
                     // The working directory of a system service is the root.
                     'f' => keepalived.config_file = Path::new("/").join(value.unwrap_or_default()),
@@ -112,6 +115,7 @@ impl Keepalived {
                 }
             }
         }
+
         keepalived
     }
 }
@@ -129,18 +133,19 @@ fn split_options(word: &str) -> Vec<(char, Option<&str>)> {
             .map(|(_, short)| (*short, value))
             .collect();
     }
+
     let mut letters = word.strip_prefix('-').unwrap_or_default().chars();
     let mut options = Vec::new();
     while let Some(option) = letters.next() {
         if REQUIRED_VALUE.contains(option) || OPTIONAL_VALUE.contains(option) {
-            options.push((
-                option,
-                Some(letters.as_str()).filter(|rest| !rest.is_empty()),
-            ));
+            let rest = letters.as_str();
+            let value = if rest.is_empty() { None } else { Some(rest) };
+            options.push((option, value));
             break;
         }
         options.push((option, None));
     }
+
     options
 }
 
@@ -172,39 +177,48 @@ struct Process {
 
 /// Lists the keepalived processes whose parent is not keepalived. Those in containers are left out.
 fn main_processes() -> Vec<Process> {
-    let read = |entry: fs::DirEntry| {
-        let (pid, directory) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
-        let command_line = fs::read_to_string(directory.join("cmdline")).ok()?;
-        let arguments = Vec::from_iter(command_line.split_terminator('\0').map(str::to_owned));
-        Path::new(arguments.first()?)
-            .file_name()
-            .filter(|name| *name == "keepalived")?;
-        let status = fs::read_to_string(directory.join("status")).ok()?;
-        let field = |name| {
-            status
-                .lines()
-                .find_map(|line| line.strip_prefix(name))
-                .map(str::trim)
-        };
-        // `NSpid` has one ID for each nested PID namespace.
-        let is_nested = field("NSpid:").is_some_and(|ids| ids.contains('\t'));
-        let parent = field("PPid:")?.parse().ok()?;
-        (!is_nested).then_some(Process {
-            pid,
-            parent,
-            arguments,
-        })
-    };
-    let mut processes = Vec::from_iter(
-        fs::read_dir("/proc")
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(read),
-    );
-    let pids = Vec::from_iter(processes.iter().map(|process| process.pid));
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut processes: Vec<_> = entries
+        .filter_map(|entry| read_keepalived_process(&entry))
+        .collect();
+
+    let pids: Vec<_> = processes.iter().map(|process| process.pid).collect();
     processes.retain(|process| !pids.contains(&process.parent));
     processes
+}
+
+/// Reads an entry of `/proc`, if it is a keepalived process outside a container.
+fn read_keepalived_process(entry: &fs::DirEntry) -> Option<Process> {
+    let pid = entry.file_name().to_str()?.parse().ok()?;
+    let directory = entry.path();
+
+    let command_line = fs::read_to_string(directory.join("cmdline")).ok()?;
+    let arguments: Vec<_> = command_line
+        .split_terminator('\0')
+        .map(str::to_owned)
+        .collect();
+    if Path::new(arguments.first()?).file_name()? != "keepalived" {
+        return None;
+    }
+
+    let status = fs::read_to_string(directory.join("status")).ok()?;
+    let field = |name| {
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .map(str::trim)
+    };
+    // `NSpid` has one ID for each nested PID namespace.
+    if field("NSpid:").is_some_and(|ids| ids.contains('\t')) {
+        return None;
+    }
+
+    let parent = field("PPid:")?.parse().ok()?;
+    Some(Process {
+        pid,
+        parent,
+        arguments,
+    })
 }
 
 #[cfg(test)]

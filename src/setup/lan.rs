@@ -22,7 +22,8 @@ pub enum LanObstacle {
     #[error("{0} has no carrier, so the other nodes may be serving. Reconnect it")]
     NoCarrier(String),
     #[error(
-        "no known host responds on {0}, so the other nodes may be serving. Check its switch port and VLAN"
+        "no known host responds on {0}, so the other nodes may be serving. Check its switch port \
+         and VLAN"
     )]
     NoNeighbour(String),
     #[error("the host with the MAC address {} still serves {address}", format_mac(*mac))]
@@ -46,15 +47,23 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
         .instances
         .values()
         .filter(|instance| instance.priority.is_some());
-    for interface in BTreeSet::from_iter(instances.map(|instance| instance.interface.as_str())) {
+    let interfaces: BTreeSet<_> = instances
+        .map(|instance| instance.interface.as_str())
+        .collect();
+
+    for interface in interfaces {
         if !has_carrier(interface)? {
             return Ok(Some(LanObstacle::NoCarrier(interface.to_owned())));
         }
+        if interface == "lo" {
+            continue;
+        }
+
         let device = tables
             .devices
             .iter()
             .find(|(_, device)| device.name == interface && device.uses_arp);
-        let Some((&index, _)) = device.filter(|_| interface != "lo") else {
+        let Some((&index, _)) = device else {
             continue;
         };
 
@@ -68,19 +77,21 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
             .iter()
             .filter(|entry| entry.device == index)
             .filter_map(|entry| entry.address);
-        let neighbours = gateways
+        let neighbours: Vec<_> = gateways
             .chain(members.iter().copied())
             .chain(cached)
-            .filter(|host| !vips.contains(host));
-        let neighbours = Vec::from_iter(neighbours.take(MAX_NEIGHBOURS));
-        if host
+            .filter(|host| !vips.contains(host))
+            .take(MAX_NEIGHBOURS)
+            .collect();
+
+        let responder = host
             .find_any(interface, &neighbours)
-            .with_context(|| format!("cannot probe {interface}"))?
-            .is_none()
-        {
+            .with_context(|| format!("cannot probe {interface}"))?;
+        if responder.is_none() {
             return Ok(Some(LanObstacle::NoNeighbour(interface.to_owned())));
         }
     }
+
     Ok(None)
 }
 
@@ -88,26 +99,31 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
 /// advertisements instead.
 pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
     let host = Host::inspect(&[]);
-    let instances = config
+    let instances: Vec<_> = config
         .instances
         .values()
-        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
-    let instances = Vec::from_iter(instances);
-    for interface in
-        BTreeSet::from_iter(instances.iter().map(|instance| instance.interface.as_str()))
-    {
-        let on_interface = instances
+        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp)
+        .collect();
+    let interfaces: BTreeSet<_> = instances
+        .iter()
+        .map(|instance| instance.interface.as_str())
+        .collect();
+
+    for interface in interfaces {
+        let vips: Vec<_> = instances
             .iter()
-            .filter(|instance| instance.interface == interface);
-        let vips =
-            Vec::from_iter(on_interface.flat_map(|instance| instance.definition().addresses));
-        if let Some((address, mac)) = host
+            .filter(|instance| instance.interface == interface)
+            .flat_map(|instance| instance.definition().addresses)
+            .collect();
+
+        let owner = host
             .find_any(interface, &vips)
-            .with_context(|| format!("cannot probe {interface}"))?
-        {
+            .with_context(|| format!("cannot probe {interface}"))?;
+        if let Some((address, mac)) = owner {
             return Ok(Some(LanObstacle::StillServed { address, mac }));
         }
     }
+
     Ok(None)
 }
 

@@ -9,7 +9,7 @@ use super::files::{self, NODE_FILE};
 use super::keepalived::Keepalived;
 use super::readiness::election_time;
 use super::systemd::{HAMESH, KEEPALIVED};
-use crate::config::{Config, NodeConfig};
+use crate::config::{Config, Diagnostic, NodeConfig};
 use crate::daemon::data_dir;
 use crate::failover;
 use crate::kernel::ipvs::Ipvs;
@@ -37,14 +37,14 @@ pub struct Record {
 impl Record {
     pub fn read(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(RECORD_FILE);
-        match fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => {
-                Ok(Some(toml::from_str(&text?).with_context(|| {
-                    format!("cannot parse {}", path.display())
-                })?))
-            }
-        }
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+
+        let record =
+            toml::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))?;
+        Ok(Some(record))
     }
 
     pub fn write(&self, data_dir: &Path) -> Result<()> {
@@ -54,43 +54,43 @@ impl Record {
 
 /// Returns the reasons why hamesh would not do what `keepalived` does with `config`.
 pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
-    let scripts = config
-        .warnings
-        .iter()
-        .filter(|warning| warning.blocks_migration())
-        .count();
-    let reasons = [
-        (
-            scripts > 0,
-            "a script controls keepalived and would stop working under hamesh. Replace the line as shown above, and reload keepalived",
-        ),
-        (
-            config.node.guard,
-            "this node runs in guard mode. See \"Replacing keepalived\" on the manual's page on guard mode",
-        ),
-        (
-            keepalived.vrrp_only && !config.services.is_empty(),
-            "keepalived runs with --vrrp, but hamesh would also run the virtual servers. Remove them",
-        ),
-        (
-            keepalived.checkers_only && !config.instances.is_empty(),
-            "keepalived runs with --check, but hamesh would also run the VRRP instances. Remove them",
-        ),
-        (
-            keepalived.namespace.is_some(),
-            "keepalived runs with --namespace. Use `net_namespace` in its file instead",
-        ),
-    ];
-    reasons
-        .into_iter()
-        .filter(|(applies, _)| *applies)
-        .map(|(_, reason)| reason.to_owned())
-        .collect()
+    let mut reasons = Vec::new();
+
+    if config.warnings.iter().any(Diagnostic::blocks_migration) {
+        reasons.push(
+            "a script controls keepalived and would stop working under hamesh. Replace the line \
+             as shown above, and reload keepalived",
+        );
+    }
+    if config.node.guard {
+        reasons.push(
+            "this node runs in guard mode. See \"Replacing keepalived\" on the manual's page on \
+             guard mode",
+        );
+    }
+    if keepalived.vrrp_only && !config.services.is_empty() {
+        reasons.push(
+            "keepalived runs with --vrrp, but hamesh would also run the virtual servers. Remove \
+             them",
+        );
+    }
+    if keepalived.checkers_only && !config.instances.is_empty() {
+        reasons.push(
+            "keepalived runs with --check, but hamesh would also run the VRRP instances. Remove \
+             them",
+        );
+    }
+    if keepalived.namespace.is_some() {
+        reasons.push("keepalived runs with --namespace. Use `net_namespace` in its file instead");
+    }
+
+    reasons.into_iter().map(str::to_owned).collect()
 }
 
 /// Returns the reasons why the switch would fail on this host.
 pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
     let mut reasons = Vec::new();
+
     let manual = "See \"Migrating by hand\" in the manual";
     if let Some(unit) = [HAMESH, KEEPALIVED]
         .into_iter()
@@ -102,6 +102,7 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
             "the running keepalived was not started by {KEEPALIVED}. {manual}"
         ));
     }
+
     if matches!(Gate::is_supported(), Ok(false)) {
         reasons.push(GateError::NoNfTables.to_string());
     }
@@ -113,6 +114,7 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     for (name, instance) in &config.instances {
         if if_nametoindex(instance.interface.as_str()).is_err() {
             reasons.push(format!(
@@ -121,19 +123,18 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
             ));
         }
     }
+
     if HAMESH.main_pid().is_none() {
-        for address in config
-            .node
-            .address
-            .listen()
-            .flat_map(|mesh| [mesh, lease_address(mesh)])
-        {
-            let error = UdpSocket::bind(address).err();
-            reasons.extend(error.map(|error| {
-                format!("cannot listen on {address}/udp: {error}. Use another --address")
-            }));
+        let mesh_addresses = config.node.address.listen();
+        for address in mesh_addresses.flat_map(|mesh| [mesh, lease_address(mesh)]) {
+            if let Err(error) = UdpSocket::bind(address) {
+                reasons.push(format!(
+                    "cannot listen on {address}/udp: {error}. Use another --address"
+                ));
+            }
         }
     }
+
     reasons
 }
 
@@ -145,6 +146,7 @@ pub fn switch_to_hamesh(keepalived: &Keepalived, config: &Config) -> Result<()> 
         // to take over.
         thread::sleep(election_time(config));
     }
+
     HAMESH.start()
 }
 
@@ -170,10 +172,12 @@ pub struct Departure {
 pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Departure> {
     HAMESH.set_enabled(false)?;
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;
+
     let was_removed = data_dir::leave_during(&node.data_dir, || HAMESH.stop())?;
     failover::remove_gate(Some(&node.data_dir))
         .context("cannot remove the gate, which would block keepalived")?;
     let archive = data_dir::archive(&node.data_dir, "rolled-back", RECORD_FILE)?;
+
     KEEPALIVED.start()?;
 
     // A file that was edited belongs to the operator.
@@ -182,6 +186,7 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     }
     let path = node.data_dir.join(RECORD_FILE);
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+
     Ok(Departure {
         was_removed,
         archive,

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
-use toml_edit::{DocumentMut, InlineTable, Item, table, value};
+use toml_edit::{DocumentMut, InlineTable, table, value};
 
 const SECTION: &str = "power_fencing";
 
@@ -34,24 +34,27 @@ fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
 
 /// Sets the agent in the file at `path`. An existing `delay` or `timeout` is kept.
 pub fn enable(path: &Path, peer: &str, agent: &Agent) -> Result<()> {
-    let inline = |pairs: &[(String, String)]| value(InlineTable::from_iter(pairs.iter().cloned()));
+    let inline = |pairs: &[(String, String)]| value(pairs.iter().cloned().collect::<InlineTable>());
+
     edit(path, |document| {
         let section = document.entry(SECTION).or_insert_with(table);
         if !section.is_table_like() {
             *section = table();
         }
+
         section["peer"] = value(peer);
         section["agent"] = value(&agent.program);
         section["options"] = inline(&agent.options);
         section["secret_files"] = inline(&agent.secret_files);
-    })
-    .map(drop)
+    })?;
+
+    Ok(())
 }
 
 /// Returns whether the file at `path` had the section.
 pub fn disable(path: &Path) -> Result<bool> {
     edit(path, |document| {
-        drop::<Option<Item>>(document.remove(SECTION))
+        document.remove(SECTION);
     })
 }
 
@@ -62,6 +65,7 @@ fn edit(path: &Path, change: impl FnOnce(&mut DocumentMut)) -> Result<bool> {
     let mut document: DocumentMut = before
         .parse()
         .with_context(|| format!("cannot parse {}", path.display()))?;
+
     change(&mut document);
     let after = document.to_string();
     if after == before {

@@ -1,6 +1,6 @@
 //! Decides from its status whether a node that has just started is ready.
 
-use crate::api::status::{NodeStatus, Status, VipState, VipStatus};
+use crate::api::status::{Status, VipState, VipStatus};
 use crate::config::{Config, InstanceConfig, VipMode};
 use crate::mesh::transport::HandshakeRefusal;
 use crate::track::TrackState;
@@ -29,13 +29,9 @@ pub fn election_time(config: &Config) -> Duration {
         instance.timing.startup_delay
             + instance.interval * (u32::from(instance.timing.down_timer_adverts) + 1)
     };
-    scripts.max().unwrap_or_default()
-        + config
-            .instances
-            .values()
-            .map(election)
-            .max()
-            .unwrap_or_default()
+    let elections = config.instances.values().map(election);
+
+    scripts.max().unwrap_or_default() + elections.max().unwrap_or_default()
 }
 
 /// Returns the first reason why the node is not ready.
@@ -46,10 +42,12 @@ pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
     let nodes = &status.nodes;
     if !status.cluster.quorum || !nodes.iter().any(|node| node.name == status.node) {
         let unreachable = nodes.iter().filter(|node| !node.reachable);
-        let reasons = unreachable
-            .filter_map(|node| Some(format!("; {}: {}", node.name, node.reason.as_ref()?)));
-        return Some(format!("it has no quorum{}", String::from_iter(reasons)));
+        let reasons: String = unreachable
+            .filter_map(|node| Some(format!("; {}: {}", node.name, node.reason.as_ref()?)))
+            .collect();
+        return Some(format!("it has no quorum{reasons}"));
     }
+
     if let Some(voter) = nodes
         .iter()
         .find(|node| node.voter && node.reachable && !node.lease_port_reachable)
@@ -59,18 +57,20 @@ pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
             voter.name
         ));
     }
-    let count =
-        |condition: fn(&NodeStatus) -> bool| nodes.iter().filter(|node| condition(node)).count();
+
+    let voters = nodes.iter().filter(|node| node.voter).count();
+    let reachable = nodes
+        .iter()
+        .filter(|node| node.lease_port_reachable)
+        .count();
     // Voters are added in pairs.
-    if count(|node| node.voter) + 2 <= count(|node| node.lease_port_reachable).min(MAX_VOTERS) {
+    if voters + 2 <= reachable.min(MAX_VOTERS) {
         return Some("the new voters have not been promoted".to_owned());
     }
+
     status.vips.iter().find_map(|vip| {
-        Some(format!(
-            "vip.{} {}",
-            vip.name,
-            vip_obstacle(vip, status, faults)?
-        ))
+        let obstacle = vip_obstacle(vip, status, faults)?;
+        Some(format!("vip.{} {obstacle}", vip.name))
     })
 }
 
@@ -96,6 +96,7 @@ fn vip_obstacle(vip: &VipStatus, status: &Status, faults: Faults) -> Option<&'st
     {
         return Some("has a tracker without a result");
     }
+
     let local = &status.node;
     let is_drained = status
         .nodes
@@ -106,6 +107,7 @@ fn vip_obstacle(vip: &VipStatus, status: &Status, faults: Faults) -> Option<&'st
             .candidates
             .iter()
             .any(|candidate| candidate.node == *local);
+
     match state {
         StateKind::Master => None,
         StateKind::Fault

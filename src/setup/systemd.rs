@@ -38,16 +38,14 @@ impl Unit<'_> {
 
     /// Returns the ID of the unit's main process, if it runs.
     pub fn main_pid(self) -> Option<u32> {
-        self.property("MainPID")
-            .ok()?
-            .parse()
-            .ok()
-            .filter(|pid| *pid != 0)
+        let pid = self.property("MainPID").ok()?.parse().ok()?;
+        (pid != 0).then_some(pid)
     }
 
     /// Sets whether the unit starts at boot.
     pub fn set_enabled(self, enabled: bool) -> Result<()> {
-        systemctl(&[if enabled { "enable" } else { "disable" }, self.0]).map(drop)
+        let verb = if enabled { "enable" } else { "disable" };
+        systemctl(&[verb, self.0]).map(drop)
     }
 
     /// Returns when the unit has started. The error includes the end of its log.
@@ -87,6 +85,7 @@ impl Unit<'_> {
 pub fn apply_role(role: Role) -> Result<()> {
     let link = Path::new(DROP_IN_DIRECTORY).join("witness.conf");
     let is_unprivileged = role == Role::Witness && Path::new(WITNESS_DROP_IN).exists();
+
     let changed = match (is_unprivileged, link.exists()) {
         (true, false) => {
             fs::create_dir_all(DROP_IN_DIRECTORY).and_then(|()| symlink(WITNESS_DROP_IN, &link))
@@ -95,6 +94,7 @@ pub fn apply_role(role: Role) -> Result<()> {
         _ => return Ok(()),
     };
     changed.with_context(|| format!("cannot change {}", link.display()))?;
+
     systemctl(&["daemon-reload"]).map(drop)
 }
 
@@ -111,6 +111,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<String> {
         .stdin(Stdio::null())
         .output();
     let output = output.with_context(|| format!("cannot run {program}"))?;
+
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
@@ -118,5 +119,6 @@ fn run(program: &str, arguments: &[&str]) -> Result<String> {
         arguments.join(" "),
         stderr.trim()
     );
+
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

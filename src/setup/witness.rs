@@ -38,14 +38,18 @@ impl WitnessInstance {
     /// Returns the instance that is a member of `cluster`. If there is none, but the host's main
     /// node belongs to another cluster, returns a new one that is named after the cluster's ID.
     pub fn for_cluster(cluster: ClusterId) -> Option<Self> {
-        if let Some(joined) = Self::list()
-            .into_iter()
-            .find(|instance| cluster_of(&instance.file()) == Some(cluster))
-        {
-            return Some(joined);
+        for instance in Self::list() {
+            if cluster_of(&instance.file()) == Some(cluster) {
+                return Some(instance);
+            }
         }
+
         let main_cluster = cluster_of(Path::new(NODE_FILE))?;
-        (main_cluster != cluster).then(|| Self(cluster.to_string().chars().take(8).collect()))
+        if main_cluster == cluster {
+            return None;
+        }
+
+        Some(Self(cluster.to_string().chars().take(8).collect()))
     }
 
     fn list() -> Vec<Self> {
@@ -84,6 +88,7 @@ impl WitnessInstance {
         } else {
             node.listen
         };
+
         let name = toml::Value::from(node.name.as_str());
         let text = format!(
             "# The settings of {unit}.\n\
@@ -92,6 +97,7 @@ impl WitnessInstance {
              [admin]\nsocket = \"/run/hamesh-witness-{self}/hamesh.sock\"\nmetrics = false\n",
             unit = self.unit(),
         );
+
         NodeFile::from_text(self.file(), text)
     }
 }
@@ -103,22 +109,20 @@ fn cluster_of(file: &Path) -> Option<ClusterId> {
 
 /// Leaves the default ports to the main node, and skips those of nodes that are merely stopped.
 fn find_free_ports(ip: IpAddr) -> Result<SocketAddr> {
-    let mut configured = BTreeSet::new();
-    for file in WitnessInstance::list()
+    let mut files: Vec<_> = WitnessInstance::list()
         .iter()
         .map(WitnessInstance::file)
-        .chain([NODE_FILE.into()])
-    {
+        .collect();
+    files.push(NODE_FILE.into());
+
+    let mut configured = BTreeSet::new();
+    for file in files {
         let Ok(config) = config::load_for_join(&file) else {
             continue;
         };
-        configured.extend(
-            config
-                .node
-                .address
-                .listen()
-                .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]),
-        );
+        for mesh in config.node.address.listen() {
+            configured.extend([mesh.port(), lease_address(mesh).port()]);
+        }
     }
 
     let is_free = |address: SocketAddr| {
