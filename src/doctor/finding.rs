@@ -111,6 +111,7 @@ pub fn quote(word: impl ToString) -> String {
     let is_plain = word
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "/._-=".contains(c));
+
     if is_plain {
         word
     } else {

@@ -26,23 +26,8 @@ const MIN_FREE_BYTES: u64 = 16 * MIB;
 const LOW_FREE_BYTES: u64 = 128 * MIB;
 
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let addresses = || config.node.address.listen().map(|address| address.ip());
-    // With `ip_nonlocal_bind`, any address can be bound.
-    let unassigned = find_unassigned(addresses()).unwrap_or_default();
-    for listen in addresses() {
-        let cause = match UdpSocket::bind((listen, 0)) {
-            Err(error) => error.to_string(),
-            Ok(_) if unassigned.contains(&listen) => "no interface has this address".to_owned(),
-            Ok(_) => continue,
-        };
-        let fix =
-            "Assign the address to an interface, or correct `node.listen` and run `hamesh upgrade`";
-        findings.push(Finding::failed(
-            format!("cannot listen on {listen}: {cause}"),
-            fix,
-        ));
-    }
+    let mut findings = check_listen_addresses(config);
+
     let flags: BTreeMap<_, _> = match getifaddrs() {
         Ok(entries) => entries
             .map(|entry| (entry.interface_name, entry.flags))
@@ -53,50 +38,74 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
             ))];
         }
     };
+
     let mut users: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (vip, interface) in config
-        .required_interfaces()
-        .into_iter()
-        .filter(|_| config.node.role == Role::Director)
-    {
-        users.entry(interface).or_default().push(vip);
+    if config.node.role == Role::Director {
+        for (vip, interface) in config.required_interfaces() {
+            users.entry(interface).or_default().push(vip);
+        }
     }
+
     for (interface, vips) in &users {
-        let failed = |state, fix| {
-            Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix)
-        };
-        findings.extend(match flags.get(*interface) {
-            // An alternative name is not in the list.
-            None if if_nametoindex(*interface).is_ok() => None,
-            None => Some(failed(
-                "does not exist",
-                "Create it, or correct the name in the configuration",
-            )),
-            Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => Some(
-                failed("is down", "Set it up")
-                    .with_command(format!("ip link set {} up", quote(interface))),
-            ),
-            Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => Some(failed(
-                "has no carrier",
-                "Check its cable and its switch port",
-            )),
-            Some(_) => None,
-        });
+        findings.extend(check_link(interface, flags.get(*interface).copied(), vips));
     }
-    let listen = Vec::from_iter(
-        config
-            .node
-            .address
-            .listen()
-            .map(|address| address.ip().to_string()),
-    );
-    or_ok(
-        findings,
-        format!(
-            "up: {}",
-            abbreviate(listen.iter().map(String::as_str).chain(users.into_keys()))
-        ),
-    )
+
+    let listen: Vec<_> = config
+        .node
+        .address
+        .listen()
+        .map(|address| address.ip().to_string())
+        .collect();
+    let checked = abbreviate(listen.iter().map(String::as_str).chain(users.into_keys()));
+    or_ok(findings, format!("up: {checked}"))
+}
+
+fn check_listen_addresses(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let addresses = || config.node.address.listen().map(|address| address.ip());
+    // With `ip_nonlocal_bind`, any address can be bound.
+    let unassigned = find_unassigned(addresses()).unwrap_or_default();
+
+    for listen in addresses() {
+        let cause = match UdpSocket::bind((listen, 0)) {
+            Err(error) => error.to_string(),
+            Ok(_) if unassigned.contains(&listen) => "no interface has this address".to_owned(),
+            Ok(_) => continue,
+        };
+
+        let fix =
+            "Assign the address to an interface, or correct `node.listen` and run `hamesh upgrade`";
+        findings.push(Finding::failed(
+            format!("cannot listen on {listen}: {cause}"),
+            fix,
+        ));
+    }
+
+    findings
+}
+
+/// `flags` is `None` if the list of interfaces lacks `interface`.
+fn check_link(interface: &str, flags: Option<InterfaceFlags>, vips: &[&str]) -> Option<Finding> {
+    let failed =
+        |state, fix| Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix);
+
+    match flags {
+        // An alternative name is not in the list.
+        None if if_nametoindex(interface).is_ok() => None,
+        None => Some(failed(
+            "does not exist",
+            "Create it, or correct the name in the configuration",
+        )),
+        Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => {
+            let command = format!("ip link set {} up", quote(interface));
+            Some(failed("is down", "Set it up").with_command(command))
+        }
+        Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => Some(failed(
+            "has no carrier",
+            "Check its cable and its switch port",
+        )),
+        Some(_) => None,
+    }
 }
 
 pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
@@ -109,10 +118,8 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
         own.find(|problem| [DISK_FAILED, DISK_SLOW].contains(&problem.code.as_str()))
     });
     if let Some(problem) = measured {
-        let (message, fix) = (
-            problem.message.clone(),
-            problem.advice.clone().unwrap_or_default(),
-        );
+        let message = problem.message.clone();
+        let fix = problem.advice.clone().unwrap_or_default();
         return if problem.code == DISK_FAILED {
             Finding::failed(message, fix)
         } else {
@@ -131,13 +138,16 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
         }
         Err(error) => return Finding::skipped(format!("cannot inspect {name}: {error}")),
     };
+
     let free = disk
         .blocks_available()
         .saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
     let space = format!("{name} has {} MiB free", free / MIB);
     let make_room = "Free space on its file system. Only the Raft log has reserved space";
+
     if disk.flags().contains(FsFlags::ST_RDONLY) {
-        let fix = "Look for disk errors with `dmesg`, mount the file system for writing, and restart hamesh";
+        let fix = "Look for disk errors with `dmesg`, mount the file system for writing, \
+                   and restart hamesh";
         Finding::failed(format!("{name} is on a read-only file system"), fix)
     } else if free < MIN_FREE_BYTES {
         Finding::failed(space, make_room)
@@ -166,18 +176,22 @@ pub fn check_fencing(config: &Config) -> Vec<Finding> {
             "cannot read the nftables rules, which needs root and nf_tables",
         )];
     }
+
     let mut found = BTreeSet::new();
     let runtime = Builder::new_current_thread().enable_all().build();
     let result = runtime
         .map_err(Into::into)
         .and_then(|runtime| runtime.block_on(host_check::check(config, &mut found)));
-    let findings = found
+
+    let mut findings: Vec<_> = found
         .iter()
-        .map(|finding| Finding::warning(finding.to_string(), finding.advice()));
-    or_ok(
-        findings.chain(result.err().map(Finding::skipped)).collect(),
-        "no host setting bypasses the gate",
-    )
+        .map(|finding| Finding::warning(finding.to_string(), finding.advice()))
+        .collect();
+    if let Err(error) = result {
+        findings.push(Finding::skipped(error));
+    }
+
+    or_ok(findings, "no host setting bypasses the gate")
 }
 
 pub fn check_keepalived(config: &Config) -> Vec<Finding> {
@@ -187,48 +201,51 @@ pub fn check_keepalived(config: &Config) -> Vec<Finding> {
             "cannot list the processes of other users: {error}"
         ))];
     }
+
     let running = Keepalived::running_in_this_namespace();
     if config.node.guard {
+        if !running.is_empty() {
+            return vec![Finding::ok("runs under this guard")];
+        }
+
         let stopped = Finding::failed(
             "keepalived does not run, so this guard serves no VIP",
             "Start it",
         );
-        let finding = stopped.with_command("systemctl start keepalived");
-        return vec![if running.is_empty() {
-            finding
-        } else {
-            Finding::ok("runs under this guard")
-        }];
+        return vec![stopped.with_command("systemctl start keepalived")];
     }
+
     let vips = config.vips();
     let stop = |finding: Finding| finding.with_command("systemctl disable --now keepalived");
     let fix = "Stop and disable keepalived, or remove these VIPs from its file";
-    let findings = running
-        .iter()
-        .filter(|keepalived| !keepalived.checkers_only)
-        .map(|keepalived| {
-            let process = format!("keepalived (PID {})", keepalived.pid.unwrap_or_default());
-            stop(match shared_vips(&keepalived.config_file, &vips) {
-                Some(shared) => Finding::failed(format!("{process} also manages {shared}"), fix),
-                None => Finding::warning(
-                    format!("{process} runs beside hamesh"),
-                    "Make sure that they share no VIP, VRID or virtual service, or stop keepalived",
-                ),
-            })
-        });
-    let mut findings = Vec::from_iter(findings);
+
+    let mut findings = Vec::new();
+    for keepalived in &running {
+        if keepalived.checkers_only {
+            continue;
+        }
+
+        let process = format!("keepalived (PID {})", keepalived.pid.unwrap_or_default());
+        let finding = match shared_vips(&keepalived.config_file, &vips) {
+            Some(shared) => Finding::failed(format!("{process} also manages {shared}"), fix),
+            None => Finding::warning(
+                format!("{process} runs beside hamesh"),
+                "Make sure that they share no VIP, VRID or virtual service, or stop keepalived",
+            ),
+        };
+        findings.push(stop(finding));
+    }
+
     if running.is_empty()
         && KEEPALIVED.is_installed()
         && KEEPALIVED.is_enabled()
-        && let Some(shared) = Keepalived::find()
-            .ok()
-            .and_then(|stopped| shared_vips(&stopped.config_file, &vips))
+        && let Ok(stopped) = Keepalived::find()
+        && let Some(shared) = shared_vips(&stopped.config_file, &vips)
     {
-        findings.push(stop(Finding::warning(
-            format!("keepalived starts at the next boot, and manages {shared}"),
-            fix,
-        )));
+        let message = format!("keepalived starts at the next boot, and manages {shared}");
+        findings.push(stop(Finding::warning(message, fix)));
     }
+
     or_ok(findings, "does not compete with hamesh")
 }
 
@@ -241,6 +258,9 @@ fn shared_vips(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<String> {
     let mentioned = lines
         .flat_map(|line| line.split([' ', '\t', '/', '{', '}']))
         .filter_map(|word| word.parse().ok());
-    let shared = BTreeSet::from_iter(mentioned.filter(|address: &IpAddr| vips.contains(address)));
+
+    let shared: BTreeSet<_> = mentioned
+        .filter(|address: &IpAddr| vips.contains(address))
+        .collect();
     (!shared.is_empty()).then(|| abbreviate(shared))
 }

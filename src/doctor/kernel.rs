@@ -21,19 +21,36 @@ struct Feature {
 
 pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
     let features = list_features(config, status, &Modules::read());
-    let findings = features.iter().filter_map(|Feature { module, needed_by, available }| match available {
+    let findings = features.iter().filter_map(diagnose_feature).collect();
+
+    let modules: Vec<_> = features
+        .iter()
+        .map(|feature| feature.module.as_str())
+        .collect();
+    or_ok(findings, format!("has {}", modules.join(", ")))
+}
+
+fn diagnose_feature(feature: &Feature) -> Option<Finding> {
+    let Feature {
+        module,
+        needed_by,
+        available,
+    } = feature;
+
+    match available {
         Some(true) => None,
-        Some(false) => Some(Finding::failed(
-            format!("this kernel has no {module}, which {needed_by}"),
-            format!(
+        Some(false) => {
+            let message = format!("this kernel has no {module}, which {needed_by}");
+            let fix = format!(
                 "Install the modules of the running kernel, or boot a kernel built with CONFIG_{}",
                 module.to_uppercase()
-            ),
-        )),
-        None => Some(Finding::skipped(format!("cannot find out whether this kernel has {module}"))),
-    });
-    let modules = Vec::from_iter(features.iter().map(|feature| feature.module.as_str()));
-    or_ok(findings.collect(), format!("has {}", modules.join(", ")))
+            );
+            Some(Finding::failed(message, fix))
+        }
+        None => Some(Finding::skipped(format!(
+            "cannot find out whether this kernel has {module}"
+        ))),
+    }
 }
 
 /// Consults the module lists before the kernel, because a query can make the kernel load the
@@ -54,48 +71,56 @@ fn list_features(config: &Config, status: Option<&Status>, modules: &Modules) ->
         });
         available
     };
+
     let mut gates = status
         .iter()
         .flat_map(|status| &status.vips)
         .map(|vip| vip.gate);
     let has_gate = gates.any(|gate| matches!(gate, GateState::Open | GateState::Closed));
     add("nf_tables", "fences the VIPs", &|| {
-        has_gate
-            .then_some(true)
-            .or_else(|| Gate::is_supported().ok())
+        if has_gate {
+            Some(true)
+        } else {
+            Gate::is_supported().ok()
+        }
     });
 
     // In guard mode, keepalived programs IPVS and creates the interfaces.
     if config.node.guard {
         return features;
     }
+
     let query_ipvs = || match Ipvs::open() {
         Ok(_) => Some(true),
         Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
     };
-    if !config.services.is_empty() && add("ip_vs", "the services need", &query_ipvs) != Some(false)
-    {
-        for scheduler in
-            BTreeSet::from_iter(config.services.values().map(|service| service.scheduler))
-        {
-            add(
-                &format!("ip_vs_{scheduler}"),
-                "a service needs as its scheduler",
-                &|| None,
-            );
+    if !config.services.is_empty() {
+        let has_ipvs = add("ip_vs", "the services need", &query_ipvs);
+        if has_ipvs != Some(false) {
+            let schedulers: BTreeSet<_> = config
+                .services
+                .values()
+                .map(|service| service.scheduler)
+                .collect();
+            for scheduler in schedulers {
+                let module = format!("ip_vs_{scheduler}");
+                add(&module, "a service needs as its scheduler", &|| None);
+            }
         }
     }
+
     let local = config
         .instances
         .values()
         .filter(|instance| instance.priority.is_some());
-    let macvlans = Vec::from_iter(local.flat_map(InstanceConfig::macvlans));
+    let macvlans: Vec<_> = local.flat_map(InstanceConfig::macvlans).collect();
     if !macvlans.is_empty() {
         let exists = macvlans
             .iter()
             .any(|device| if_nametoindex(device.name).is_ok());
         add("macvlan", "`virtual_mac` needs", &|| exists.then_some(true));
     }
+
     features
 }
 
@@ -112,6 +137,7 @@ impl Modules {
             .to_string_lossy()
             .into_owned();
         let read = |name| fs::read_to_string(format!("/lib/modules/{release}/{name}")).ok();
+
         Self {
             lists: read("modules.builtin")
                 .zip(read("modules.dep"))
@@ -123,12 +149,11 @@ impl Modules {
         if Path::new("/sys/module").join(module).exists() {
             return Some(true);
         }
+
         let file = format!("/{module}.ko");
-        Some(self.lists.as_ref()?.lines().any(|line| {
-            line.split(':')
-                .next()
-                .is_some_and(|path| path.contains(&file))
-        }))
+        let lines = self.lists.as_ref()?.lines();
+        let mut paths = lines.filter_map(|line| line.split(':').next());
+        Some(paths.any(|path| path.contains(&file)))
     }
 }
 

@@ -31,17 +31,17 @@ pub type Findings = BTreeMap<Check, Vec<Finding>>;
 pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String>) -> Findings {
     let mut findings = Findings::from([(Check::Health, vec![check_health(status)])]);
     findings.insert(Check::Quorum, quorum::check(status));
+
     match survey() {
-        Ok(first) => findings.extend([
-            (
-                Check::Network,
-                network::check_paths(&status.node, &status.nodes, &first, probe::probe),
-            ),
-            (Check::Clocks, network::check_clocks(&status.node, &first)),
-            (Check::Vrrp, vrrp::check(&first, survey)),
-        ]),
+        Ok(first) => {
+            let paths = network::check_paths(&status.node, &status.nodes, &first, probe::probe);
+            findings.insert(Check::Network, paths);
+            findings.insert(Check::Clocks, network::check_clocks(&status.node, &first));
+            findings.insert(Check::Vrrp, vrrp::check(&first, survey));
+        }
         Err(error) => findings.extend(skip(&[Check::Network, Check::Clocks, Check::Vrrp], &error)),
     }
+
     findings
 }
 
@@ -61,16 +61,16 @@ pub fn skip_cluster(reason: &str) -> Findings {
 
 /// Checks this host. `status` is that of its daemon, if the daemon responds.
 pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
-    let mut findings = Findings::from([(
-        Check::Disk,
-        vec![host::check_disk(&config.node.data_dir, status)],
-    )]);
+    let disk = host::check_disk(&config.node.data_dir, status);
+    let mut findings = Findings::from([(Check::Disk, vec![disk])]);
     if config.node.role == Role::Witness {
         findings.insert(Check::Interfaces, host::check_interfaces(config));
         return findings;
     }
+
     findings.insert(Check::Scripts, scripts::check(config, status));
     findings.insert(Check::Routing, routing::check(config));
+
     match netns::enter(config.net_namespace.as_deref()) {
         Ok(()) => findings.extend([
             (Check::Interfaces, host::check_interfaces(config)),
@@ -81,12 +81,11 @@ pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
         ]),
         Err(error) => findings.extend(skip(&NAMESPACE_CHECKS, &error.to_string())),
     }
-    findings.extend(
-        config
-            .power_fencing
-            .iter()
-            .map(|settings| (Check::Power, vec![power::check(settings, status)])),
-    );
+
+    if let Some(settings) = &config.power_fencing {
+        findings.insert(Check::Power, vec![power::check(settings, status)]);
+    }
+
     findings
 }
 
@@ -122,6 +121,7 @@ fn check_health(status: &Status) -> Finding {
         worst.map(ToString::to_string).unwrap_or_default()
     );
     let fix = "Run `hamesh status` to list all problems";
+
     match status.health {
         Health::Ok => Finding::ok("the daemon reports no problem"),
         Health::Degraded => Finding::warning(message, fix),

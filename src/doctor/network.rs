@@ -26,6 +26,7 @@ pub fn check_paths(
             "this node has not received the list of members yet",
         )];
     };
+
     let disconnected = |node: &NodeStatus, is_up: fn(&PeerReport) -> bool| {
         let is_down = |from: &str, to: &str| {
             survey
@@ -36,7 +37,7 @@ pub fn check_paths(
         let others = nodes
             .iter()
             .filter(|other| is_down(&node.name, &other.name) || is_down(&other.name, &node.name));
-        Vec::from_iter(others.map(|other| other.name.as_str()))
+        others.map(|other| other.name.as_str()).collect::<Vec<_>>()
     };
     let mut findings = Vec::new();
 
@@ -46,22 +47,21 @@ pub fn check_paths(
         .iter()
         .partition(|node| local_breaks.contains(&&*node.name));
     thread::scope(|scope| {
-        let (probe, paths) = (
-            &probe,
-            unreachable
-                .iter()
-                .flat_map(|node| link_addresses(local, node)),
-        );
-        let probes = paths.map(|(node, source, address)| {
-            (node, address, scope.spawn(move || probe(source, address)))
-        });
-        for (node, address, result) in Vec::from_iter(probes) {
-            let result = result.join().unwrap_or(ProbeResult::Silent);
+        let probe = &probe;
+        let mut probes = Vec::new();
+        for path in unreachable.iter().flat_map(|node| list_links(local, node)) {
+            let thread = scope.spawn(move || probe(path.source, path.destination));
+            probes.push((path, thread));
+        }
+
+        for (path, thread) in probes {
+            let result = thread.join().unwrap_or(ProbeResult::Silent);
+            let from = disconnected(path.node, |peer| peer.mesh);
             findings.push(diagnose_unreachable(
                 local,
-                node,
-                address,
-                &disconnected(node, |peer| peer.mesh),
+                path.node,
+                path.destination,
+                &from,
                 result,
             ));
         }
@@ -71,27 +71,21 @@ pub fn check_paths(
     for (node, peers) in group_breaks(&reachable, mesh_breaks) {
         findings.push(blocked_port("mesh", node.address.port(), node, &peers));
     }
+
     let lease_breaks = |node: &NodeStatus| disconnected(node, |peer| peer.lease || !peer.mesh);
     for (node, peers) in group_breaks(&reachable, lease_breaks) {
-        findings.push(blocked_port(
-            "lease",
-            lease_address(node.address).port(),
-            node,
-            &peers,
-        ));
+        let port = lease_address(node.address).port();
+        findings.push(blocked_port("lease", port, node, &peers));
     }
 
-    for node in survey
-        .nodes
-        .iter()
-        .filter(|node| !local_breaks.contains(&node.name.as_str()))
-    {
-        findings.extend(
-            node.error
-                .as_ref()
-                .map(|error| Finding::skipped(format!("{}: {error}", node.name))),
-        );
+    for node in &survey.nodes {
+        if let Some(error) = &node.error
+            && !local_breaks.contains(&node.name.as_str())
+        {
+            findings.push(Finding::skipped(format!("{}: {error}", node.name)));
+        }
     }
+
     match nodes.len() {
         1 => vec![Finding::skipped("the cluster has no other member")],
         count => or_ok(
@@ -101,12 +95,22 @@ pub fn check_paths(
     }
 }
 
-/// Returns `node` with the source and the destination of a probe, for each of its links that has a
-/// known address.
-fn link_addresses<'a>(
-    local: &NodeStatus,
+/// The addresses of a probe of one link to `node`.
+#[derive(Clone, Copy)]
+struct ProbePath<'a> {
     node: &'a NodeStatus,
-) -> Vec<(&'a NodeStatus, SocketAddr, SocketAddr)> {
+    source: SocketAddr,
+    destination: SocketAddr,
+}
+
+/// Returns a path for each link of `node` that has a known address.
+fn list_links<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a>> {
+    let first = ProbePath {
+        node,
+        source: local.address,
+        destination: node.address,
+    };
+
     let others = node.links.iter().skip(1).filter_map(|link| {
         let address = link.address.to_socket_addrs().ok()?.min()?;
         // The status has only the first local address, so the routing table selects the others.
@@ -115,12 +119,14 @@ fn link_addresses<'a>(
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        Some((node, SocketAddr::new(any, 0), address))
+        Some(ProbePath {
+            node,
+            source: SocketAddr::new(any, 0),
+            destination: address,
+        })
     });
-    [(node, local.address, node.address)]
-        .into_iter()
-        .chain(others)
-        .collect()
+
+    [first].into_iter().chain(others).collect()
 }
 
 /// Assigns each broken path among `nodes` to the end with more broken paths, which is the likely
@@ -129,7 +135,9 @@ fn group_breaks<'a>(
     nodes: &[&'a NodeStatus],
     breaks: impl Fn(&NodeStatus) -> Vec<&'a str>,
 ) -> Vec<(&'a NodeStatus, Vec<&'a str>)> {
-    let (mut remaining, mut groups) = (nodes.to_vec(), Vec::new());
+    let mut remaining = nodes.to_vec();
+    let mut groups = Vec::new();
+
     loop {
         let candidates = remaining.iter().map(|node| {
             let mut peers = breaks(node);
@@ -140,6 +148,7 @@ fn group_breaks<'a>(
         let Some((node, peers)) = worst.filter(|(_, peers)| !peers.is_empty()) else {
             return groups;
         };
+
         remaining.retain(|other| other.name != node.name);
         groups.push((node, peers));
     }
@@ -173,7 +182,8 @@ fn diagnose_unreachable(
     from: &[&str],
     probe: ProbeResult,
 ) -> Finding {
-    let (name, mtu) = (&node.name, required_mtu(address));
+    let name = &node.name;
+    let mtu = required_mtu(address);
     let failed = |cause: &str, fix: String| {
         Finding::failed(
             format!(
@@ -184,28 +194,44 @@ fn diagnose_unreachable(
         )
     };
     let raise_mtu = format!("Raise the MTU of every link between the nodes to at least {mtu}");
+
     match probe {
         ProbeResult::Refused => failed(
             "its port is closed",
-            format!("Start hamesh on {name}. If it runs, allow UDP {} in the firewall there", address.port()),
+            format!(
+                "Start hamesh on {name}. If it runs, allow UDP {} in the firewall there",
+                address.port()
+            ),
         ),
         ProbeResult::Silent => failed(
             "it does not respond to probes",
             format!(
-                "Check that {name} is up and its daemon is not frozen. Then open its ports. With nftables, on {name}"
+                "Check that {name} is up and its daemon is not frozen. \
+                 Then open its ports. With nftables, on {name}"
             ),
         )
         .with_command(accept_ports(node)),
-        ProbeResult::Responds => failed(
-            &format!("it responds to probes, but connections fail ({})", node.reason.as_deref().unwrap_or("timed out")),
-            format!("After a timeout, open the ports on this node. Otherwise read the log of {name}. With nftables"),
-        )
-        .with_command(accept_ports(local)),
-        ProbeResult::SmallOnly => failed(&format!("the path drops packets of {mtu} bytes"), raise_mtu),
-        ProbeResult::RouteMtu(actual) => failed(&format!("the route to it has an MTU of {actual}"), raise_mtu),
+        ProbeResult::Responds => {
+            let reason = node.reason.as_deref().unwrap_or("timed out");
+            let cause = format!("it responds to probes, but connections fail ({reason})");
+            let fix = format!(
+                "After a timeout, open the ports on this node. \
+                 Otherwise read the log of {name}. With nftables"
+            );
+            failed(&cause, fix).with_command(accept_ports(local))
+        }
+        ProbeResult::SmallOnly => {
+            failed(&format!("the path drops packets of {mtu} bytes"), raise_mtu)
+        }
+        ProbeResult::RouteMtu(actual) => failed(
+            &format!("the route to it has an MTU of {actual}"),
+            raise_mtu,
+        ),
         ProbeResult::Error(error) => failed(
             &error.to_string(),
-            format!("Check that {name} is up, and this host's route to it and outgoing firewall rules"),
+            format!(
+                "Check that {name} is up, and this host's route to it and outgoing firewall rules"
+            ),
         ),
     }
 }
@@ -214,31 +240,39 @@ fn diagnose_unreachable(
 /// skew.
 pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let others = Vec::from_iter(survey.nodes.iter().filter(|node| node.name != local));
+    let others: Vec<_> = survey
+        .nodes
+        .iter()
+        .filter(|node| node.name != local)
+        .collect();
     for node in &others {
         let Some(report) = &node.report else { continue };
-        let (ahead, behind) = (report.time - node.completed, node.requested - report.time);
+
+        let ahead = report.time - node.completed;
+        let behind = node.requested - report.time;
         let (skew, direction) = if ahead > behind {
             (ahead, "ahead of")
         } else {
             (behind, "behind")
         };
+
         if skew > MAX_CLOCK_SKEW {
             let seconds = skew.as_seconds_f64();
             let message = format!(
                 "the clock of {} is {seconds:.1} s {direction} that of {local}",
                 node.name
             );
-            let fix = "Synchronise both with NTP. Leases are safe, but event times, joins and certificates depend on it";
+            let fix = "Synchronise both with NTP. Leases are safe, but event times, joins \
+                       and certificates depend on it";
             findings.push(Finding::warning(message, fix).with_command("timedatectl set-ntp true"));
         }
     }
-    let missing = Vec::from_iter(
-        others
-            .iter()
-            .filter(|node| node.report.is_none())
-            .map(|node| &node.name),
-    );
+
+    let missing: Vec<_> = others
+        .iter()
+        .filter(|node| node.report.is_none())
+        .map(|node| &node.name)
+        .collect();
     if others.is_empty() {
         findings.push(Finding::skipped("the cluster has no other member"));
     } else if !missing.is_empty() {
@@ -247,6 +281,7 @@ pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
             abbreviate(missing)
         )));
     }
+
     or_ok(
         findings,
         format!(

@@ -14,13 +14,16 @@ pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
         Ok(runtime) => runtime,
         Err(error) => return Finding::skipped(error),
     };
-    let (agent, peer) = (&config.status.command, &config.peer);
+
+    let agent = &config.status.command;
+    let peer = &config.peer;
     let is_running = status.is_some_and(|status| {
         status
             .nodes
             .iter()
             .any(|node| node.name == *peer && node.reachable)
     });
+
     match runtime.block_on(agent::read_power(config)) {
         Ok(Power::On) => Finding::ok(format!("{agent} reports {peer} as on")),
         Ok(Power::Off) if is_running => Finding::failed(

@@ -38,37 +38,39 @@ pub fn required_mtu(peer: SocketAddr) -> u32 {
 
 /// Sends from the IP address of `local`, and an ephemeral port. Blocks for up to two seconds.
 pub fn probe(local: SocketAddr, peer: SocketAddr) -> ProbeResult {
-    let run = || -> io::Result<ProbeResult> {
-        let socket = UdpSocket::bind((local.ip(), 0))?;
-        socket.connect(peer)?;
-        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        let mtu = if peer.is_ipv4() {
-            ip_mtu(&socket)
-        } else {
-            ipv6_mtu(&socket)
-        }?;
-        Ok(if mtu < required_mtu(peer) {
-            ProbeResult::RouteMtu(mtu)
-        } else if responds(&socket, FULL_SIZE)? {
-            ProbeResult::Responds
-        } else if responds(&socket, SMALL_SIZE)? {
-            ProbeResult::SmallOnly
-        } else {
-            ProbeResult::Silent
-        })
-    };
-    run().unwrap_or_else(|error| {
-        if error.kind() == ErrorKind::ConnectionRefused {
-            ProbeResult::Refused
-        } else {
-            ProbeResult::Error(error)
-        }
+    match send_probes(local, peer) {
+        Ok(result) => result,
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => ProbeResult::Refused,
+        Err(error) => ProbeResult::Error(error),
+    }
+}
+
+fn send_probes(local: SocketAddr, peer: SocketAddr) -> io::Result<ProbeResult> {
+    let socket = UdpSocket::bind((local.ip(), 0))?;
+    socket.connect(peer)?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+
+    let mtu = if peer.is_ipv4() {
+        ip_mtu(&socket)
+    } else {
+        ipv6_mtu(&socket)
+    }?;
+
+    Ok(if mtu < required_mtu(peer) {
+        ProbeResult::RouteMtu(mtu)
+    } else if responds(&socket, FULL_SIZE)? {
+        ProbeResult::Responds
+    } else if responds(&socket, SMALL_SIZE)? {
+        ProbeResult::SmallOnly
+    } else {
+        ProbeResult::Silent
     })
 }
 
 fn responds(socket: &UdpSocket, size: usize) -> io::Result<bool> {
     let mut datagram = vec![SHORT_HEADER; size];
     fastrand::fill(&mut datagram[1..]);
+
     for _ in 0..ATTEMPTS {
         socket.send(&datagram)?;
         match socket.recv(&mut [0; FULL_SIZE]) {
@@ -76,5 +78,6 @@ fn responds(socket: &UdpSocket, size: usize) -> io::Result<bool> {
             result => return result.map(|_| true),
         }
     }
+
     Ok(false)
 }

@@ -20,11 +20,12 @@ pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
         ))];
     }
 
-    let voters = Vec::from_iter(nodes.iter().filter(|node| node.voter));
+    let voters: Vec<_> = nodes.iter().filter(|node| node.voter).collect();
     let (usable, lost): (Vec<&NodeStatus>, Vec<_>) = voters
         .iter()
         .partition(|node| node.lease_port_reachable && !node.lagging);
     let majority = voters.len() / 2 + 1;
+
     let has_lagging = lost.iter().any(|node| node.lagging);
     let summary = format!(
         "{} of {} voters are {}",
@@ -32,6 +33,7 @@ pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
         voters.len(),
         if has_lagging { "usable" } else { "reachable" }
     );
+
     let action = if has_lagging {
         "Run `hamesh status` for the problems of"
     } else if lost.iter().all(|node| node.reachable) {
@@ -39,16 +41,16 @@ pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
     } else {
         "Start or reconnect"
     };
-    let reconnect = format!(
-        "{action} {}",
-        Vec::from_iter(lost.iter().map(|node| &*node.name)).join(", ")
-    );
+    let lost_names: Vec<_> = lost.iter().map(|node| &*node.name).collect();
+    let reconnect = format!("{action} {}", lost_names.join(", "));
+
     let Some(margin) = usable.len().checked_sub(majority) else {
         return vec![Finding::failed(
             format!("{summary}, but a quorum needs {majority}"),
             reconnect,
         )];
     };
+
     if margin == 0 {
         let fix = match nodes.len() {
             _ if !lost.is_empty() => reconnect,
@@ -60,19 +62,30 @@ pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
             fix,
         )];
     }
+
+    let findings = check_racks(nodes, &voters, majority);
+    or_ok(findings, format!("{summary}; {margin} more may fail"))
+}
+
+fn check_racks(nodes: &[NodeStatus], voters: &[&NodeStatus], majority: usize) -> Vec<Finding> {
     // A cluster in one rack is not meant to survive the loss of that rack.
-    let racks = BTreeSet::from_iter(nodes.iter().map(|node| &node.rack));
-    let findings = racks.iter().filter(|_| racks.len() > 1).filter_map(|rack| {
-        let count = voters.iter().filter(|node| node.rack == **rack).count();
-        let message = format!(
-            "rack {rack} has {count} of {} voters: its loss takes all VIPs down",
-            voters.len()
-        );
-        (voters.len() - count < majority)
-            .then(|| Finding::warning(message, format!("Add a witness in a third rack {ADD_NODE}")))
-    });
-    or_ok(
-        findings.collect(),
-        format!("{summary}; {margin} more may fail"),
-    )
+    let racks: BTreeSet<_> = nodes.iter().map(|node| &node.rack).collect();
+    if racks.len() <= 1 {
+        return Vec::new();
+    }
+
+    let mut findings = Vec::new();
+    for rack in racks {
+        let count = voters.iter().filter(|node| node.rack == *rack).count();
+        if voters.len() - count < majority {
+            let message = format!(
+                "rack {rack} has {count} of {} voters: its loss takes all VIPs down",
+                voters.len()
+            );
+            let fix = format!("Add a witness in a third rack {ADD_NODE}");
+            findings.push(Finding::warning(message, fix));
+        }
+    }
+
+    findings
 }

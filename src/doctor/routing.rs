@@ -13,15 +13,15 @@ const DAEMONS: [(&str, &str); 2] = [("zebra", "FRR"), ("bird", "BIRD")];
 pub fn check(config: &Config) -> Vec<Finding> {
     let is_routed =
         |instance: &InstanceConfig| !instance.uses_vrrp() && instance.priority.is_some();
-    let vips = Vec::from_iter(
-        config
-            .instances
-            .iter()
-            .filter(|(_, instance)| is_routed(instance)),
-    );
+    let vips: Vec<_> = config
+        .instances
+        .iter()
+        .filter(|(_, instance)| is_routed(instance))
+        .collect();
     if vips.is_empty() {
         return Vec::new();
     }
+
     let mut findings = vec![match find_daemon() {
         Ok(Some(suite)) => Finding::ok(format!("{suite} runs")),
         Ok(None) => Finding::warning(
@@ -33,6 +33,7 @@ pub fn check(config: &Config) -> Vec<Finding> {
         ),
         Err(error) => Finding::skipped(format!("cannot list the processes: {error}")),
     }];
+
     let untracked = abbreviate(
         vips.iter()
             .filter(|(_, instance)| instance.track.is_empty())
@@ -40,20 +41,26 @@ pub fn check(config: &Config) -> Vec<Finding> {
     );
     if !untracked.is_empty() {
         findings.push(Finding::warning(
-            format!("nothing is tracked for {untracked}, so this node keeps its lease while its BGP session is down"),
+            format!(
+                "nothing is tracked for {untracked}, so this node keeps its lease \
+                 while its BGP session is down"
+            ),
             "Add a script that checks the BGP session to `track`",
         ));
     }
+
     findings
 }
 
 fn find_daemon() -> io::Result<Option<&'static str>> {
     // With the mount option `hidepid`, a user sees only its own processes.
     fs::metadata("/proc/1/cmdline")?;
+
     for (process, suite) in DAEMONS {
         if !list_command_lines(process)?.is_empty() {
             return Ok(Some(suite));
         }
     }
+
     Ok(None)
 }

@@ -14,6 +14,14 @@ use std::path::Path;
 /// The kernel reads this much of a `#!` line.
 const MAX_INTERPRETER_LINE: u64 = 256;
 
+/// A program, and the settings that decide whether it can start.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Invocation<'a> {
+    name: &'a str,
+    user: Option<&'a str>,
+    protects_root: bool,
+}
+
 pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
     // Thousands of real servers can share one program.
     let mut programs: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
@@ -21,24 +29,27 @@ pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
         let Some(name) = command.argv.first() else {
             continue;
         };
-        programs
-            .entry((name, command.user.as_deref(), command.rules.protects_root()))
-            .or_default()
-            .insert(section);
+
+        let invocation = Invocation {
+            name,
+            user: command.user.as_deref(),
+            protects_root: command.rules.protects_root(),
+        };
+        programs.entry(invocation).or_default().insert(section);
     }
+
     if programs.is_empty() {
         return vec![Finding::ok("none is configured")];
     }
-    let findings = programs
-        .iter()
-        .filter_map(|((name, user, protects_root), sections)| {
-            let finding = check_program(name, *user, *protects_root).err()?;
-            Some(Finding {
-                message: format!("{}: {}", abbreviate(sections), finding.message),
-                ..finding
-            })
-        });
-    let mut findings = Vec::from_iter(findings);
+
+    let mut findings = Vec::new();
+    for (program, sections) in &programs {
+        if let Err(finding) = check_program(program.name, program.user, program.protects_root) {
+            let message = format!("{}: {}", abbreviate(sections), finding.message);
+            findings.push(Finding { message, ..finding });
+        }
+    }
+
     match status {
         Some(status) => findings.extend(failing_trackers(config, status)),
         None if config.scripts.is_empty() => {}
@@ -46,6 +57,7 @@ pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
             "the results of tracked scripts need the daemon",
         )),
     }
+
     or_ok(
         findings,
         "all scripts are executable, and no tracked script is failing",
@@ -61,35 +73,28 @@ fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
             None
         }
     }
+
     let mut commands = Vec::new();
-    commands.extend(
-        config
-            .scripts
-            .iter()
-            .map(|(name, script)| (format!("track_script.{name}"), &script.command)),
-    );
-    for (name, instance) in config
-        .instances
-        .iter()
-        .filter(|(_, instance)| instance.priority.is_some())
-    {
-        commands.extend(
-            instance
-                .notify
-                .scripts
-                .values()
-                .map(|command| (format!("vip.{name}"), command)),
-        );
+    for (name, script) in &config.scripts {
+        commands.push((format!("track_script.{name}"), &script.command));
     }
+
+    for (name, instance) in &config.instances {
+        if instance.priority.is_none() {
+            continue;
+        }
+
+        for command in instance.notify.scripts.values() {
+            commands.push((format!("vip.{name}"), command));
+        }
+    }
+
     for (name, group) in &config.sync_groups {
-        commands.extend(
-            group
-                .notify
-                .scripts
-                .values()
-                .map(|command| (format!("sync.{name}"), command)),
-        );
+        for command in group.notify.scripts.values() {
+            commands.push((format!("sync.{name}"), command));
+        }
     }
+
     for (name, service) in &config.services {
         let servers = service.servers.iter().flat_map(|server| {
             server
@@ -103,6 +108,7 @@ fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
             .chain(&service.quorum_down);
         commands.extend(all.map(|command| (format!("service.{name}"), command)));
     }
+
     let lifecycle = config
         .notify
         .startup
@@ -114,11 +120,10 @@ fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
         .fifos
         .iter()
         .filter_map(|fifo| fifo.script.as_ref());
-    commands.extend(
-        lifecycle
-            .chain(readers)
-            .map(|command| ("notify".to_owned(), command)),
-    );
+    for command in lifecycle.chain(readers) {
+        commands.push(("notify".to_owned(), command));
+    }
+
     commands
 }
 
@@ -133,14 +138,16 @@ fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<
     if !is_root && !find_program(name).is_ok_and(|path| is_visible(&path)) {
         return Err(Finding::skipped(format!("only root can check {name}")));
     }
+
     // The daemon starts scripts as root by default, so test for root even if another user runs
     // `hamesh doctor`.
-    let user = user.or((!is_root).then_some("root"));
+    let user = if is_root { user } else { user.or(Some("root")) };
     let program = Program::resolve(name, user, protects_root).map_err(|error| describe(&error))?;
     program
         .check_executable()
         .map_err(|error| describe(&error))?;
     check_interpreter(&program.path)?;
+
     // Without keepalived's `enable_script_security`, an insecure script does run.
     match Program::resolve(name, user, true) {
         Err(ProgramError::InsecurePath(part)) => {
@@ -195,10 +202,12 @@ fn restrict_to_root(path: &Path) -> String {
 }
 
 fn check_interpreter(script: &Path) -> Result<(), Finding> {
-    let (name, mut start) = (script.display(), Vec::new());
+    let name = script.display();
+    let mut start = Vec::new();
     File::open(script)
         .and_then(|file| file.take(MAX_INTERPRETER_LINE).read_to_end(&mut start))
         .map_err(|error| Finding::skipped(format!("cannot read {name}: {error}")))?;
+
     let start = String::from_utf8_lossy(&start);
     let Some(line) = start
         .strip_prefix("#!")
@@ -206,6 +215,7 @@ fn check_interpreter(script: &Path) -> Result<(), Finding> {
     else {
         return Ok(());
     };
+
     if line.ends_with('\r') {
         let finding = Finding::failed(
             format!("{name} has DOS line endings"),
@@ -213,7 +223,8 @@ fn check_interpreter(script: &Path) -> Result<(), Finding> {
         );
         return Err(finding.with_command(format!(r"sed -i 's/\r$//' {}", quote(name))));
     }
-    let words = Vec::from_iter(line.split_whitespace());
+
+    let words: Vec<_> = line.split_whitespace().collect();
     let interpreter = match words[..] {
         [env, program] if env.ends_with("/env") && !program.starts_with('-') => program,
         [program, ..] => program,
@@ -222,6 +233,7 @@ fn check_interpreter(script: &Path) -> Result<(), Finding> {
     if find_program(interpreter).is_ok_and(|path| path.is_file()) {
         return Ok(());
     }
+
     let message = format!("{name} needs the interpreter {interpreter}, which does not exist");
     Err(Finding::failed(
         message,
@@ -234,12 +246,15 @@ fn failing_trackers(config: &Config, status: &Status) -> Vec<Finding> {
         let object = format!("script {name}");
         let mut trackers = status.vips.iter().flat_map(|vip| &vip.track);
         let tracker = trackers.find(|tracker| tracker.object == object && tracker.failing)?;
+
         let message = format!(
             "track_script.{name} is failing: {}",
             tracker.reason.as_deref().unwrap_or("no success yet")
         );
-        let command = Vec::from_iter(script.command.argv.iter().map(quote)).join(" ");
+        let words: Vec<_> = script.command.argv.iter().map(quote).collect();
+        let command = words.join(" ");
         let fix = format!("Repair the service that it tests. To see its output, run `{command}`");
+
         Some(if tracker.fault {
             Finding::failed(message, fix)
         } else {

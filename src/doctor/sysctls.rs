@@ -6,7 +6,7 @@ use crate::config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use crate::kernel::sysctl;
 use crate::setup::host::source_address;
 use hamesh_raft::command::Family;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -25,37 +25,26 @@ pub fn check(config: &Config) -> Vec<Finding> {
     if read("ipv4/ip_forward").is_none() {
         return vec![Finding::skipped("cannot read /proc/sys/net")];
     }
-    let (vips, mut fixed) = (config.vips(), Disk.interface_addresses());
+
+    let vips = config.vips();
+    let mut fixed = Disk.interface_addresses();
     fixed.retain(|own| !vips.contains(&own.address.addr()));
+
     let mut findings = check_forwarding(config);
-    let local = Vec::from_iter(
-        config
-            .instances
-            .values()
-            .filter(|instance| instance.priority.is_some()),
-    );
-    for interface in BTreeSet::from_iter(local.iter().map(|instance| instance.interface.as_str())) {
-        let on_interface = local
-            .iter()
-            .copied()
-            .filter(|instance| instance.interface == interface);
-        let has_ipv6 = on_interface.clone().any(|instance| {
-            instance.family == Family::V6
-                || instance.addresses.iter().any(|vip| vip.addr().is_ipv6())
-        });
-        let v4 = Vec::from_iter(
-            on_interface.filter(|instance| instance.uses_vrrp() && instance.family == Family::V4),
-        );
-        if !v4.is_empty() {
-            findings.extend(check_reverse_path(interface, &fixed));
-            findings.extend(check_arp(interface, &v4));
-        }
-        let disable_ipv6 = format!("ipv6/conf/{interface}/disable_ipv6");
-        if has_ipv6 && read(&disable_ipv6) == Some(1) {
-            let message = format!("IPv6 is disabled on {interface}, which has IPv6 VIPs");
-            findings.push(Finding::failed(message, PERSIST).with_command(set(&[&disable_ipv6], 0)));
+
+    let mut interfaces = BTreeMap::<&str, Vec<&InstanceConfig>>::new();
+    for instance in config.instances.values() {
+        if instance.priority.is_some() {
+            interfaces
+                .entry(instance.interface.as_str())
+                .or_default()
+                .push(instance);
         }
     }
+    for (interface, instances) in &interfaces {
+        findings.extend(check_interface(interface, instances, &fixed));
+    }
+
     findings.extend(check_nonlocal_bind(&vips));
     or_ok(
         findings,
@@ -63,26 +52,60 @@ pub fn check(config: &Config) -> Vec<Finding> {
     )
 }
 
+fn check_interface(
+    interface: &str,
+    instances: &[&InstanceConfig],
+    fixed: &[InterfaceAddress],
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+
+    let v4: Vec<_> = instances
+        .iter()
+        .copied()
+        .filter(|instance| instance.uses_vrrp() && instance.family == Family::V4)
+        .collect();
+    if !v4.is_empty() {
+        findings.extend(check_reverse_path(interface, fixed));
+        findings.extend(check_arp(interface, &v4));
+    }
+
+    let has_ipv6 = instances.iter().any(|instance| {
+        instance.family == Family::V6 || instance.addresses.iter().any(|vip| vip.addr().is_ipv6())
+    });
+    let disable_ipv6 = format!("ipv6/conf/{interface}/disable_ipv6");
+    if has_ipv6 && read(&disable_ipv6) == Some(1) {
+        let message = format!("IPv6 is disabled on {interface}, which has IPv6 VIPs");
+        findings.push(Finding::failed(message, PERSIST).with_command(set(&[&disable_ipv6], 0)));
+    }
+
+    findings
+}
+
 fn check_forwarding(config: &Config) -> Vec<Finding> {
     let settings = [
         (Family::V4, "ipv4/ip_forward"),
         (Family::V6, "ipv6/conf/all/forwarding"),
     ];
-    let disabled = settings
-        .into_iter()
-        .filter(|(family, _)| !sysctl::is_forwarding_enabled(*family));
-    let findings = disabled.filter_map(|(family, setting)| {
+
+    let mut findings = Vec::new();
+    for (family, setting) in settings {
+        if sysctl::is_forwarding_enabled(family) {
+            continue;
+        }
+
         let affected = config
             .services
             .iter()
             .filter(|(_, service)| service.uses_nat(family));
         let services = abbreviate(affected.map(|(name, _)| format!("service.{name}")));
-        let message =
-            format!("IP forwarding is disabled, which drops the replies of NAT for {services}");
-        (!services.is_empty())
-            .then(|| Finding::failed(message, PERSIST).with_command(set(&[setting], 1)))
-    });
-    findings.collect()
+        if !services.is_empty() {
+            let message =
+                format!("IP forwarding is disabled, which drops the replies of NAT for {services}");
+            findings.push(Finding::failed(message, PERSIST).with_command(set(&[setting], 1)));
+        }
+    }
+
+    findings
 }
 
 /// Strict filtering drops a neighbour's packets if another interface in the same subnet has the
@@ -91,22 +114,29 @@ fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Fin
     if effective(interface, "rp_filter") != 1 {
         return None;
     }
+
     let is_own = |ip: IpAddr| fixed.iter().any(|own| own.address.addr() == ip);
     let mut subnets = fixed
         .iter()
         .filter(|own| own.interface == interface && own.address.addr().is_ipv4());
+
     subnets.find_map(|own| {
         let neighbour = own.address.hosts().find(|host| !is_own(*host))?;
         let source = source_address(SocketAddr::new(neighbour, 1))?;
         let route = fixed
             .iter()
             .find(|other| other.address.addr() == source && other.address.contains(&neighbour))?;
-        let (subnet, other) = (own.address.trunc(), &route.interface);
+        let other = &route.interface;
+        if other == interface {
+            return None;
+        }
+
+        let subnet = own.address.trunc();
         let message = format!(
             "strict rp_filter drops packets from {subnet} on {interface}: its route uses {other}"
         );
         let command = set(&[&format!("ipv4/conf/{interface}/rp_filter")], 2);
-        (other != interface).then(|| Finding::failed(message, PERSIST).with_command(command))
+        Some(Finding::failed(message, PERSIST).with_command(command))
     })
 }
 
@@ -116,10 +146,13 @@ fn check_arp(interface: &str, instances: &[&InstanceConfig]) -> Vec<Finding> {
             .iter()
             .chain(devices)
             .map(|device| format!("ipv4/conf/{device}/{name}"));
-        let wrong = Vec::from_iter(settings.filter(|setting| read(setting) > Some(value)));
+        let wrong: Vec<_> = settings
+            .filter(|setting| read(setting) > Some(value))
+            .collect();
         Finding::failed(message, PERSIST).with_command(set(&wrong, value))
     };
     let mut findings = Vec::new();
+
     let is_host_address =
         |instance: &&InstanceConfig| instance.addresses.iter().any(|vip| vip.prefix_len() == 32);
     // 2 replies only to senders in the subnet of the VIP, and 8 never replies.
@@ -130,14 +163,14 @@ fn check_arp(interface: &str, instances: &[&InstanceConfig]) -> Vec<Finding> {
         );
         findings.push(failed(message, &[interface], "arp_ignore", 1));
     }
+
     // The route to a neighbour uses the parent, so the filter suppresses the replies of the
     // macvlan.
-    let mut devices = Vec::from_iter(
-        instances
-            .iter()
-            .filter_map(|instance| instance.virtual_mac.as_deref()),
-    );
-    devices.retain(|device| effective(device, "arp_filter") != 0);
+    let mut devices: Vec<_> = instances
+        .iter()
+        .filter_map(|instance| instance.virtual_mac.as_deref())
+        .filter(|device| effective(device, "arp_filter") != 0)
+        .collect();
     if !devices.is_empty() {
         let message = format!(
             "arp_filter suppresses the ARP replies for the VIPs on {}",
@@ -146,6 +179,7 @@ fn check_arp(interface: &str, instances: &[&InstanceConfig]) -> Vec<Finding> {
         devices.push("default");
         findings.push(failed(message, &devices, "arp_filter", 0));
     }
+
     findings
 }
 
@@ -154,28 +188,34 @@ fn check_nonlocal_bind(vips: &BTreeSet<IpAddr>) -> Vec<Finding> {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
         Err(_) => vec![PathBuf::from(path)],
     };
-    let findings = PROXY_CONFIGS
+
+    PROXY_CONFIGS
         .into_iter()
         .flat_map(|path| list(Path::new(path)))
-        .filter_map(|file| {
-            let text = fs::read_to_string(&file).ok()?;
-            let (vip, setting) = listen_addresses(&text)
-                .filter(|address| vips.contains(address))
-                .find_map(|vip| {
-                    let setting = if vip.is_ipv4() {
-                        "ipv4/ip_nonlocal_bind"
-                    } else {
-                        "ipv6/ip_nonlocal_bind"
-                    };
-                    (read(setting) == Some(0)).then_some((vip, setting))
-                })?;
+        .filter_map(|file| check_proxy_config(&file, vips))
+        .collect()
+}
+
+/// Reports the first VIP in `file` that a standby cannot bind.
+fn check_proxy_config(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<Finding> {
+    let text = fs::read_to_string(file).ok()?;
+
+    for vip in listen_addresses(&text).filter(|address| vips.contains(address)) {
+        let setting = if vip.is_ipv4() {
+            "ipv4/ip_nonlocal_bind"
+        } else {
+            "ipv6/ip_nonlocal_bind"
+        };
+        if read(setting) == Some(0) {
             let message = format!(
                 "{} binds the VIP {vip}, which fails on a standby",
                 file.display()
             );
-            Some(Finding::warning(message, PERSIST).with_command(set(&[setting], 1)))
-        });
-    findings.collect()
+            return Some(Finding::warning(message, PERSIST).with_command(set(&[setting], 1)));
+        }
+    }
+
+    None
 }
 
 /// Returns the addresses in `bind` and `listen` lines. HAProxy's `transparent` option needs no
@@ -186,11 +226,12 @@ fn listen_addresses(text: &str) -> impl Iterator<Item = IpAddr> {
         .filter(|line| !line.contains(" transparent"))
         .filter_map(|line| {
             let mut words = line.split_whitespace();
-            words
-                .next()
-                .filter(|keyword| ["bind", "listen"].contains(keyword))
-                .and(words.next())
+            match words.next()? {
+                "bind" | "listen" => words.next(),
+                _ => None,
+            }
         });
+
     lines
         .flat_map(|list| list.trim_end_matches(';').split(','))
         .filter_map(|address| {
@@ -221,16 +262,17 @@ fn read(setting: &str) -> Option<u32> {
 /// Returns the command that changes `settings`. In a sysctl name, a slash stands for a dot in an
 /// interface name.
 fn set(settings: &[impl AsRef<str>], value: u32) -> String {
-    let assignments = settings.iter().map(|setting| {
-        let parts = Vec::from_iter(
-            setting
-                .as_ref()
-                .split('/')
-                .map(|part| part.replace('.', "/")),
-        );
-        quote(format!("net.{}={value}", parts.join(".")))
-    });
-    format!("sysctl -w {}", Vec::from_iter(assignments).join(" "))
+    let mut assignments = Vec::new();
+    for setting in settings {
+        let parts: Vec<_> = setting
+            .as_ref()
+            .split('/')
+            .map(|part| part.replace('.', "/"))
+            .collect();
+        assignments.push(quote(format!("net.{}={value}", parts.join("."))));
+    }
+
+    format!("sysctl -w {}", assignments.join(" "))
 }
 
 #[cfg(test)]
@@ -241,7 +283,9 @@ mod tests {
     fn listen_addresses_are_found_in_haproxy_and_nginx_syntax() {
         let text = "bind 10.0.0.1:80,10.0.0.2:443 ssl\n  listen [fd00::1]:80;\nlisten 10.0.0.3;\nlisten stats\n\
                     # bind 10.0.0.4:80\nbind 10.0.0.5:80 transparent\nbind :80\nserver a 10.0.0.6:80";
-        let addresses = Vec::from_iter(listen_addresses(text).map(|address| address.to_string()));
+        let addresses = listen_addresses(text)
+            .map(|address| address.to_string())
+            .collect::<Vec<_>>();
         assert_eq!(addresses, ["10.0.0.1", "10.0.0.2", "fd00::1", "10.0.0.3"]);
     }
 

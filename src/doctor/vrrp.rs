@@ -34,15 +34,27 @@ enum Delivery {
     Unknown(&'static str),
 }
 
+/// One finding covers all instances between the same two interfaces.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FindingKey<'a> {
+    holder: &'a str,
+    standby: &'a str,
+    interface: &'a str,
+    crosses_subnets: bool,
+    delivery: &'a Delivery,
+}
+
 /// Repeats the survey until each standby has received an advertisement since `first`, or has missed
 /// three.
 pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec<Finding> {
-    let (mut pending, mut results) = (list_paths(first), Vec::new());
+    let mut pending = list_paths(first);
     if pending.is_empty() {
         return vec![Finding::skipped(
             "no VRRP VIP has both a holder and a standby",
         )];
     }
+
+    let mut results = Vec::new();
     let start = Instant::now();
     while !pending.is_empty() {
         sleep(SURVEY_INTERVAL);
@@ -51,6 +63,7 @@ pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec
             Ok(latest) => latest,
             Err(error) => return vec![Finding::skipped(error)],
         };
+
         for path in std::mem::take(&mut pending) {
             match path.delivery(&latest, elapsed) {
                 Some(delivery) => results.push((path, delivery)),
@@ -59,50 +72,58 @@ pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec
         }
     }
 
-    // One finding covers all instances between the same two interfaces.
-    let mut groups: BTreeMap<_, Vec<&AdvertPath<'_>>> = BTreeMap::new();
-    for (path, delivery) in &results {
-        let key = (
-            path.holder,
-            path.standby,
-            &path.receiver.interface,
-            path.crosses_subnets(),
-            delivery,
-        );
-        groups.entry(key).or_default().push(path);
-    }
-    let findings = groups.into_iter().filter_map(|((.., delivery), paths)| {
-        paths[0].diagnose(delivery, &abbreviate(paths.iter().map(|path| path.vip)))
-    });
     or_ok(
-        findings.collect(),
+        diagnose_paths(&results),
         "every standby receives its holder's advertisements",
     )
+}
+
+fn diagnose_paths(results: &[(AdvertPath<'_>, Delivery)]) -> Vec<Finding> {
+    let mut groups: BTreeMap<_, Vec<&AdvertPath<'_>>> = BTreeMap::new();
+    for (path, delivery) in results {
+        let key = FindingKey {
+            holder: path.holder,
+            standby: path.standby,
+            interface: &path.receiver.interface,
+            crosses_subnets: path.crosses_subnets(),
+            delivery,
+        };
+        groups.entry(key).or_default().push(path);
+    }
+
+    let mut findings = Vec::new();
+    for (key, paths) in groups {
+        let vips = abbreviate(paths.iter().map(|path| path.vip));
+        findings.extend(paths[0].diagnose(key.delivery, &vips));
+    }
+
+    findings
 }
 
 fn list_paths(survey: &Survey) -> Vec<AdvertPath<'_>> {
     let mut paths = Vec::new();
     for (holder, report) in survey.reports() {
-        for (vip, sender) in report
-            .instances
-            .iter()
-            .filter(|(_, instance)| instance.master)
-        {
-            paths.extend(survey.reports().filter_map(|(standby, report)| {
-                let receiver = report
-                    .instances
-                    .get(vip)
-                    .filter(|instance| !instance.master)?;
-                Some(AdvertPath {
-                    vip,
-                    holder,
-                    standby,
-                    sender,
-                    receiver,
-                })
-            }));
+        for (vip, sender) in &report.instances {
+            if !sender.master {
+                continue;
+            }
+
+            for (standby, report) in survey.reports() {
+                if let Some(receiver) = report.instances.get(vip)
+                    && !receiver.master
+                {
+                    paths.push(AdvertPath {
+                        vip,
+                        holder,
+                        standby,
+                        sender,
+                        receiver,
+                    });
+                }
+            }
         }
     }
+
     paths
 }
 
@@ -110,14 +131,15 @@ impl AdvertPath<'_> {
     /// Returns `None` if it is too early for a result.
     fn delivery(&self, latest: &Survey, elapsed: Duration) -> Option<Delivery> {
         let instance = |node| latest.report(node)?.instances.get(self.vip);
-        let (Some(_), Some(receiver)) = (
-            instance(self.holder).filter(|sender| sender.master),
-            instance(self.standby),
-        ) else {
-            return Some(Delivery::Unknown(
-                "the holder or the standby changed during the test",
-            ));
+        let is_still_holder = instance(self.holder).is_some_and(|sender| sender.master);
+        let receiver = match instance(self.standby) {
+            Some(receiver) if is_still_holder => receiver,
+            Some(_) | None => {
+                let reason = "the holder or the standby changed during the test";
+                return Some(Delivery::Unknown(reason));
+            }
         };
+
         let timeout =
             Duration::from_millis(self.sender.interval_ms) * MISSED_ADVERTS + MAX_REPORT_AGE;
         if receiver.received.is_none() {
@@ -127,23 +149,23 @@ impl AdvertPath<'_> {
         } else if receiver.received != self.receiver.received {
             Some(Delivery::Received)
         } else if elapsed >= timeout {
-            Some(
-                receiver
-                    .discarded
-                    .clone()
-                    .map_or(Delivery::Missing, Delivery::Discarded),
-            )
-        } else {
-            (elapsed >= MAX_WAIT).then_some(Delivery::Unknown(
+            let reason = receiver.discarded.clone();
+            Some(reason.map_or(Delivery::Missing, Delivery::Discarded))
+        } else if elapsed >= MAX_WAIT {
+            Some(Delivery::Unknown(
                 "the advertisement interval is too long for this test",
             ))
+        } else {
+            None
         }
     }
 
     /// Whether the VIP is in the subnet of only one of the two nodes. A VIP outside both is routed
     /// in some other way.
     fn crosses_subnets(&self) -> bool {
-        let (ours, theirs) = (&self.sender.subnets, &self.receiver.subnets);
+        let ours = &self.sender.subnets;
+        let theirs = &self.receiver.subnets;
+
         self.sender.vip_in_subnet != self.receiver.vip_in_subnet
             && !ours.is_empty()
             && !theirs.is_empty()
@@ -158,6 +180,7 @@ impl AdvertPath<'_> {
             receiver,
             ..
         } = self;
+
         let missing = format!(
             "{standby} receives no advertisements from {holder} on {} ({vips})",
             receiver.interface
@@ -167,7 +190,9 @@ impl AdvertPath<'_> {
             abbreviate(&sender.subnets),
             abbreviate(&receiver.subnets)
         );
-        let same_lan = "Connect all nodes that can hold a VIP to its LAN, or remove the others from its `priority`";
+        let same_lan = "Connect all nodes that can hold a VIP to its LAN, or remove the others \
+                        from its `priority`";
+
         Some(match delivery {
             // Multicast advertisements do not cross a router, so their arrival proves a shared LAN.
             Delivery::Received if self.crosses_subnets() && sender.unicast => Finding::warning(
@@ -190,9 +215,10 @@ impl AdvertPath<'_> {
                     "that both are in one VLAN that passes multicast".to_owned()
                 };
                 let fix = format!(
-                    "Check {network}. Allow IP protocol {protocol} out of {holder} and into {standby}. With nftables, \
-                     on {standby}"
+                    "Check {network}. Allow IP protocol {protocol} out of {holder} and into \
+                     {standby}. With nftables, on {standby}"
                 );
+
                 Finding::failed(missing, fix).with_command(format!(
                     "nft insert rule inet filter input meta l4proto {protocol} accept"
                 ))
@@ -200,7 +226,8 @@ impl AdvertPath<'_> {
             Delivery::Discarded(reason) => Finding::failed(
                 format!("{standby} discards the advertisements for {vips} {reason}"),
                 format!(
-                    "Make the VRRP settings and passwords equal on {holder} and {standby}, and reload both"
+                    "Make the VRRP settings and passwords equal on {holder} and {standby}, \
+                     and reload both"
                 ),
             ),
             Delivery::Unknown(reason) => {
