@@ -99,41 +99,40 @@ impl Client {
         path: &str,
         mut receive: impl FnMut(Option<T>) -> ControlFlow<B>,
     ) -> Result<B, Failure> {
-        Builder::new_current_thread()
-            .enable_all()
-            .build()?
-            .block_on(async {
-                let (mut body, mut line) = (
-                    self.within(self.timeout, self.send(Method::GET, path, Vec::new()))
-                        .await?,
-                    Vec::new(),
-                );
-                // The daemon sends comments while there are no events, so a timeout means that it
-                // hangs.
-                while let Some(frame) = self
-                    .within(self.timeout, async { Ok(body.frame().await) })
-                    .await?
-                {
-                    let data = frame
-                        .map_err(|error| self.disconnected(error))?
-                        .into_data()
-                        .unwrap_or_default();
-                    for part in data.split_inclusive(|byte| *byte == b'\n') {
-                        line.extend(part);
-                        if line.ends_with(b"\n") {
-                            let data = line
-                                .strip_prefix(b"data:")
-                                .map(serde_json::from_slice)
-                                .transpose()?;
-                            if let ControlFlow::Break(result) = receive(data) {
-                                return Ok(result);
-                            }
-                            line.clear();
-                        }
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let response = self.send(Method::GET, path, Vec::new());
+            let mut body = self.within(self.timeout, response).await?;
+            let mut line = Vec::new();
+
+            // The daemon sends comments while there are no events, so a timeout means that it
+            // hangs.
+            while let Some(frame) = self
+                .within(self.timeout, async { Ok(body.frame().await) })
+                .await?
+            {
+                let frame = frame.map_err(|error| self.disconnected(error))?;
+                let data = frame.into_data().unwrap_or_default();
+
+                for part in data.split_inclusive(|byte| *byte == b'\n') {
+                    line.extend(part);
+                    if !line.ends_with(b"\n") {
+                        continue;
                     }
+
+                    let event = line
+                        .strip_prefix(b"data:")
+                        .map(serde_json::from_slice)
+                        .transpose()?;
+                    if let ControlFlow::Break(result) = receive(event) {
+                        return Ok(result);
+                    }
+                    line.clear();
                 }
-                Err(self.disconnected("the stream has ended"))
-            })
+            }
+
+            Err(self.disconnected("the stream has ended"))
+        })
     }
 
     /// Sends `command` and prints its output.
@@ -153,9 +152,9 @@ impl Client {
         } else {
             RESPONSE_TIMEOUT
         };
-        Ok(self
-            .post::<CommandResponse>("/v1/commands", command, limit)?
-            .output)
+
+        let response: CommandResponse = self.post("/v1/commands", command, limit)?;
+        Ok(response.output)
     }
 
     fn request<T: DeserializeOwned>(
@@ -178,20 +177,22 @@ impl Client {
         let request = Request::builder()
             .method(method)
             .uri(path)
-            .header("host", "hamesh");
-        let request = request
+            .header("host", "hamesh")
             .header("content-type", "application/json")
             .body(Full::<Bytes>::from(body))?;
+
         let stream = TokioIo::new(self.connect().await?);
         let (mut sender, connection) = handshake(stream)
             .await
             .map_err(|error| self.disconnected(error))?;
         tokio::spawn(connection);
+
         let (head, body) = sender
             .send_request(request)
             .await
             .map_err(|error| self.disconnected(error))?
             .into_parts();
+
         let code = match head.status {
             StatusCode::OK => return Ok(body),
             StatusCode::SERVICE_UNAVAILABLE => ErrorCode::NoQuorum,
@@ -200,12 +201,12 @@ impl Client {
             StatusCode::CONFLICT => ErrorCode::Refused,
             _ => ErrorCode::Failed,
         };
-        let reason = serde_json::from_slice(&self.read_body(body).await?)
-            .map(|ErrorResponse { error }| error);
-        Err(Failure::new(
-            code,
-            reason.unwrap_or_else(|_| format!("the daemon responded with {}", head.status)),
-        ))
+
+        let reason = match serde_json::from_slice(&self.read_body(body).await?) {
+            Ok(ErrorResponse { error }) => error,
+            Err(_) => format!("the daemon responded with {}", head.status),
+        };
+        Err(Failure::new(code, reason))
     }
 
     async fn read_body(&self, body: Incoming) -> Result<Bytes, Failure> {
@@ -248,12 +249,14 @@ impl Client {
                 Err(_) => sleep(CONNECT_RETRY_INTERVAL).await,
             }
         };
+
         if let Some(refusal) = self.data_dir.as_deref().and_then(data_dir::read_refusal) {
             return Err(Failure::new(
                 ErrorCode::DaemonUnreachable,
                 format!("the daemon cannot start: {refusal}"),
             ));
         }
+
         let (code, hint) = if error.kind() == ErrorKind::PermissionDenied {
             (
                 ErrorCode::NotPermitted,

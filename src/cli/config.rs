@@ -27,9 +27,8 @@ pub enum ConfigCommand {
         strict: bool,
     },
     /// Print a keepalived.conf as an equivalent cluster.toml.
-    #[command(
-        after_help = "Examples:\n  hamesh config convert /etc/keepalived/keepalived.conf --node lb1 > cluster.toml"
-    )]
+    #[command(after_help = "Examples:
+  hamesh config convert /etc/keepalived/keepalived.conf --node lb1 > cluster.toml")]
     Convert {
         #[command(flatten)]
         input: InputArgs,
@@ -55,10 +54,8 @@ impl ConfigCommand {
             Self::Revision(command) => command.run()?,
             Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,
             Self::Convert { input, node } => {
-                print!(
-                    "{}",
-                    config::convert(&input.file, node.as_deref(), input.id.as_deref())?
-                );
+                let converted = config::convert(&input.file, node.as_deref(), input.id.as_deref())?;
+                print!("{converted}");
             }
         }
         Ok(())
@@ -73,6 +70,7 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
         .iter()
         .map(ToString::to_string)
         .collect();
+
     // `load` accepts only a hamesh.toml. Other files may be meant for another host.
     if check_host
         && let Ok(config) = config::load(file)
@@ -84,9 +82,11 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
                 .map(|warning| format!("warning: {warning}")),
         );
     }
+
     for warning in &warnings {
         println!("{warning}");
     }
+
     if strict && !warnings.is_empty() {
         return Err(format!(
             "{} has warnings, which --strict treats as errors",
@@ -94,6 +94,7 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
         )
         .into());
     }
+
     println!("{}: ok", file.display());
     Ok(())
 }
@@ -105,30 +106,29 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
             "vip.{name} will be in FAULT: interface {interface} does not exist"
         ));
     }
+
     for (name, script) in &config.scripts {
         if let Err(error) = check_runnable(&script.command) {
             warnings.push(format!("track_script.{name} will fail: {error}"));
         }
-        if !config.node.guard
-            && script
-                .command
-                .argv
-                .windows(2)
-                .any(|args| args == ["guard", "--check"])
-        {
-            warnings
-                .push(format!("track_script.{name} will fail: `guard --check` requires guard mode. Remove the script"));
+
+        let argv = &script.command.argv;
+        if !config.node.guard && argv.windows(2).any(|args| args == ["guard", "--check"]) {
+            warnings.push(format!(
+                "track_script.{name} will fail: `guard --check` requires guard mode. \
+                 Remove the script"
+            ));
         }
     }
-    if let Some(Err(error)) = config
-        .power_fencing
-        .as_ref()
-        .map(|fencing| check_runnable(&fencing.off.command))
+
+    if let Some(fencing) = &config.power_fencing
+        && let Err(error) = check_runnable(&fencing.off.command)
     {
         warnings.push(format!("power_fencing.agent will fail: {error}"));
     }
+
     for (name, service) in &config.services {
-        let errors = service
+        let errors: BTreeSet<_> = service
             .servers
             .iter()
             .flat_map(|server| server.checks.iter())
@@ -137,17 +137,21 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
                     return None;
                 };
                 check_runnable(command).err().map(|error| error.to_string())
-            });
-        for error in BTreeSet::from_iter(errors) {
+            })
+            .collect();
+        for error in errors {
             warnings.push(format!(
                 "service.{name} has a check script that cannot run: {error}"
             ));
         }
     }
+
     warnings.extend(forwarding_warning(config).map(|warning| warning.to_string()));
+
     // An unprivileged user cannot query nf_tables, and gets no warning.
     if matches!(Gate::is_supported(), Ok(false)) {
         warnings.push(GateError::NoNfTables.to_string());
     }
+
     warnings
 }

@@ -6,7 +6,6 @@ use super::options::ConfigOption;
 use super::output::{self, BAD, DIM, GOOD, PLAIN, WARNING, paint};
 use super::status::RESPONSE_TIMEOUT;
 use crate::api::status::Status;
-
 use crate::config::{self, Config, Diagnostic};
 use crate::daemon::data_dir;
 use crate::doctor::{self, Check, Finding, Findings, Outcome};
@@ -36,18 +35,20 @@ struct Row {
 
 impl DoctorArgs {
     pub fn run(&self) -> Result<ExitCode, Failure> {
-        let findings = examine(self.config.existing_path()?).into_iter();
-        let rows = findings
-            .flat_map(|(check, all)| all.into_iter().map(move |finding| Row { check, finding }));
-        let rows = Vec::from_iter(rows);
+        let mut rows = Vec::new();
+        for (check, findings) in examine(self.config.existing_path()?) {
+            rows.extend(findings.into_iter().map(|finding| Row { check, finding }));
+        }
         let passed = count(&rows, Outcome::Failed) == 0;
-        output::print(&if self.json {
-            serde_json::to_string_pretty(
-                &serde_json::json!({ "passed": passed, "findings": rows }),
-            )?
+
+        let text = if self.json {
+            let report = serde_json::json!({ "passed": passed, "findings": rows });
+            serde_json::to_string_pretty(&report)?
         } else {
             render(&rows)
-        })?;
+        };
+        output::print(&text)?;
+
         Ok(if passed {
             ExitCode::SUCCESS
         } else {
@@ -59,13 +60,16 @@ impl DoctorArgs {
 fn examine(file: &Path) -> Findings {
     let (config, config_findings) = load_config(file);
     let mut findings = Findings::from([(Check::Configuration, config_findings)]);
+
     let daemon = connect(file);
     let status = daemon.as_ref().ok().map(|(_, status)| status);
+
     // The host checks come first, because they enter the daemon's network namespace.
     findings.extend(match &config {
         Some(config) => doctor::check_host(config, status),
         None => doctor::skip_host("needs the configuration"),
     });
+
     let daemon_finding = match daemon {
         Ok((client, status)) => {
             findings.extend(doctor::check_cluster(&status, || {
@@ -79,6 +83,7 @@ fn examine(file: &Path) -> Findings {
         }
     };
     findings.insert(Check::Daemon, vec![daemon_finding]);
+
     findings
 }
 
@@ -124,6 +129,7 @@ fn connect(file: &Path) -> Result<(Client, Status), Finding> {
         );
         return Err(finding.with_command("hamesh join TOKEN"));
     }
+
     let client = Client::new(admin.socket).with_timeout(RESPONSE_TIMEOUT);
     match client.summary() {
         Ok(status) => Ok((client, status)),
@@ -155,18 +161,20 @@ fn render(rows: &[Row]) -> String {
             Outcome::Warning => WARNING,
             Outcome::Failed => BAD,
         };
+
         let mut text = finding.message.trim_end().to_owned();
-        text.extend(finding.fix.iter().map(|fix| format!("\nFix: {fix}")));
-        text.extend(
-            finding
-                .command
-                .iter()
-                .map(|command| format!(":\n  {command}")),
-        );
+        if let Some(fix) = &finding.fix {
+            text += &format!("\nFix: {fix}");
+        }
+        if let Some(command) = &finding.command {
+            text += &format!(":\n  {command}");
+        }
+
         let text = paint(PLAIN, text.replace('\n', &format!("\n{:INDENT$}", "")));
         let outcome = paint(style, format!("{:7}", finding.outcome.to_string()));
         lines.push(format!("{outcome}  {:13}  {text}", check.to_string()));
     }
+
     let totals = [
         Outcome::Ok,
         Outcome::Skipped,

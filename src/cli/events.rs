@@ -12,6 +12,7 @@ use chrono::{
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -42,17 +43,18 @@ impl EventsArgs {
         let EventList { mut events } = client.get(&format!("/v1/events?{}", self.query(0)))?;
         let last_sequence = events.last().map_or(0, |event| event.sequence);
         events.sort_by_key(|event| event.time);
-        let result = match events.iter().try_for_each(|event| self.print(event)) {
-            Ok(()) if self.follow => Err(self.follow(&client, last_sequence)?),
-            result => result,
+
+        let error = match self.print_all(&events) {
+            Ok(()) if self.follow => self.follow(&client, last_sequence)?,
+            Ok(()) => return Ok(()),
+            Err(error) => error,
         };
-        result.or_else(|error| {
-            if error.kind() == io::ErrorKind::BrokenPipe {
-                Ok(())
-            } else {
-                Err(error.into())
-            }
-        })
+
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            Ok(())
+        } else {
+            Err(error.into())
+        }
     }
 
     /// Prints new events until the output fails, and returns that error.
@@ -61,9 +63,11 @@ impl EventsArgs {
         loop {
             let path = format!("/v1/events/stream?{}", self.query(after));
             let result = client.stream(&path, |event: Option<Event>| {
-                if !std::mem::replace(&mut is_connected, true) {
+                if !is_connected {
+                    is_connected = true;
                     eprintln!("hamesh: reconnected");
                 }
+
                 let Some(event) = event else {
                     return ControlFlow::Continue(());
                 };
@@ -71,33 +75,41 @@ impl EventsArgs {
                 self.print(&event)
                     .map_or_else(ControlFlow::Break, ControlFlow::Continue)
             });
+
             match result {
                 Ok(error) => return Ok(error),
                 Err(failure) if !matches!(failure.code(), ErrorCode::DaemonUnreachable) => {
                     return Err(failure);
                 }
-                Err(_) if std::mem::take(&mut is_connected) => {
-                    eprintln!("hamesh: lost the daemon; reconnecting")
+                Err(_) if is_connected => {
+                    is_connected = false;
+                    eprintln!("hamesh: lost the daemon; reconnecting");
                 }
                 Err(_) => {}
             }
+
             sleep(RECONNECT_INTERVAL);
         }
     }
 
     fn query(&self, after: u64) -> String {
-        let since = self.since.map(|time| {
-            format!(
-                "&since={}",
-                time.to_rfc3339_opts(SecondsFormat::Millis, true)
-            )
-        });
-        let vip = self.vip.as_ref().map(|vip| format!("&vip={}", encode(vip)));
-        format!(
-            "after={after}{}{}",
-            since.unwrap_or_default(),
-            vip.unwrap_or_default()
-        )
+        let mut query = format!("after={after}");
+        if let Some(since) = self.since {
+            let since = since.to_rfc3339_opts(SecondsFormat::Millis, true);
+            query += &format!("&since={since}");
+        }
+        if let Some(vip) = &self.vip {
+            query += &format!("&vip={}", encode(vip));
+        }
+
+        query
+    }
+
+    fn print_all(&self, events: &[Arc<Event>]) -> io::Result<()> {
+        for event in events {
+            self.print(event)?;
+        }
+        Ok(())
     }
 
     fn print(&self, event: &Event) -> io::Result<()> {
@@ -123,12 +135,12 @@ pub fn format_event<Z: TimeZone<Offset: Display>>(event: &Event, now: &DateTime<
 
 fn format_time<Z: TimeZone<Offset: Display>>(time: DateTime<Utc>, now: &DateTime<Z>) -> String {
     let time = time.with_timezone(&now.timezone());
-    time.format(if time.date_naive() == now.date_naive() {
+    let format = if time.date_naive() == now.date_naive() {
         "%H:%M:%S"
     } else {
         "%Y-%m-%d %H:%M:%S"
-    })
-    .to_string()
+    };
+    time.format(format).to_string()
 }
 
 /// A time of day means its latest occurrence, so that `23:50` also works after midnight.
@@ -139,35 +151,34 @@ fn parse_since<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<Ut
             .and_then(|duration| now.to_utc().checked_sub_signed(duration));
         return Ok(start.unwrap_or_default().max(DateTime::UNIX_EPOCH));
     }
+
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         return Ok(time.to_utc());
     }
-    let local = match text.split_once([' ', 'T']) {
-        Some((date, time)) => date
-            .parse()
-            .ok()
-            .zip(time.parse().ok())
-            .map(|(date, time)| NaiveDateTime::new(date, time)),
-        None => text
-            .parse()
-            .map(|date: NaiveDate| date.into())
-            .ok()
-            .or_else(|| {
-                let (time, today) = (text.parse::<NaiveTime>().ok()?, now.date_naive());
-                Some(
-                    if time <= now.time() {
-                        today
-                    } else {
-                        today.pred_opt()?
-                    }
-                    .and_time(time),
-                )
-            }),
-    };
-    let local = local
+
+    let local = parse_local_time(text, now)
         .ok_or("use a duration such as 10m, or a time such as 14:30 or \"2026-03-01 14:30\"")?;
     let time = now.timezone().from_local_datetime(&local).earliest();
     Ok(time.ok_or("the local time zone skips this time")?.to_utc())
+}
+
+/// Parses a date, a time of day, or both.
+fn parse_local_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<NaiveDateTime> {
+    if let Some((date, time)) = text.split_once([' ', 'T']) {
+        return Some(NaiveDateTime::new(date.parse().ok()?, time.parse().ok()?));
+    }
+    if let Ok(date) = text.parse::<NaiveDate>() {
+        return Some(date.into());
+    }
+
+    let time: NaiveTime = text.parse().ok()?;
+    let today = now.date_naive();
+    let date = if time <= now.time() {
+        today
+    } else {
+        today.pred_opt()?
+    };
+    Some(date.and_time(time))
 }
 
 #[cfg(test)]

@@ -25,11 +25,13 @@ impl GenerateArgs {
     pub fn run(self, root: Command) -> Result<(), Failure> {
         let mut root = root.disable_help_subcommand(true);
         root.build();
+
         for (shell, file) in COMPLETIONS {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut root, "hamesh", &mut script);
             write_file(&self.directory.join(file), &script)?;
         }
+
         write_man_pages(&root, &self.directory.join("man/man1"))
     }
 }
@@ -40,10 +42,14 @@ fn write_man_pages(command: &Command, directory: &Path) -> Result<(), Failure> {
         &directory.join(man.get_filename()),
         &render_man_page(&man, command)?,
     )?;
-    let mut visible = command
-        .get_subcommands()
-        .filter(|subcommand| !subcommand.is_hide_set());
-    visible.try_for_each(|subcommand| write_man_pages(subcommand, directory))
+
+    for subcommand in command.get_subcommands() {
+        if !subcommand.is_hide_set() {
+            write_man_pages(subcommand, directory)?;
+        }
+    }
+
+    Ok(())
 }
 
 /// Differs from [`Man::render`] in the examples, which that method would join into one paragraph.
@@ -57,6 +63,7 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
     if command.has_subcommands() {
         man.render_subcommands_section(&mut page)?;
     }
+
     let mut roff = Roff::new();
     roff.control("SH", ["EXAMPLES"]).control("nf", []);
     let examples = command
@@ -66,10 +73,13 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
     for line in examples.lines().skip_while(|line| *line == "Examples:") {
         roff.text([roman(line.strip_prefix("  ").unwrap_or(line))]);
     }
+
     roff.control("fi", []).control("SH", ["SEE ALSO"]);
     roff.text([roman(
-        "The manual in /usr/share/doc/hamesh/docs/, and the recipes in /usr/share/doc/hamesh/examples/.",
+        "The manual in /usr/share/doc/hamesh/docs/, \
+         and the recipes in /usr/share/doc/hamesh/examples/.",
     )]);
+
     roff.to_writer(&mut page)?;
     Ok(page)
 }

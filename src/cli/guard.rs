@@ -31,6 +31,7 @@ impl GuardArgs {
         let file = &self.config.path;
         // keepalived.conf is not loaded here, so that an error in it does not make `--check` fail.
         let settings = config::load_node_settings(file);
+
         if self.off {
             match config::load(file) {
                 Ok(config) => netns::enter(config.net_namespace.as_deref())?,
@@ -39,14 +40,17 @@ impl GuardArgs {
                     file.display()
                 ),
             }
-            let director = settings
-                .ok()
-                .map(|(node, _)| node)
-                .filter(|node| !node.guard);
-            failover::remove_gate(director.as_ref().map(|node| node.data_dir.as_path()))?;
+
+            let data_dir = match &settings {
+                Ok((node, _)) if !node.guard => Some(node.data_dir.as_path()),
+                Ok(_) | Err(_) => None,
+            };
+            failover::remove_gate(data_dir)?;
+
             println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
             return Ok(ExitCode::SUCCESS);
         }
+
         let (node, admin) = settings?;
         if !node.guard {
             return Err(format!(
@@ -55,23 +59,23 @@ impl GuardArgs {
             )
             .into());
         }
+
         if let Some(vip) = &self.check {
             check_eligible(&Client::new(admin.socket).summary()?, vip)?;
         } else if self.close {
             let config = config::load(file)?;
             netns::enter(config.net_namespace.as_deref())?;
+
             let closed = failover::close_gate(&config)?;
-            println!(
-                "{}",
-                if closed {
-                    "the gate is closed"
-                } else {
-                    "a running daemon already controls the gate"
-                }
-            );
+            if closed {
+                println!("the gate is closed");
+            } else {
+                println!("a running daemon already controls the gate");
+            }
         } else {
             return supervisor::run(file, IpvsMode::Enabled).map_err(Failure::from_daemon);
         }
+
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -93,23 +97,27 @@ fn check_eligible(status: &Status, name_or_address: &str) -> Result<(), Failure>
             format!("there is no VIP {name_or_address}"),
         ));
     };
-    let (local, name) = (&status.node, &vip.name);
+    let local = &status.node;
+    let name = &vip.name;
+
     if !status.cluster.quorum {
         return Err(Failure::new(
             ErrorCode::NoQuorum,
             format!("no quorum: {name} cannot be leased"),
         ));
     }
-    if status
+
+    let is_drained = status
         .nodes
         .iter()
-        .any(|node| node.name == *local && node.drained)
-    {
+        .any(|node| node.name == *local && node.drained);
+    if is_drained {
         return Err(Failure::new(
             ErrorCode::Refused,
             format!("{local} is drained"),
         ));
     }
+
     let candidate = vip
         .candidates
         .iter()
@@ -120,6 +128,7 @@ fn check_eligible(status: &Status, name_or_address: &str) -> Result<(), Failure>
             format!("{local} is not eligible for {name}: {reason}"),
         ));
     }
+
     println!(
         "{local} is eligible for {name}; current holder: {}",
         vip.holder.as_deref().unwrap_or("none")

@@ -14,6 +14,7 @@ use hamesh_raft::{Store, StoreError};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::path::Path;
 
 #[derive(clap::Args)]
 pub struct LogArgs {
@@ -27,32 +28,12 @@ pub struct LogArgs {
 impl LogArgs {
     pub fn run(self) -> Result<(), Failure> {
         let (node, _) = load_node_settings(&self.config.path)?;
-        // `Store::open` would create a missing log.
-        if let Err(error) = node.data_dir.join(hamesh_raft::store::FILE).metadata() {
-            let denied = error.kind() == ErrorKind::PermissionDenied;
-            let code = if denied {
-                ErrorCode::NotPermitted
-            } else {
-                ErrorCode::Failed
-            };
-            let message = format!(
-                "cannot read the Raft log in {}: {error}",
-                node.data_dir.display()
-            );
-            return Err(Failure::new(code, message));
-        }
-        let (snapshot, entries) = match Store::open(&node.data_dir) {
-            Err(error @ StoreError::InUse { .. }) => {
-                return Err(Failure::new(
-                    ErrorCode::Failed,
-                    format!("{error}; stop the daemon to read its Raft log"),
-                ));
-            }
-            store => store?.history(),
-        };
+        let (snapshot, entries) = open_store(&node.data_dir)?.history();
+
         let mut state = State::clone(&snapshot);
         let mut printed = BTreeMap::new();
         self.print_new_grants(0, &state, &mut printed);
+
         for LogEntry {
             index,
             leadership,
@@ -62,12 +43,11 @@ impl LogArgs {
             let (action, description) = match &payload {
                 EntryPayload::Command(command) => describe(&state, command),
                 EntryPayload::Membership(membership) => {
-                    let voters = Vec::from_iter(
-                        membership
-                            .voters()
-                            .into_iter()
-                            .map(|node| name(&state, node)),
-                    );
+                    let voters: Vec<_> = membership
+                        .voters()
+                        .into_iter()
+                        .map(|node| name(&state, node))
+                        .collect();
                     (
                         "membership",
                         format!("the voters are {}", voters.join(", ")),
@@ -75,6 +55,7 @@ impl LogArgs {
                 }
                 EntryPayload::Blank => ("election", "a leader was elected".to_owned()),
             };
+
             let refusal = if let EntryPayload::Command(command) = &payload
                 && let Outcome::Refused(reason) = state.apply(index, leadership, command)
             {
@@ -82,10 +63,16 @@ impl LogArgs {
             } else {
                 None
             };
-            let (term, leader) = (leadership.term, name(&state, leadership.node));
+
+            let term = leadership.term;
+            let leader = name(&state, leadership.node);
             if self.json {
                 let line = json!({
-                    "index": index, "term": term, "leader": leader, "action": action, "description": description,
+                    "index": index,
+                    "term": term,
+                    "leader": leader,
+                    "action": action,
+                    "description": description,
                     "refusal": refusal,
                 });
                 println!("{line}");
@@ -95,8 +82,10 @@ impl LogArgs {
                     .unwrap_or_default();
                 println!("{index:>6} {term:>4} {leader:<8} {action:<13} {description}{refusal}");
             }
+
             self.print_new_grants(index, &state, &mut printed);
         }
+
         Ok(())
     }
 
@@ -107,23 +96,54 @@ impl LogArgs {
         printed: &mut BTreeMap<GroupName, FencingToken>,
     ) {
         for group in state.groups.keys() {
-            let Some(grant) = state
-                .holder(group)
-                .filter(|grant| printed.get(group) != Some(&grant.token))
-            else {
+            let Some(grant) = state.holder(group) else {
                 continue;
             };
+            if printed.get(group) == Some(&grant.token) {
+                continue;
+            }
             printed.insert(group.clone(), grant.token);
-            let (token, sid, node) = (grant.token.0, grant.sid, state.session_owner(grant.sid));
+
+            let token = grant.token.0;
+            let node = state.session_owner(grant.sid);
             if self.json {
-                println!(
-                    "{}",
-                    json!({"index": index, "group": group, "token": token, "session": sid.0, "node": node})
-                );
+                let line = json!({
+                    "index": index,
+                    "group": group,
+                    "token": token,
+                    "session": grant.sid.0,
+                    "node": node,
+                });
+                println!("{line}");
             } else {
                 println!("       granted {group} to {node} with token {token}");
             }
         }
+    }
+}
+
+fn open_store(data_dir: &Path) -> Result<Store, Failure> {
+    // `Store::open` would create a missing log.
+    if let Err(error) = data_dir.join(hamesh_raft::store::FILE).metadata() {
+        let denied = error.kind() == ErrorKind::PermissionDenied;
+        let code = if denied {
+            ErrorCode::NotPermitted
+        } else {
+            ErrorCode::Failed
+        };
+        let message = format!(
+            "cannot read the Raft log in {}: {error}",
+            data_dir.display()
+        );
+        return Err(Failure::new(code, message));
+    }
+
+    match Store::open(data_dir) {
+        Err(error @ StoreError::InUse { .. }) => Err(Failure::new(
+            ErrorCode::Failed,
+            format!("{error}; stop the daemon to read its Raft log"),
+        )),
+        store => Ok(store?),
     }
 }
 
@@ -137,17 +157,14 @@ fn name(state: &State, node: NodeId) -> String {
 
 /// Returns the action and the description of `command`. `state` is the state before it is applied.
 fn describe(state: &State, command: &Command) -> (&'static str, String) {
-    let (node_name, owner) = (
-        |node: &NodeId| name(state, *node),
-        |sid: &SessionId| state.session_owner(*sid),
-    );
+    let node_name = |node: &NodeId| name(state, *node);
+    let owner = |sid: &SessionId| state.session_owner(*sid);
     let list = |grants: &[(GroupName, SessionId)]| {
-        Vec::from_iter(
-            grants
-                .iter()
-                .map(|(group, sid)| format!("{group} to {}", owner(sid))),
-        )
-        .join(", ")
+        let grants: Vec<_> = grants
+            .iter()
+            .map(|(group, sid)| format!("{group} to {}", owner(sid)))
+            .collect();
+        grants.join(", ")
     };
     let then = |grants: &[_]| {
         if grants.is_empty() {
@@ -156,6 +173,7 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
             format!("; {}", list(grants))
         }
     };
+
     match command {
         Command::Bootstrap {
             name, first_member, ..
@@ -231,13 +249,13 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
             format!("{} is no longer a candidate for {group}", owner(sid)),
         ),
         Command::Release { group, token, to } => {
-            let successor = to.iter().map(|sid| format!(" to {}", owner(sid)));
+            let successor = match to {
+                Some(sid) => format!(" to {}", owner(sid)),
+                None => String::new(),
+            };
             (
                 "release",
-                format!(
-                    "{group} with token {token} was released{}",
-                    String::from_iter(successor)
-                ),
+                format!("{group} with token {token} was released{successor}"),
             )
         }
         Command::PrepareTransfer { sid, successors } => (

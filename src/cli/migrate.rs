@@ -61,6 +61,7 @@ impl MigrateArgs {
         if !self.dry_run {
             provision::require_root()?;
         }
+
         if self.rollback {
             roll_back()
         } else {
@@ -74,12 +75,18 @@ impl MigrateArgs {
             .as_ref()
             .is_some_and(|token| token.role == Role::Witness)
         {
-            return Err("the token is for a witness, which holds no VIPs. Use `hamesh join` on another machine".into());
+            return Err(
+                "the token is for a witness, which holds no VIPs. Use `hamesh join` on another \
+                 machine"
+                    .into(),
+            );
         }
+
         let keepalived = Keepalived::find()?;
         let file = self.load_node_file(&keepalived, token.as_ref())?;
         let config = &file.config;
         netns::enter(config.net_namespace.as_deref())?;
+
         let is_member =
             provision::check_membership(&config.node, token.as_ref(), self.name.as_deref())?;
         if is_member && keepalived.pid.is_none() && HAMESH.is_enabled() {
@@ -88,36 +95,25 @@ impl MigrateArgs {
                 return Ok(());
             }
             HAMESH.start()?;
-            return self.finish(
-                config,
-                &provision::wait_until_ready(config, HAMESH, Faults::Allowed)?,
-            );
+            let status = provision::wait_until_ready(config, HAMESH, Faults::Allowed)?;
+            return self.finish(config, &status);
         }
 
         print_plan(&keepalived, config, token.is_none() && !is_member);
-        let blockers = [
-            migration::config_blockers(&keepalived, config),
-            migration::host_blockers(&keepalived, config),
-        ]
-        .concat();
-        if !blockers.is_empty() {
-            let message = format!(
-                "cannot migrate this host, and nothing was changed:\n  {}",
-                blockers.join("\n  ")
-            );
-            return Err(Failure::new(ErrorCode::Refused, message));
-        }
+        ensure_no_blockers(&keepalived, config)?;
         if self.dry_run {
             println!("this host can be migrated; nothing was changed");
             return Ok(());
         }
 
-        self.check_pair_choice(config, token.as_ref().filter(|_| !is_member))?;
-        match &token {
-            _ if is_member => {}
-            Some(token) => drop(provision::join_cluster(config, token, true)?),
-            None => provision::create_cluster(&config.node, self.name.as_deref())?,
+        let join_token = if is_member { None } else { token.as_ref() };
+        self.check_pair_choice(config, join_token)?;
+        if let Some(token) = join_token {
+            provision::join_cluster(config, token, true)?;
+        } else if !is_member {
+            provision::create_cluster(&config.node, self.name.as_deref())?;
         }
+
         let record = Record::read(&config.node.data_dir)?.unwrap_or_else(|| Record {
             keepalived_enabled: KEEPALIVED.is_enabled(),
             node_file: file.draft.clone(),
@@ -125,7 +121,9 @@ impl MigrateArgs {
         record.write(&config.node.data_dir)?;
         file.save()?;
         systemd::apply_role(Role::Director)?;
-        self.finish(config, &take_over(&keepalived, config, &record)?)
+
+        let status = take_over(&keepalived, config, &record)?;
+        self.finish(config, &status)
     }
 
     /// Without a choice, a pair is less available than under keepalived. `token` is given unless
@@ -142,6 +140,7 @@ impl MigrateArgs {
                     ips,
                     ..MemberAddresses::default()
                 };
+
                 let runtime = Builder::new_current_thread().enable_all().build()?;
                 let Err(error) = runtime.block_on(choose_tie_breaker(config, address, &members))
                 else {
@@ -154,13 +153,15 @@ impl MigrateArgs {
                     && provision::would_form_bare_pair(config, token)? =>
             {
                 format!(
-                    "this host would be the second director. Only one of two votes, and its failure takes all VIPs \
-                     down, unless you choose:\n\n{CHOICES}\n\nRun the command again with --pair CHOICE. To do without, \
-                     or if a third director follows, use --pair none"
+                    "this host would be the second director. Only one of two votes, and its \
+                     failure takes all VIPs down, unless you choose:\n\n{CHOICES}\n\nRun the \
+                     command again with --pair CHOICE. To do without, or if a third director \
+                     follows, use --pair none"
                 )
             }
             _ => return Ok(()),
         };
+
         Err(Failure::new(ErrorCode::Refused, reason)
             .with_advice("keepalived is untouched, and nothing was changed"))
     }
@@ -168,25 +169,24 @@ impl MigrateArgs {
     fn finish(&self, config: &Config, status: &Status) -> Result<(), Failure> {
         provision::print_ready(status);
         println!("`hamesh migrate --rollback` returns this host to keepalived");
+
         match self.pair {
             Some(choice) => choice.apply(&Client::new(config.admin.socket.clone()))?,
             None => pair::offer_choices(status),
         }
 
-        if status
+        let directors = status
             .nodes
             .iter()
-            .filter(|node| node.role == Role::Director)
-            .count()
-            == 1
-        {
-            println!(
-                "\nOn the next keepalived host, run:\n\n  hamesh migrate {}",
-                provision::create_token(&Client::new(config.admin.socket.clone()), Role::Director)?
-            );
+            .filter(|node| node.role == Role::Director);
+        if directors.count() == 1 {
+            let client = Client::new(config.admin.socket.clone());
+            let token = provision::create_token(&client, Role::Director)?;
+            println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {token}");
         } else {
             println!(
-                "\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate TOKEN` there."
+                "\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate \
+                 TOKEN` there."
             );
         }
         Ok(())
@@ -199,19 +199,23 @@ impl MigrateArgs {
     ) -> anyhow::Result<NodeFile> {
         let path = &keepalived.config_file;
         if let Some(file) = NodeFile::load(&self.overrides)? {
+            let uses_keepalived_config = files::configured_keepalived()?
+                .is_some_and(|(file, id)| file == *path && id == keepalived.config_id);
             ensure!(
-                files::configured_keepalived()?
-                    .is_some_and(|(file, id)| file == *path && id == keepalived.config_id),
-                "{NODE_FILE} does not use keepalived's configuration. Move it away, or set `keepalived_config` to \
-                 {path:?} and `keepalived_id` to the value of `keepalived -i`, if any"
+                uses_keepalived_config,
+                "{NODE_FILE} does not use keepalived's configuration. Move it away, or set \
+                 `keepalived_config` to {path:?} and `keepalived_id` to the value of `keepalived \
+                 -i`, if any"
             );
             return Ok(file);
         }
+
         ensure!(
             path.exists(),
             "{} does not exist. On a host without keepalived, use `hamesh init`",
             path.display()
         );
+
         let source = VipSource::Keepalived(path, keepalived.config_id.as_deref());
         let placeholder = Detected {
             name: "node".into(),
@@ -221,6 +225,7 @@ impl MigrateArgs {
         };
         let config = NodeFile::draft(&placeholder, source)?.config;
         netns::enter(config.net_namespace.as_deref())?;
+
         // Static addresses also disappear while neither daemon runs.
         let statics = config
             .statics
@@ -228,7 +233,8 @@ impl MigrateArgs {
             .values()
             .flatten()
             .map(|vip| vip.address);
-        let transient = Vec::from_iter(config.vips().into_iter().chain(statics));
+        let transient: Vec<_> = config.vips().into_iter().chain(statics).collect();
+
         let first_interface = || {
             config
                 .instances
@@ -236,20 +242,32 @@ impl MigrateArgs {
                 .next()
                 .map(|instance| instance.interface.clone())
         };
-        let interface = self.overrides.interface.clone().or_else(first_interface);
+        let overrides = Overrides {
+            interface: self.overrides.interface.clone().or_else(first_interface),
+            ..self.overrides.clone()
+        };
+
         let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
-        NodeFile::draft(
-            &host.detect_links(
-                &Overrides {
-                    interface,
-                    ..self.overrides.clone()
-                },
-                &transient,
-                token,
-            )?,
-            source,
-        )
+        let detected = host.detect_links(&overrides, &transient, token)?;
+        NodeFile::draft(&detected, source)
     }
+}
+
+fn ensure_no_blockers(keepalived: &Keepalived, config: &Config) -> Result<(), Failure> {
+    let blockers = [
+        migration::config_blockers(keepalived, config),
+        migration::host_blockers(keepalived, config),
+    ]
+    .concat();
+    if !blockers.is_empty() {
+        let message = format!(
+            "cannot migrate this host, and nothing was changed:\n  {}",
+            blockers.join("\n  ")
+        );
+        return Err(Failure::new(ErrorCode::Refused, message));
+    }
+
+    Ok(())
 }
 
 fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
@@ -268,47 +286,59 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
         keepalived.config_file.display()
     );
     provision::print_node(&config.node);
+
     let host = Host::inspect(&[]);
     let mut is_master = false;
     for (name, instance) in &config.instances {
         let is_held = instance
             .all_addresses()
             .any(|vip| host.interface_with(vip.addr()).is_some());
-        let addresses =
-            Vec::from_iter(instance.all_addresses().map(|vip| vip.to_string())).join(" ");
+        let addresses: Vec<_> = instance
+            .all_addresses()
+            .map(|vip| vip.to_string())
+            .collect();
         println!(
-            "instance    {name}: {addresses} on {}{}",
+            "instance    {name}: {} on {}{}",
+            addresses.join(" "),
             instance.interface,
             if is_held { " (MASTER)" } else { "" }
         );
         is_master |= is_held;
     }
     println!("services    {}\n", config.services.len());
-    config
-        .warnings
-        .iter()
-        .for_each(|warning| println!("{warning}"));
-    super::config::host_warnings(config)
-        .iter()
-        .for_each(|warning| println!("warning: {warning}"));
 
+    for warning in &config.warnings {
+        println!("{warning}");
+    }
+    for warning in super::config::host_warnings(config) {
+        println!("warning: {warning}");
+    }
+
+    print_differences(config, creates_cluster, is_master);
+}
+
+fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
     println!("What will differ:");
     if creates_cluster {
         println!(
-            "- This host creates a new cluster. If another host has been migrated, pass a token from that host."
+            "- This host creates a new cluster. If another host has been migrated, pass a token \
+             from that host."
         );
     }
     println!(
-        "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power fencing."
+        "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power \
+         fencing."
     );
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
     println!(
         "- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default."
     );
+
     if is_master {
         println!(
-            "- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh starts."
+            "- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh \
+             starts."
         );
         println!(
             "  Without a healthy BACKUP, they are down for about {} s.",
@@ -321,7 +351,8 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
         .any(|service| service.vip.is_none())
     {
         println!(
-            "- Virtual servers without a VRRP instance are down on this host until hamesh has started."
+            "- Virtual servers without a VRRP instance are down on this host until hamesh has \
+             started."
         );
     }
     println!();
@@ -331,17 +362,27 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
 fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Result<Status, Failure> {
     println!("stopping keepalived and starting hamesh");
     defer_interruptions()?;
+
     let attempt = migration::switch_to_hamesh(keepalived, config)
         .and_then(|()| provision::wait_until_ready(config, HAMESH, Faults::Forbidden))
         .and_then(|status| migration::commit().map(|()| status));
-    attempt.or_else(|cause| {
-        let departure = migration::switch_to_keepalived(&config.node, record).map_err(|error| {
-            format!("{cause:#}\nThe return to keepalived also failed: {error:#}\nRun `hamesh migrate --rollback`")
-        })?;
-        thread::sleep(election_time(config));
-        print_departure(&config.node, &departure, None);
-        Err(format!("{cause:#}\nThis host has returned to keepalived. Fix the cause and migrate again").into())
-    })
+    let cause = match attempt {
+        Ok(status) => return Ok(status),
+        Err(cause) => cause,
+    };
+
+    let departure = migration::switch_to_keepalived(&config.node, record).map_err(|error| {
+        format!(
+            "{cause:#}\nThe return to keepalived also failed: {error:#}\n\
+             Run `hamesh migrate --rollback`"
+        )
+    })?;
+    thread::sleep(election_time(config));
+    print_departure(&config.node, &departure, None);
+
+    let message =
+        format!("{cause:#}\nThis host has returned to keepalived. Fix the cause and migrate again");
+    Err(message.into())
 }
 
 /// Keeps Ctrl-C, or the loss of an SSH session to a VIP, from leaving the host without either
@@ -361,6 +402,7 @@ fn roll_back() -> Result<(), Failure> {
             config::AdminConfig::default(),
         )
     };
+
     let record = match Record::read(&node.data_dir)? {
         Some(record) => record,
         None if ensure_not_member(&node.data_dir).is_ok() => {
@@ -381,6 +423,48 @@ fn roll_back() -> Result<(), Failure> {
             );
         }
     };
+
+    ensure_keepalived_installed()?;
+
+    let client = Client::new(admin.socket);
+    let status = client.summary().ok();
+
+    // keepalived probably fails on a file that hamesh rejects. Trying it is only safe if no working
+    // daemon is lost.
+    let config = match config::load(path) {
+        Err(errors) if status.is_some() => {
+            let message = format!(
+                "keepalived may be unable to start with this file, so nothing was \
+                 changed:\n{errors}\nCorrect the file. To roll back regardless, run `systemctl \
+                 stop hamesh` and this command again"
+            );
+            return Err(Failure::new(ErrorCode::Refused, message));
+        }
+        config => config.ok(),
+    };
+    let namespace = config
+        .as_ref()
+        .and_then(|config| config.net_namespace.as_deref());
+    netns::enter(namespace)?;
+
+    // Without a daemon or a quorum this node serves nothing, so there is nothing to hand over.
+    if status.as_ref().is_some_and(has_successor) {
+        drain(&client, &node.name)?;
+    }
+
+    record.write(&node.data_dir)?;
+    println!("stopping hamesh and starting keepalived");
+    defer_interruptions()?;
+    let departure = migration::switch_to_keepalived(&node, &record)
+        .context("the rollback is incomplete; run it again")?;
+
+    // The next host may be rolled back as soon as this command returns.
+    thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
+    print_departure(&node, &departure, status.as_ref());
+    Ok(())
+}
+
+fn ensure_keepalived_installed() -> Result<(), Failure> {
     let keepalived_file = Keepalived::find()?.config_file;
     if !KEEPALIVED.is_installed() || !keepalived_file.exists() {
         let file = keepalived_file.display();
@@ -389,38 +473,7 @@ fn roll_back() -> Result<(), Failure> {
         )
         .into());
     }
-    let client = Client::new(admin.socket);
-    let status = client.summary().ok();
-    // keepalived probably fails on a file that hamesh rejects. Trying it is only safe if no working
-    // daemon is lost.
-    let config = match config::load(path) {
-        Err(errors) if status.is_some() => {
-            let message = format!(
-                "keepalived may be unable to start with this file, so nothing was changed:\n{errors}\n\
-                 Correct the file. To roll back regardless, run `systemctl stop hamesh` and this command again"
-            );
-            return Err(Failure::new(ErrorCode::Refused, message));
-        }
-        config => config.ok(),
-    };
-    netns::enter(
-        config
-            .as_ref()
-            .and_then(|config| config.net_namespace.as_deref()),
-    )?;
 
-    // Without a daemon or a quorum this node serves nothing, so there is nothing to hand over.
-    if status.as_ref().is_some_and(has_successor) {
-        drain(&client, &node.name)?;
-    }
-    record.write(&node.data_dir)?;
-    println!("stopping hamesh and starting keepalived");
-    defer_interruptions()?;
-    let departure = migration::switch_to_keepalived(&node, &record)
-        .context("the rollback is incomplete; run it again")?;
-    // The next host may be rolled back as soon as this command returns.
-    thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
-    print_departure(&node, &departure, status.as_ref());
     Ok(())
 }
 
@@ -434,13 +487,21 @@ fn has_successor(status: &Status) -> bool {
 /// Moves the VIPs and the only vote to another director, or leaves the node in service.
 fn drain(client: &Client, node: &str) -> Result<(), Failure> {
     // The cluster shrinks on purpose, so its last standby may leave.
-    client.execute(&AdminCommand::DrainNode { node: node.to_owned(), force: true }).or_else(|failure| {
-        client.execute(&AdminCommand::UndrainNode { node: node.to_owned() })?;
-        Err(failure.with_advice(
-            "Nothing was changed. Roll back the other directors first, or accept an outage of a few seconds: run \
-             `systemctl stop hamesh` and this command again",
-        ))
-    })
+    let command = AdminCommand::DrainNode {
+        node: node.to_owned(),
+        force: true,
+    };
+    let Err(failure) = client.execute(&command) else {
+        return Ok(());
+    };
+
+    client.execute(&AdminCommand::UndrainNode {
+        node: node.to_owned(),
+    })?;
+    Err(failure.with_advice(
+        "Nothing was changed. Roll back the other directors first, or accept an outage of a few \
+         seconds: run `systemctl stop hamesh` and this command again",
+    ))
 }
 
 /// `before` is the last status of the daemon, if it had one.
@@ -449,21 +510,23 @@ fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Sta
         "keepalived runs on this host again; the node's former keys are in {}",
         departure.archive.display()
     );
+
     let others = |role| {
-        let status = before?;
-        Some(Vec::from_iter(status.nodes.iter().filter(|other| {
-            other.name != node.name && other.role == role
-        })))
+        let nodes = before?.nodes.iter();
+        let others = nodes.filter(|other| other.name != node.name && other.role == role);
+        Some(others.collect::<Vec<_>>())
     };
     if departure.was_removed {
         println!("{} has left the cluster", node.name);
     } else if others(Role::Director).is_none_or(|directors| !directors.is_empty()) {
         println!(
-            "warning: if hamesh runs on another host, run `hamesh node remove {} --force` there now.",
+            "warning: if hamesh runs on another host, run `hamesh node remove {} --force` there \
+             now.",
             node.name
         );
         println!(
-            "Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too."
+            "Until then, both hosts can serve a VIP. If the other host has no quorum, roll it \
+             back too."
         );
     } else {
         for witness in others(Role::Witness).unwrap_or_default() {

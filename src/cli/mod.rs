@@ -249,6 +249,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
             return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?);
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

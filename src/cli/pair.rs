@@ -15,10 +15,12 @@ use std::path::Path;
 use std::str::FromStr;
 
 /// The three choices, as they are offered to the operator.
-pub const CHOICES: &str =
-    "  witness        A small third machine votes too, so failover takes a second and there are never two owners.
-  tie-breaker    A director serves alone while the gateway answers, which needs no hardware but is weaker than a quorum.
-  power-fencing  The survivor powers the other host off through its BMC or hypervisor, and then takes over.";
+pub const CHOICES: &str = "  witness        A small third machine votes too, so \
+    failover takes a second and there are never two owners.
+  tie-breaker    A director serves alone while the gateway answers, which needs no \
+    hardware but is weaker than a quorum.
+  power-fencing  The survivor powers the other host off through its BMC or hypervisor, and \
+    then takes over.";
 
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
@@ -55,7 +57,8 @@ enum PairCommand {
     /// Let this director power off the other one. Run it on both, each time with the other
     /// machine's BMC.
     #[command(after_help = "Examples:
-  hamesh pair power-fencing --agent /usr/sbin/fence_ipmilan --option ip=10.0.9.12 --secret-file password=/etc/hamesh/bmc.pass")]
+  hamesh pair power-fencing --agent /usr/sbin/fence_ipmilan --option ip=10.0.9.12 \
+  --secret-file password=/etc/hamesh/bmc.pass")]
     PowerFencing {
         #[command(flatten)]
         agent: Agent,
@@ -81,10 +84,8 @@ impl PairArgs {
     pub fn run(self) -> Result<(), Failure> {
         match self.command {
             None => {
-                println!(
-                    "{}",
-                    guarantee_line(&self.config.client()?.summary()?.cluster)
-                );
+                let status = self.config.client()?.summary()?;
+                println!("{}", guarantee_line(&status.cluster));
                 println!(
                     "\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}"
                 );
@@ -134,6 +135,7 @@ fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Fa
     client.call(&AdminCommand::RemoveTieBreaker {
         force: options.force,
     })?;
+
     println!(
         "{} can power off {peer}, once {peer} uses power fencing too",
         status.node
@@ -152,6 +154,7 @@ fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
     client.call(&AdminCommand::RemoveTieBreaker {
         force: options.force,
     })?;
+
     println!("the cluster uses neither a tie-breaker nor power fencing");
     Ok(())
 }
@@ -190,7 +193,8 @@ pub fn offer_choices(status: &Status) {
 
 pub fn print_offer() {
     println!(
-        "\nOnly one of two directors votes. To survive its failure, the pair needs a third director, or one of these:"
+        "\nOnly one of two directors votes. To survive its failure, the pair needs a third \
+         director, or one of these:"
     );
     println!("\n{CHOICES}\n\nRun `hamesh pair CHOICE` on either director, once both are running.");
 }
@@ -243,13 +247,15 @@ impl Choice {
             }
             Self::PowerFencing => {
                 println!(
-                    "The pair is not protected yet. On both directors, run `hamesh pair power-fencing --agent ...`."
+                    "The pair is not protected yet. On both directors, run `hamesh pair \
+                     power-fencing --agent ...`."
                 );
                 Ok(())
             }
             Self::None => {
                 println!(
-                    "In a pair, the failure of the only voter takes all VIPs down. `hamesh pair` changes that."
+                    "In a pair, the failure of the only voter takes all VIPs down. `hamesh pair` \
+                     changes that."
                 );
                 Ok(())
             }

@@ -48,9 +48,9 @@ impl TokenOption {
                 .with_context(|| format!("cannot read {}", file.display()))?,
             (None, None) => return Ok(None),
         };
-        Ok(Some(JoinToken::parse(
-            text.split_whitespace().last().unwrap_or_default(),
-        )?))
+
+        let last_word = text.split_whitespace().last().unwrap_or_default();
+        Ok(Some(JoinToken::parse(last_word)?))
     }
 }
 
@@ -58,6 +58,7 @@ pub fn require_root() -> Result<(), Failure> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
+
     Err(Failure::new(
         ErrorCode::NotPermitted,
         "this command configures and starts a system service. Run it as root",
@@ -82,6 +83,7 @@ pub fn check_membership(
         );
         return Ok(false);
     }
+
     let identity = match Identity::load(&node.data_dir) {
         Err(IdentityError::NotAMember(_)) => return Ok(false),
         identity => identity?,
@@ -91,11 +93,16 @@ pub fn check_membership(
         "a member of cluster {} as {} ({})",
         record.cluster_name, record.name, record.role
     );
+
     let conflict = if token.is_some_and(|token| token.cluster != record.cluster) {
         "the token is for another cluster".to_owned()
-    } else if let Some(token) = token.filter(|token| token.role != record.role) {
+    } else if let Some(token) = token
+        && token.role != record.role
+    {
         format!("the token is for a {}", token.role)
-    } else if let Some(name) = cluster_name.filter(|name| *name != record.cluster_name) {
+    } else if let Some(name) = cluster_name
+        && name != record.cluster_name
+    {
         format!("--name is {name}")
     } else if node.name != record.name {
         format!("the node name is {}", node.name)
@@ -103,6 +110,7 @@ pub fn check_membership(
         println!("this node is already {membership}");
         return Ok(true);
     };
+
     let advice = reset_advice(node)?;
     Err(format!("{conflict}, but this node is {membership}. Nothing was changed.\n{advice}").into())
 }
@@ -112,24 +120,29 @@ fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
     if Record::read(&node.data_dir)?.is_some() {
         return Ok("To start again, run `hamesh migrate --rollback`".to_owned());
     }
-    let (name, directory) = (&node.name, node.data_dir.display());
+
+    let name = &node.name;
+    let directory = node.data_dir.display();
     Ok(format!(
-        "To start again, stop its service and move {directory} away. If other nodes still list this one, run \
-         `hamesh node remove {name}` on one of them"
+        "To start again, stop its service and move {directory} away. If other nodes still list \
+         this one, run `hamesh node remove {name}` on one of them"
     ))
 }
 
 /// Creates the CA of a new cluster and this node's identity.
 pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failure> {
     if node.role == Role::Witness {
-        let reason = "a witness cannot create a cluster, because it must not have the CA key. Run `hamesh init` on a \
-                      director, and join this node with a token from `hamesh token --role witness`";
+        let reason = "a witness cannot create a cluster, because it must not have the CA key. \
+                      Run `hamesh init` on a director, and join this node with a token from \
+                      `hamesh token --role witness`";
         return Err(Failure::new(ErrorCode::Refused, reason));
     }
+
     let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
     // The identity comes last, because it marks the command as complete.
     data_dir::request_bootstrap(&node.data_dir)?;
     Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
+
     println!(
         "created cluster {name}; this node is {}, its only voter",
         node.name
@@ -149,24 +162,29 @@ pub fn join_cluster(
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
+
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let joined = runtime
         .block_on(join::join(token, &joiner))
         .map_err(join_failure)?;
+
     let record = &joined.record;
     println!(
         "joined cluster {} as {} ({}, {})",
         record.cluster_name, record.name, record.id, record.role
     );
-    if let Some(path) = joiner.cluster_file.filter(|_| joined.copied_cluster_file) {
+    if joined.copied_cluster_file
+        && let Some(path) = joiner.cluster_file
+    {
         println!("copied the cluster's configuration to {}", path.display());
     }
     if joined.has_tie_breaker && joined.members.len() > 2 {
         println!(
-            "warning: the tie-breaker has no effect with more than two members, even if one of them is off. If this \
-             node replaces another, run `hamesh node remove` for that one"
+            "warning: the tie-breaker has no effect with more than two members, even if one of \
+             them is off. If this node replaces another, run `hamesh node remove` for that one"
         );
     }
+
     Ok(joined)
 }
 
@@ -223,11 +241,13 @@ pub fn print_node(node: &NodeConfig) {
 pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyhow::Result<Status> {
     let client = Client::new(config.admin.socket.clone());
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
+
     loop {
         let status = client.summary().ok();
         let obstacle = status
             .as_ref()
             .and_then(|status| readiness::obstacle(status, faults));
+
         match (status, obstacle) {
             (Some(status), None) => return Ok(status),
             _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
@@ -244,12 +264,11 @@ pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyh
                 ));
             }
             (Some(status), Some(obstacle)) => {
-                let warnings = String::from_iter(
-                    status
-                        .warnings
-                        .iter()
-                        .map(|warning| format!("\n  {warning}")),
-                );
+                let warnings: String = status
+                    .warnings
+                    .iter()
+                    .map(|warning| format!("\n  {warning}"))
+                    .collect();
                 return Err(anyhow!("this node is not ready: {obstacle}{warnings}"));
             }
         }
@@ -264,16 +283,18 @@ pub fn print_ready(status: &Status) {
         status.node,
         status.nodes.len()
     );
+
     for vip in &status.vips {
-        let external = vip
-            .external_master
-            .map(|address| format!("the VRRP router at {address}"));
-        let holders = Some(vip.holders().join(", ")).filter(|holders| !holders.is_empty());
-        println!(
-            "vip.{} is on {}",
-            vip.name,
-            holders.or(external).as_deref().unwrap_or("no node")
-        );
+        let holders = vip.holders().join(", ");
+        let location = if !holders.is_empty() {
+            holders
+        } else if let Some(address) = vip.external_master {
+            format!("the VRRP router at {address}")
+        } else {
+            "no node".to_owned()
+        };
+        println!("vip.{} is on {location}", vip.name);
+
         for track in vip.track.iter().filter(|track| track.fault) {
             println!(
                 "warning: this node cannot hold vip.{} while {} is {}",

@@ -44,37 +44,27 @@ impl EpochOptions {
         survivor: &str,
         members: &BTreeSet<String>,
     ) -> Result<BTreeSet<String>, Failure> {
-        let others = Vec::from_iter(
-            members
-                .iter()
-                .map(String::as_str)
-                .filter(|name| *name != survivor),
-        );
-        match self
-            .exclude
-            .iter()
-            .find(|name| !others.contains(&name.as_str()))
-        {
-            None => Ok(self.exclude.iter().cloned().collect()),
-            Some(name) => {
+        let others = other_members(survivor, members);
+        for name in &self.exclude {
+            if !others.contains(&name.as_str()) {
                 let message = format!(
                     "cannot exclude {name}: the other members are {}",
                     list_or_none(&others)
                 );
-                Err(Failure::new(ErrorCode::NotFound, message))
+                return Err(Failure::new(ErrorCode::NotFound, message));
             }
         }
+
+        Ok(self.exclude.iter().cloned().collect())
     }
 
     /// States the effect and the risk of a new epoch, and reads the operator's answer unless
     /// `--yes` was given.
     fn confirm(&self, survivor: &str, members: &BTreeSet<String>) -> Result<(), Failure> {
-        let others = members
-            .iter()
-            .map(String::as_str)
-            .filter(|name| *name != survivor);
-        let (excluded, readmitted): (Vec<_>, Vec<_>) =
-            others.partition(|name| self.exclude.iter().any(|it| it == name));
+        let (excluded, readmitted): (Vec<_>, Vec<_>) = other_members(survivor, members)
+            .into_iter()
+            .partition(|name| self.exclude.iter().any(|it| it == name));
+
         println!("{survivor} will continue the cluster as its only voter.");
         println!(
             "readmitted: {} (they discard their logs and rejoin by themselves)",
@@ -85,7 +75,8 @@ impl EpochOptions {
             list_or_none(&excluded)
         );
         println!(
-            "RISK: if a majority still runs and cannot reach {survivor}, both sides serve the VIPs until they meet."
+            "RISK: if a majority still runs and cannot reach {survivor}, both sides serve the \
+             VIPs until they meet."
         );
         if self.yes {
             return Ok(());
@@ -95,6 +86,7 @@ impl EpochOptions {
         io::stdout().flush()?;
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;
+
         if answer.trim() == "yes" {
             return Ok(());
         }
@@ -103,6 +95,14 @@ impl EpochOptions {
             "not confirmed, and nothing was changed. In a script, pass --yes",
         ))
     }
+}
+
+fn other_members<'a>(survivor: &str, members: &'a BTreeSet<String>) -> Vec<&'a str> {
+    members
+        .iter()
+        .map(String::as_str)
+        .filter(|name| *name != survivor)
+        .collect()
 }
 
 fn list_or_none(names: &[&str]) -> String {
@@ -150,10 +150,12 @@ impl RecoverArgs {
         if !self.force {
             check_lan(&config, running.is_some())?;
         }
+
         warn_of_host_routes(&config);
         if members.len() == 2 {
             println!(
-                "If the pair has a tie-breaker, the recovery removes it. Choose it again with `hamesh pair`."
+                "If the pair has a tie-breaker, the recovery removes it. Choose it again with \
+                 `hamesh pair`."
             );
         }
         self.epoch.confirm(name, &members)?;
@@ -204,46 +206,54 @@ fn is_only_voter(status: &Status) -> bool {
 /// The names of the members according to the daemon, or to the data directory if it has no state or
 /// does not run.
 fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<String>, Failure> {
-    if let Some(status) = running.filter(|status| !status.nodes.is_empty()) {
+    if let Some(status) = running
+        && !status.nodes.is_empty()
+    {
         return Ok(status.nodes.iter().map(|node| node.name.clone()).collect());
     }
+
     // This fails with the next step if the node has no usable identity.
     Identity::load(&config.node.data_dir)?;
-    Ok(read_members(&config.node.data_dir)?
-        .into_values()
-        .map(|member| member.name)
-        .collect())
+    let members = read_members(&config.node.data_dir)?;
+    Ok(members.into_values().map(|member| member.name).collect())
 }
 
 /// A node that is cut off cannot tell whether the others still serve.
 fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
     netns::enter(config.net_namespace.as_deref())?;
     let members = read_members(&config.node.data_dir)?;
-    let addresses = Vec::from_iter(
-        members
-            .values()
-            .flat_map(|member| member.address.listen())
-            .map(|link| link.ip()),
-    );
+    let addresses: Vec<_> = members
+        .values()
+        .flat_map(|member| member.address.listen())
+        .map(|link| link.ip())
+        .collect();
 
     let mut obstacle = lan::find_disconnection(config, &addresses)?;
     if obstacle.is_none() && !is_running {
         obstacle = lan::find_other_owner(config)?;
     }
-    obstacle.map_or(Ok(()), |obstacle| {
-        Err(refused(obstacle).with_advice("If no other member serves, add --force."))
-    })
+
+    match obstacle {
+        Some(obstacle) => {
+            Err(refused(obstacle).with_advice("If no other member serves, add --force."))
+        }
+        None => Ok(()),
+    }
 }
 
 fn warn_of_host_routes(config: &Config) {
-    let routed = config
+    let names: Vec<_> = config
         .instances
         .iter()
-        .filter(|(_, instance)| instance.mode != VipMode::Vrrp);
-    let routed = summarize_names(&Vec::from_iter(routed.map(|(name, _)| name.clone())));
+        .filter(|(_, instance)| instance.mode != VipMode::Vrrp)
+        .map(|(name, _)| name.clone())
+        .collect();
+    let routed = summarize_names(&names);
+
     if !routed.is_empty() {
         println!(
-            "hamesh cannot detect whether another node still announces vip.{routed}. Look for the host routes on your routers."
+            "hamesh cannot detect whether another node still announces vip.{routed}. Look for the \
+             host routes on your routers."
         );
     }
 }
@@ -265,9 +275,10 @@ impl BackupArgs {
                 "a witness cannot restore the service. Back up a director",
             ));
         }
+
         let data_dir = &config.node.data_dir;
-        let state = match Client::new(config.admin.socket.clone()).call(&AdminCommand::ExportState)
-        {
+        let client = Client::new(config.admin.socket.clone());
+        let state = match client.call(&AdminCommand::ExportState) {
             // `Store::open` would create a missing log.
             Err(failure)
                 if failure.code() == ErrorCode::DaemonUnreachable
@@ -278,6 +289,7 @@ impl BackupArgs {
             }
             exported => exported?,
         };
+
         Backup::collect(&self.config.path, &config, state)?.write(&self.file)?;
         println!(
             "saved {} to {}. Keep it secret: it contains private keys",
@@ -300,23 +312,27 @@ pub struct RestoreArgs {
 
 impl RestoreArgs {
     pub fn run(self) -> Result<(), Failure> {
-        let (backup, path) = (Backup::read(&self.file)?, self.config.path.as_path());
+        let backup = Backup::read(&self.file)?;
+        let path = self.config.path.as_path();
         let has_node_file = path.exists();
         let config = if has_node_file {
             config::load_for_join(path)
         } else {
             config::load_draft(path, &backup.node_config)
         }?;
+
         let node = &config.node;
         ensure_not_member(&node.data_dir)
             .map_err(|error| Failure::new(ErrorCode::Refused, error))?;
-        if (&node.name, node.role) != (&backup.node, Role::Director) {
-            let (file, name) = (path.display(), &backup.node);
+        if node.name != backup.node || node.role != Role::Director {
+            let file = path.display();
+            let name = &backup.node;
             return Err(anyhow!(
                 "the backup is of the director {name}. Set that name and role in {file}"
             )
             .into());
         }
+
         println!("the backup of {} is from {}", backup.node, backup.created);
         let members = backup.members()?;
         let excluded = self.epoch.excluded(&backup.node, &members)?;
@@ -330,13 +346,13 @@ impl RestoreArgs {
         if !has_node_file {
             files::write(path, &backup.node_config)?;
         }
-        if let Some((file, text)) = config
-            .cluster_file
-            .filter(|file| file.text.is_none())
-            .zip(backup.cluster_config.as_ref())
+        if let Some(file) = config.cluster_file
+            && file.text.is_none()
+            && let Some(text) = &backup.cluster_config
         {
             files::write(&file.path, text)?;
         }
+
         let epoch = backup.restore(&node.data_dir, &excluded)?;
         println!(
             "restored {} as the only voter (epoch {})",

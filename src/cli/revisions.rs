@@ -8,6 +8,7 @@ use super::table::styled_table;
 use crate::api::revisions::{ConfigText, Decision, RevisionEntry, RevisionList, RevisionState};
 use crate::config::{parse_duration, redact_lines};
 use crate::rollout::{Change, Plan};
+use anstyle::Style;
 use chrono::Local;
 use similar::TextDiff;
 use std::path::PathBuf;
@@ -88,55 +89,53 @@ impl RevisionCommand {
             Self::Apply { file, options } => {
                 let text = fs::read_to_string(&file)
                     .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-                apply(
-                    &options.daemon.client()?,
-                    text,
-                    &file.display().to_string(),
-                    &options,
-                )
+                let client = options.daemon.client()?;
+                apply(&client, text, &file.display().to_string(), &options)
             }
-            Self::Confirm { daemon } => {
-                let client = daemon.client()?;
-                let last = revisions(&client)?
-                    .pop()
-                    .ok_or_else(|| refused("no configuration has been applied"))?;
-                match last.state {
-                    RevisionState::RolledBack => Err(rolled_back(&last)),
-                    RevisionState::Local | RevisionState::Pending | RevisionState::Confirmed => {
-                        decide(&client, last.number, true)
-                    }
-                }
-            }
+            Self::Confirm { daemon } => confirm_last(&daemon.client()?),
             Self::Rollback { revision, options } => roll_back(revision, &options),
             Self::Show { revision, daemon } => {
                 print!("{}", fetch_text(&daemon.client()?, revision)?);
                 Ok(())
             }
-            Self::History(QueryOptions { daemon, json }) => {
-                let list = RevisionList {
-                    revisions: revisions(&daemon.client()?)?,
-                };
-                print(&if json {
-                    serde_json::to_string_pretty(&list)?
-                } else {
-                    format_history(&list.revisions)
-                })?;
-                Ok(())
-            }
+            Self::History(options) => print_history(&options),
         }
     }
 }
 
 fn parse_seconds(text: &str) -> Result<u32, String> {
-    let seconds = u32::try_from(
-        parse_duration(text)
-            .map_err(|error| error.to_string())?
-            .as_secs(),
-    );
-    seconds
-        .ok()
-        .filter(|seconds| *seconds > 0)
-        .ok_or_else(|| "use a duration such as 30s or 5m".to_owned())
+    let duration = parse_duration(text).map_err(|error| error.to_string())?;
+    match u32::try_from(duration.as_secs()) {
+        Ok(seconds) if seconds > 0 => Ok(seconds),
+        Ok(_) | Err(_) => Err("use a duration such as 30s or 5m".to_owned()),
+    }
+}
+
+fn confirm_last(client: &Client) -> Result<(), Failure> {
+    let last = revisions(client)?
+        .pop()
+        .ok_or_else(|| refused("no configuration has been applied"))?;
+
+    match last.state {
+        RevisionState::RolledBack => Err(rolled_back(&last)),
+        RevisionState::Local | RevisionState::Pending | RevisionState::Confirmed => {
+            decide(client, last.number, true)
+        }
+    }
+}
+
+fn print_history(options: &QueryOptions) -> Result<(), Failure> {
+    let list = RevisionList {
+        revisions: revisions(&options.daemon.client()?)?,
+    };
+
+    let text = if options.json {
+        serde_json::to_string_pretty(&list)?
+    } else {
+        format_history(&list.revisions)
+    };
+    print(&text)?;
+    Ok(())
 }
 
 /// `label` names the text in the diff.
@@ -154,6 +153,7 @@ fn apply(
     };
     let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
     print_plan(&plan, &change.text, label)?;
+
     if !plan.is_acceptable(options.force) {
         let advice = if plan.errors.is_empty() {
             "Correct the file, or accept the risks with --force"
@@ -165,38 +165,42 @@ fn apply(
     if options.dry_run {
         return Ok(());
     }
-    let plan: Plan = client.post(
-        "/v1/config",
-        &Change {
-            dry_run: false,
-            ..change
-        },
-        APPLY_TIMEOUT,
-    )?;
-    wait_for_trial(client, plan.revision.ok_or("the daemon named no revision")?)
+
+    let change = Change {
+        dry_run: false,
+        ..change
+    };
+    let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
+    let revision = plan.revision.ok_or("the daemon named no revision")?;
+    wait_for_trial(client, revision)
 }
 
 fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
-    let [running, text] = [&plan.running, text].map(|text| redact_lines(text, 0..text.len()));
+    let running = redact_lines(&plan.running, 0..plan.running.len());
+    let text = redact_lines(text, 0..text.len());
     let diff = TextDiff::from_lines(&running, &text)
         .unified_diff()
         .header("running", label)
         .to_string();
+
     for line in diff.lines() {
-        let style = [('+', GOOD), ('-', BAD)]
-            .into_iter()
-            .find(|(sign, _)| line.starts_with(*sign));
-        print(&paint(style.map_or(PLAIN, |(_, style)| style), line))?;
+        let style = match line.chars().next() {
+            Some('+') => GOOD,
+            Some('-') => BAD,
+            _ => PLAIN,
+        };
+        print(&paint(style, line))?;
     }
-    for (style, prefix, lines) in [
-        (PLAIN, "", &plan.effects),
-        (WARNING, "warning: ", &plan.warnings),
-        (BAD, "risk: ", &plan.risks),
-        (BAD, "error: ", &plan.errors),
-    ] {
-        for line in lines {
-            print(&paint(style, format!("{prefix}{line}")))?;
-        }
+
+    print_lines(PLAIN, "", &plan.effects)?;
+    print_lines(WARNING, "warning: ", &plan.warnings)?;
+    print_lines(BAD, "risk: ", &plan.risks)?;
+    print_lines(BAD, "error: ", &plan.errors)
+}
+
+fn print_lines(style: Style, prefix: &str, lines: &[String]) -> Result<(), Failure> {
+    for line in lines {
+        print(&paint(style, format!("{prefix}{line}")))?;
     }
     Ok(())
 }
@@ -205,7 +209,9 @@ fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
 fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     const ADVICE: &str =
         "The cluster confirms or rolls back the revision by itself. See `hamesh config history`";
-    let (start, mut is_announced) = (Instant::now(), false);
+
+    let start = Instant::now();
+    let mut is_announced = false;
     while start.elapsed() < TRIAL_TIMEOUT {
         let list = revisions(client).map_err(|failure| failure.with_advice(ADVICE))?;
         match list.iter().find(|entry| entry.number == number) {
@@ -225,8 +231,10 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
             _ if !is_announced => is_announced = print(&format!("revision {number} is pending"))?,
             _ => {}
         }
+
         thread::sleep(POLL_INTERVAL);
     }
+
     Err(Failure::from(format!("revision {number} is still pending")).with_advice(ADVICE))
 }
 
@@ -234,6 +242,7 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
     let client = options.daemon.client()?;
     let mut list = revisions(&client)?;
     list.retain(|entry| entry.state != RevisionState::RolledBack);
+
     // A local revision at the end preceded one that has already been rolled back.
     let number = match (revision, list.as_slice()) {
         (Some(number), _) => number,
@@ -251,40 +260,31 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
             ));
         }
     };
-    apply(
-        &client,
-        fetch_text(&client, Some(number))?,
-        &format!("revision {number}"),
-        options,
-    )
+
+    let text = fetch_text(&client, Some(number))?;
+    apply(&client, text, &format!("revision {number}"), options)
 }
 
 fn decide(client: &Client, revision: u64, confirm: bool) -> Result<(), Failure> {
-    client.post::<Decision>(
-        "/v1/config/decision",
-        &Decision { revision, confirm },
-        APPLY_TIMEOUT,
-    )?;
-    print(&format!(
-        "revision {revision} is {}",
-        if confirm { "confirmed" } else { "rolled back" }
-    ))?;
+    let decision = Decision { revision, confirm };
+    client.post::<Decision>("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
+
+    let outcome = if confirm { "confirmed" } else { "rolled back" };
+    print(&format!("revision {revision} is {outcome}"))?;
     Ok(())
 }
 
 fn revisions(client: &Client) -> Result<Vec<RevisionEntry>, Failure> {
-    Ok(client
-        .get::<RevisionList>("/v1/config/revisions")?
-        .revisions)
+    let list: RevisionList = client.get("/v1/config/revisions")?;
+    Ok(list.revisions)
 }
 
 fn fetch_text(client: &Client, revision: Option<u64>) -> Result<String, Failure> {
     let query = revision
         .map(|number| format!("?revision={number}"))
         .unwrap_or_default();
-    Ok(client
-        .get::<ConfigText>(&format!("/v1/config{query}"))?
-        .text)
+    let config: ConfigText = client.get(&format!("/v1/config{query}"))?;
+    Ok(config.text)
 }
 
 fn refused(message: &str) -> Failure {
@@ -304,27 +304,27 @@ fn format_history(revisions: &[RevisionEntry]) -> String {
     if revisions.is_empty() {
         return "no configuration has been applied; each node runs its local files".to_owned();
     }
+
     let rows = revisions.iter().map(|entry| {
         let time = entry
             .time
             .with_timezone(&Local)
             .format("%Y-%m-%d %H:%M:%S")
             .to_string();
-        let state = entry.reason.as_ref().map_or_else(
-            || entry.state.to_string(),
-            |why| format!("{}: {why}", entry.state),
-        );
+        let state = match &entry.reason {
+            Some(reason) => format!("{}: {reason}", entry.state),
+            None => entry.state.to_string(),
+        };
         let digest = entry.digest.chars().take(DIGEST_CHARS).collect();
-        (
-            PLAIN,
-            [
-                entry.number.to_string(),
-                time,
-                entry.author.clone(),
-                digest,
-                state,
-            ],
-        )
+
+        let cells = [
+            entry.number.to_string(),
+            time,
+            entry.author.clone(),
+            digest,
+            state,
+        ];
+        (PLAIN, cells)
     });
     styled_table(["REVISION", "TIME", "AUTHOR", "SHA-256", "STATE"], rows)
 }

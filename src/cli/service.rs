@@ -58,14 +58,7 @@ pub struct ServerArgs {
 
 impl ServiceCommand {
     pub fn run(self) -> Result<(), Failure> {
-        let (
-            ServerArgs {
-                service,
-                server,
-                daemon,
-            },
-            setting,
-        ) = match self {
+        let (target, setting) = match self {
             Self::List(options) => return list(&options),
             Self::Show { name, options } => return show(&name, &options),
             Self::Weight { server, weight } => (server, Some(RealServerOverride::Weight(weight))),
@@ -73,9 +66,11 @@ impl ServiceCommand {
             Self::Disable(server) => (server, Some(RealServerOverride::Disable)),
             Self::Enable(server) => (server, None),
         };
-        daemon.client()?.execute(&AdminCommand::OverrideServer {
-            service,
-            server,
+
+        let client = target.daemon.client()?;
+        client.execute(&AdminCommand::OverrideServer {
+            service: target.service,
+            server: target.server,
             setting,
         })
     }
@@ -84,12 +79,11 @@ impl ServiceCommand {
 fn list(options: &QueryOptions) -> Result<(), Failure> {
     let client = options.daemon.client()?;
     if options.json {
-        println!(
-            "{}",
-            serde_json::to_string_pretty(&client.status()?.services)?
-        );
+        let services = client.status()?.services;
+        println!("{}", serde_json::to_string_pretty(&services)?);
         return Ok(());
     }
+
     let mut table = new_table([
         "SERVICE",
         "VIP",
@@ -99,28 +93,20 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         "UP",
         "QUORUM",
     ]);
-    for ServiceStatus {
-        name,
-        vip,
-        listen,
-        protocol,
-        scheduler,
-        quorum,
-        server_counts,
-        ..
-    } in client.summary()?.services
-    {
-        let up = server_counts.up + server_counts.unknown;
+    for service in client.summary()?.services {
+        let counts = &service.server_counts;
+        let up = counts.up + counts.unknown;
         table.add_row([
-            name,
-            or_dash(vip),
-            listen,
-            protocol,
-            scheduler,
-            format!("{up} of {}", server_counts.total()),
-            yes_no(quorum),
+            service.name,
+            or_dash(service.vip),
+            service.listen,
+            service.protocol,
+            service.scheduler,
+            format!("{up} of {}", counts.total()),
+            yes_no(service.quorum),
         ]);
     }
+
     println!("{table}");
     Ok(())
 }
@@ -134,6 +120,7 @@ fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
             NotFound::new("service", name, names),
         ));
     };
+
     if options.json {
         println!("{}", serde_json::to_string_pretty(service)?);
     } else {
@@ -160,6 +147,7 @@ fn print_service(service: &ServiceStatus) {
         .as_ref()
         .map_or_else(|| "standalone".to_owned(), |vip| format!("vip {vip}"));
     println!("service {name}   {protocol} {listen}   {vip}   {scheduler}   {quorum}");
+
     match &service.traffic {
         Some(traffic) => println!("active on this node: {}\n", format_traffic(traffic)),
         None => println!("not active on this node\n"),
@@ -167,6 +155,7 @@ fn print_service(service: &ServiceStatus) {
     if let Some(weight) = service.sorry_server_weight {
         println!("the sorry server is in use, with weight {weight}\n");
     }
+
     let mut table = new_table([
         "SERVER",
         "WEIGHT",
@@ -178,35 +167,32 @@ fn print_service(service: &ServiceStatus) {
         "REASON",
     ]);
     for server in &service.servers {
-        let ServerStatus {
-            address,
-            weight,
-            state,
-            admin_override,
-            connections,
-            observations,
-            ..
-        } = server;
-        table.add_row([
-            address.to_string(),
-            weight.to_string(),
-            admin_override.as_ref().map_or_else(
-                || state.to_string(),
-                |setting| format!("{state}, {setting}"),
-            ),
-            or_dash(connections.map(|connections| connections.active)),
-            or_dash(connections.map(|connections| connections.inactive)),
-            or_dash(server.response_ms.map(|ms| format!("{ms:.1} ms"))),
-            Vec::from_iter(
-                observations
-                    .iter()
-                    .map(|observation| format_observation(observation, *weight)),
-            )
-            .join(", "),
-            format_reason(server),
-        ]);
+        table.add_row(server_cells(server));
     }
     println!("{table}");
+}
+
+fn server_cells(server: &ServerStatus) -> [String; 8] {
+    let state = match &server.admin_override {
+        Some(setting) => format!("{}, {setting}", server.state),
+        None => server.state.to_string(),
+    };
+    let observations: Vec<_> = server
+        .observations
+        .iter()
+        .map(|observation| format_observation(observation, server.weight))
+        .collect();
+
+    [
+        server.address.to_string(),
+        server.weight.to_string(),
+        state,
+        or_dash(server.connections.map(|connections| connections.active)),
+        or_dash(server.connections.map(|connections| connections.inactive)),
+        or_dash(server.response_ms.map(|ms| format!("{ms:.1} ms"))),
+        observations.join(", "),
+        format_reason(server),
+    ]
 }
 
 fn format_observation(observation: &ObservationStatus, agreed_weight: u32) -> String {
@@ -232,6 +218,7 @@ fn format_reason(server: &ServerStatus) -> String {
         .observations
         .iter()
         .all(|observation| observation.state == ServerState::Up);
+
     match &server.reason {
         reason if all_up && server.state == ServerState::Up => reason.clone().unwrap_or_default(),
         Some(reason) => format!("{}: {reason}", server.explanation),
@@ -249,6 +236,7 @@ fn format_traffic(traffic: &Traffic) -> String {
     } = traffic;
     let received =
         format!("{connections} connections, {packets_in} packets ({bytes_in} bytes) received");
+
     // With direct routing and tunnelling, replies bypass the director.
     if *packets_out == 0 {
         received

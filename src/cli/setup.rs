@@ -39,7 +39,8 @@ struct NodeOptions {
   hamesh init --name edge    # with the existing files in /etc/hamesh")]
 pub struct InitArgs {
     /// A virtual IP address for the cluster to serve. May be repeated.
-    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip, conflicts_with = "config")]
+    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip)]
+    #[arg(conflicts_with = "config")]
     vips: Vec<IpNet>,
     /// The VRRP router ID, which must be unique on the LAN. Defaults to the last byte of the VIP.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..), requires = "vips")]
@@ -56,6 +57,7 @@ fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
         .parse()
         .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     let vip = vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")?;
+
     // A /31 has neither address (RFC 3021).
     if vip.addr().is_ipv4()
         && vip.prefix_len() < 31
@@ -63,20 +65,22 @@ fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     {
         return Err("expected a host address, not the network or broadcast address of the subnet");
     }
+
     Ok(vip)
 }
 
 fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
-    let advice = "Choose an unused address. To add this host to an existing cluster, use `hamesh join`. To take over \
-                  from keepalived, use `hamesh migrate`";
+    let advice = "Choose an unused address. To add this host to an existing cluster, \
+                  use `hamesh join`. To take over from keepalived, use `hamesh migrate`";
     ensure!(
         host.interface_with(vip).is_none(),
         "{vip} is already assigned to this host. {advice}"
     );
-    match host
+
+    let user = host
         .find_user_of(vip)
-        .with_context(|| format!("cannot probe the LAN for {vip}"))?
-    {
+        .with_context(|| format!("cannot probe the LAN for {vip}"))?;
+    match user {
         Some(mac) => bail!(
             "{vip} is in use by the host with the MAC address {}. {advice}",
             format_mac(mac)
@@ -89,29 +93,26 @@ impl InitArgs {
     pub fn run(self) -> Result<(), Failure> {
         let name = self.name.as_deref();
         if let Some(path) = &self.node.config {
-            let node = config::load(path)?.node;
-            if !check_membership(&node, None, name)? {
-                provision::create_cluster(&node, name)?;
-                println!("its CA and identity are in {}", node.data_dir.display());
-            }
-            println!("\nnext: hamesh run --config {}", path.display());
-            println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
-            return Ok(());
+            return init_with_config(path, name);
         }
 
         provision::require_root()?;
         let host = Host::inspect(&[]);
-        let vips = Vec::from_iter(self.vips.iter().map(IpNet::addr));
+        let vips: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
         // Only a running cluster assigns a VIP, and that has a configuration.
         if !Path::new(NODE_FILE).exists() {
-            vips.iter().try_for_each(|vip| check_unused(&host, *vip))?;
+            for vip in &vips {
+                check_unused(&host, *vip)?;
+            }
         }
+
         let file = match NodeFile::load(&self.node.overrides)? {
             Some(file) => file,
             None => draft_node_file(&host, &self.node.overrides, None, &vips)?,
         };
         let cluster_file = self.draft_cluster_file(&host, &file.config)?;
         provision::print_node(&file.config.node);
+
         let is_member = check_membership(&file.config.node, None, name)?;
         if let Some((path, text)) = cluster_file {
             files::write(path, &text)?;
@@ -120,14 +121,14 @@ impl InitArgs {
         if !is_member {
             provision::create_cluster(&file.config.node, name)?;
         }
+
         if start_service(file.config.node.role)?.is_none() {
             println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
             return Ok(());
         }
-        let token = provision::create_token(
-            &Client::new(file.config.admin.socket.clone()),
-            Role::Director,
-        )?;
+
+        let client = Client::new(file.config.admin.socket.clone());
+        let token = provision::create_token(&client, Role::Director)?;
         println!(
             "\nFailover needs a second director. A token admits one node and expires after an hour;"
         );
@@ -142,20 +143,17 @@ impl InitArgs {
         host: &Host,
         config: &'a Config,
     ) -> anyhow::Result<Option<(&'a Path, String)>> {
-        let Some(missing) = config
-            .cluster_file
-            .as_ref()
-            .filter(|file| file.text.is_none())
-        else {
-            return files::check_vips(config, &self.vips, self.vrid).map(|()| None);
+        let Some(path) = missing_cluster_file(config) else {
+            files::check_vips(config, &self.vips, self.vrid)?;
+            return Ok(None);
         };
-        let path = missing.path.as_path();
         ensure!(
             !self.vips.is_empty(),
             "there is no VIP to serve. Pass one with --vip, or create {}",
             path.display()
         );
-        let addresses = Vec::from_iter(self.vips.iter().map(IpNet::addr));
+
+        let addresses: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
         let text = files::cluster_toml(&self.vips, self.vrid);
         let interface = config
             .node
@@ -165,6 +163,7 @@ impl InitArgs {
         let interface = interface.with_context(|| {
             format!("no subnet contains the VIP. Set `interface` in {NODE_FILE}")
         })?;
+
         let node = NodeConfig {
             interface: Some(interface.to_owned()),
             ..config.node.clone()
@@ -172,6 +171,18 @@ impl InitArgs {
         ClusterConfig::from_toml(&text)?.resolve(&node)?;
         Ok(Some((path, text)))
     }
+}
+
+fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
+    let node = config::load(path)?.node;
+    if !check_membership(&node, None, name)? {
+        provision::create_cluster(&node, name)?;
+        println!("its CA and identity are in {}", node.data_dir.display());
+    }
+
+    println!("\nnext: hamesh run --config {}", path.display());
+    println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
+    Ok(())
 }
 
 #[derive(Args)]
@@ -207,11 +218,15 @@ impl JoinArgs {
         }
 
         provision::require_root()?;
-        let (host, overrides) = (Host::inspect(&token.addresses), &self.node.overrides);
-        let is_witness = token.role == Role::Witness;
-        if let Some(instance) = self
+        let host = Host::inspect(&token.addresses);
+        let overrides = &self.node.overrides;
+
+        let is_requested = self.instance.is_some();
+        let instance = self
             .instance
-            .or_else(|| WitnessInstance::for_cluster(token.cluster).filter(|_| is_witness))
+            .or_else(|| WitnessInstance::for_cluster(token.cluster));
+        if let Some(instance) = instance
+            && (is_requested || token.role == Role::Witness)
         {
             return join_as_instance(&instance, &host, overrides, &token);
         }
@@ -232,10 +247,12 @@ impl JoinArgs {
             // any errors in it.
             file = load().unwrap_or(file);
         }
+
         provision::print_node(&file.config.node);
         // The file is written only now, so that the values of a failed attempt do not affect the
         // next one.
         file.save()?;
+
         match (start_service(file.config.node.role)?, self.pair) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
             (Some(status), None) => pair::offer_choices(&status),
@@ -243,7 +260,7 @@ impl JoinArgs {
                 "warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"
             ),
             (None, None) => {
-                println!("if the cluster has only two directors, then run `hamesh pair`")
+                println!("if the cluster has only two directors, then run `hamesh pair`");
             }
         }
         Ok(())
@@ -263,6 +280,7 @@ fn join_as_instance(
                 .into(),
         );
     }
+
     let file = match NodeFile::load_from(instance.file(), overrides)? {
         Some(file) => file,
         None => instance.draft(&host.detect(overrides, &[])?)?,
@@ -270,6 +288,7 @@ fn join_as_instance(
     if !check_membership(&file.config.node, Some(token), None)? {
         provision::join_cluster(&file.config, token, true)?;
     }
+
     provision::print_node(&file.config.node);
     file.save()?;
 
@@ -287,18 +306,16 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     let config = config::load_for_join(path)?;
     if !check_membership(&config.node, Some(token), None)? {
         let joined = provision::join_cluster(&config, token, false)?;
-        if let Some(file) = config
-            .cluster_file
-            .filter(|file| file.text.is_none() && !joined.copied_cluster_file)
+        if !joined.copied_cluster_file
+            && let Some(missing) = missing_cluster_file(&config)
         {
             println!(
-                "no configuration was copied: the token is from a witness or a node without a cluster.toml"
+                "no configuration was copied: the token is from a witness or a node without a \
+                 cluster.toml"
             );
-            println!(
-                "copy cluster.toml from a director to {}",
-                file.path.display()
-            );
+            println!("copy cluster.toml from a director to {}", missing.display());
         }
+
         let is_pair = joined
             .members
             .values()
@@ -308,6 +325,7 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
             pair::print_offer();
         }
     }
+
     // The copied file can refer to files that are missing on this node.
     match config::load(path) {
         Ok(_) => println!("\nnext: hamesh run --config {}", path.display()),
@@ -319,20 +337,24 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the path of `cluster.toml` if the configuration names one that does not exist yet.
+fn missing_cluster_file(config: &Config) -> Option<&Path> {
+    let file = config.cluster_file.as_ref()?;
+    file.text.is_none().then_some(file.path.as_path())
+}
+
 /// A director without `cluster.toml` could join, but not start.
 fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
-    let Some(missing) = config
-        .cluster_file
-        .as_ref()
-        .filter(|file| file.text.is_none())
-    else {
+    let Some(path) = missing_cluster_file(config) else {
         return Ok(());
     };
+
     ensure!(
         token.config_hash.is_some() || config.node.role == Role::Witness,
-        "the token is from a node without a cluster.toml to copy. If this host runs keepalived, use `hamesh migrate \
-         TOKEN`. Otherwise create the token on a director, or copy its file to {}",
-        missing.path.display()
+        "the token is from a node without a cluster.toml to copy. If this host runs keepalived, \
+         use `hamesh migrate TOKEN`. Otherwise create the token on a director, or copy its file \
+         to {}",
+        path.display()
     );
     Ok(())
 }
@@ -348,6 +370,7 @@ fn draft_node_file(
         nix::net::if_::if_nametoindex(name.as_str())
             .with_context(|| format!("cannot use the interface {name}"))?;
     }
+
     // A witness sees all VIPs and depends on no interface. Errors in the file are reported with the
     // draft.
     let observer = NodeConfig {
@@ -356,16 +379,18 @@ fn draft_node_file(
     };
     let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE))
         .and_then(|cluster| cluster.resolve(&observer));
-    let vips = existing.map_or_else(
-        |_| new_vips.to_vec(),
-        |config| Vec::from_iter(config.vips()),
-    );
+    let vips = match existing {
+        Ok(config) => config.vips().into_iter().collect(),
+        Err(_) => new_vips.to_vec(),
+    };
+
     let source = if token.is_some_and(|token| token.role == Role::Witness) {
         VipSource::None
     } else {
         VipSource::ClusterFile
     };
-    NodeFile::draft(&host.detect_links(overrides, &vips, token)?, source)
+    let detected = host.detect_links(overrides, &vips, token)?;
+    NodeFile::draft(&detected, source)
 }
 
 /// Starts the main node, as [`start_unit`] does.
@@ -383,16 +408,19 @@ fn start_unit(unit: Unit<'_>, file: &Path) -> Result<Option<Status>, Failure> {
         let config = config::load(file)?;
         if !unit.is_installed() {
             println!(
-                "\nthis host has no systemd unit {unit}. Start the daemon with your service manager:"
+                "\nthis host has no systemd unit {unit}. Start the daemon with your service \
+                 manager:"
             );
             println!("\n  hamesh run --config {}\n", file.display());
             return Ok(None);
         }
+
         unit.set_enabled(true)?;
         unit.start()?;
         let status = provision::wait_until_ready(&config, unit, Faults::Allowed)?;
         provision::print_ready(&status);
         anyhow::Ok(Some(status))
     };
+
     Ok(start().map_err(|error| format!("{error:#}\nFix the cause and run the command again"))?)
 }

@@ -15,21 +15,23 @@ pub fn styled_table<const N: usize>(
     header: [&str; N],
     rows: impl Iterator<Item = (Style, [String; N])>,
 ) -> String {
-    let (mut table, mut styles) = (new_table(header), vec![HEADING]);
+    let mut table = new_table(header);
+    let mut styles = vec![HEADING];
     for (style, cells) in rows {
         table.add_row(cells.map(|cell| paint(PLAIN, cell.replace('\n', " "))));
         styles.push(style);
     }
-    table
-        .column_iter_mut()
-        .for_each(|column| _ = column.set_padding((0, 2)));
-    Vec::from_iter(
-        table
-            .lines()
-            .zip(styles)
-            .map(|(line, style)| paint(style, line.trim_end())),
-    )
-    .join("\n")
+
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+
+    let lines: Vec<_> = table
+        .lines()
+        .zip(styles)
+        .map(|(line, style)| paint(style, line.trim_end()))
+        .collect();
+    lines.join("\n")
 }
 
 pub fn yes_no(value: bool) -> String {

@@ -30,7 +30,8 @@ pub struct TokenArgs {
     #[arg(long, default_value = "director")]
     role: RoleArg,
     /// How long the token is valid, such as 30m or 2h.
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = config::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1h")]
+    #[arg(value_parser = config::parse_duration)]
     ttl: Duration,
     /// How many nodes the token admits [default: 1].
     #[arg(long, value_name = "NUMBER")]
@@ -64,6 +65,7 @@ impl TokenArgs {
             RoleArg::Director => Role::Director,
             RoleArg::Witness => Role::Witness,
         };
+
         match self.command {
             None => {
                 let command = AdminCommand::CreateToken {
@@ -93,6 +95,7 @@ fn parse_id(text: &str) -> Result<String, JoinTokenError> {
 
 fn list(options: &QueryOptions) -> Result<(), Failure> {
     let list: TokenList = options.daemon.client()?.get("/v1/tokens")?;
+
     let text = if options.json {
         serde_json::to_string_pretty(&list)?
     } else {
@@ -101,18 +104,17 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
                 .expires_at
                 .with_timezone(&Local)
                 .format("%Y-%m-%d %H:%M:%S");
-            (
-                PLAIN,
-                [
-                    token.id,
-                    token.role.to_string(),
-                    expiry.to_string(),
-                    token.remaining.to_string(),
-                ],
-            )
+            let cells = [
+                token.id,
+                token.role.to_string(),
+                expiry.to_string(),
+                token.remaining.to_string(),
+            ];
+            (PLAIN, cells)
         });
         styled_table(["ID", "ROLE", "EXPIRES", "REMAINING"], rows)
     };
+
     print(&text)?;
     Ok(())
 }

@@ -28,9 +28,11 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
         println!("{}", client.call(&AdminCommand::FinalizeUpgrade)?);
         return Ok(());
     }
+
     let before = client.summary()?;
     client.call(&AdminCommand::Upgrade)?;
     let after = wait_for_restart(&client, &before, before.cluster.quorum)?;
+
     println!(
         "{} has restarted with version {} (previously {})",
         after.node, after.version, before.version
@@ -46,6 +48,7 @@ pub fn wait_for_restart(
     needs_quorum: bool,
 ) -> Result<Status, Failure> {
     let deadline = Instant::now() + RESTART_TIMEOUT;
+
     loop {
         let (code, problem) = match client.summary() {
             Err(_) => (
@@ -60,6 +63,7 @@ pub fn wait_for_restart(
             }
             Ok(status) => return Ok(status),
         };
+
         if Instant::now() >= deadline {
             return Err(Failure::new(
                 code,

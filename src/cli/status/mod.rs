@@ -33,7 +33,8 @@ pub struct StatusArgs {
     check: bool,
     /// First wait until the daemon responds and all VIPs are served, or with --check until the
     /// cluster is healthy.
-    #[arg(long, value_name = "TIMEOUT", num_args = 0..=1, require_equals = true, default_missing_value = "60s")]
+    #[arg(long, value_name = "TIMEOUT", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "60s")]
     wait: Option<humantime::Duration>,
     /// Print the status again whenever it changes, until interrupted.
     #[arg(long, conflicts_with_all = ["check", "wait"])]
@@ -52,6 +53,7 @@ impl StatusArgs {
         if let Some(timeout) = self.wait {
             self.wait(&client, timeout.into())?;
         }
+
         let status = self.fetch(&client)?;
         output::print(&self.format(&status)?)?;
         Ok(self
@@ -96,16 +98,17 @@ impl StatusArgs {
             else {
                 return Ok(());
             };
+
             if failure.code() == ErrorCode::NotPermitted {
                 return Err(failure);
             }
             if start.elapsed() >= timeout {
-                let (code, timeout) = (failure.code(), humantime::format_duration(timeout));
-                return Err(Failure::new(
-                    code,
-                    format!("timed out after {timeout}: {}", failure.into_message()),
-                ));
+                let code = failure.code();
+                let timeout = humantime::format_duration(timeout);
+                let message = format!("timed out after {timeout}: {}", failure.into_message());
+                return Err(Failure::new(code, message));
             }
+
             sleep(WAIT_INTERVAL);
         }
     }
@@ -115,12 +118,13 @@ impl StatusArgs {
         let Some(code) = self.error_code(status) else {
             return Ok(());
         };
+
         let obstacles = status
             .problems
             .iter()
             .filter(|problem| problem.severity > Severity::Info)
             .take(MAX_OBSTACLES);
-        let list = String::from_iter(obstacles.map(|problem| format!("\n  {problem}")));
+        let list: String = obstacles.map(|problem| format!("\n  {problem}")).collect();
         Err(Failure::new(
             code,
             format!("the cluster is {}{list}", status.health),
@@ -143,6 +147,7 @@ impl StatusArgs {
             if redraws && let Some((Width(columns), Height(rows))) = terminal_size() {
                 frame = crop(&frame, columns.into(), rows.into());
             }
+
             if frame != previous {
                 if redraws {
                     // `NO_COLOR` must not remove this sequence.
@@ -154,6 +159,7 @@ impl StatusArgs {
                 }
                 previous = frame;
             }
+
             sleep(WATCH_INTERVAL);
         }
     }
@@ -163,15 +169,20 @@ impl StatusArgs {
 /// needs the last row.
 fn crop(frame: &str, columns: usize, rows: usize) -> String {
     let mut used = 0;
-    let lines = frame.lines().take_while(|line| {
+    let mut lines = Vec::new();
+    for line in frame.lines() {
         let width = anstream::adapter::strip_str(line)
             .to_string()
             .chars()
             .count();
         used += width.div_ceil(columns.max(1)).max(1);
-        used < rows
-    });
-    Vec::from_iter(lines).join("\n")
+        if used >= rows {
+            break;
+        }
+        lines.push(line);
+    }
+
+    lines.join("\n")
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use crate::cli::table::{or_dash, styled_table, yes_no};
 use crate::config::VipMode;
 use crate::health::ServiceStatus;
 use crate::history::Problem;
+use anstyle::Style;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,27 +24,33 @@ const MAX_ANNOUNCERS: usize = 4;
 
 pub fn render(status: &Status, all: bool) -> String {
     let limit = if all { usize::MAX } else { MAX_ROWS };
-    let sections = [
-        Some(headline(status)),
-        (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
-        Some(
-            [
-                node_table(&status.nodes, &status.node),
-                guarantee_line(&status.cluster),
-                format_line(status),
-            ]
-            .join("\n"),
-        ),
-        status
-            .nodes
-            .iter()
-            .any(|node| node.links.len() > 1)
-            .then(|| link_table(&status.nodes)),
-        (!status.vips.is_empty()).then(|| vip_tables(&status.vips, status.cluster.quorum, limit)),
-        (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
-        (!status.bfd.is_empty()).then(|| bfd_table(&status.bfd)),
+
+    let mut sections = vec![headline(status)];
+    if !status.problems.is_empty() {
+        sections.push(problem_list(&status.problems, limit));
+    }
+
+    let cluster = [
+        node_table(&status.nodes, &status.node),
+        guarantee_line(&status.cluster),
+        format_line(status),
     ];
-    Vec::from_iter(sections.into_iter().flatten()).join("\n\n")
+    sections.push(cluster.join("\n"));
+
+    if status.nodes.iter().any(|node| node.links.len() > 1) {
+        sections.push(link_table(&status.nodes));
+    }
+    if !status.vips.is_empty() {
+        sections.push(vip_tables(&status.vips, status.cluster.quorum, limit));
+    }
+    if !status.services.is_empty() {
+        sections.push(service_table(&status.services, limit));
+    }
+    if !status.bfd.is_empty() {
+        sections.push(bfd_table(&status.bfd));
+    }
+
+    sections.join("\n\n")
 }
 
 fn headline(status: &Status) -> String {
@@ -52,6 +59,7 @@ fn headline(status: &Status) -> String {
         health_style(status.health).bold(),
         status.health.to_string().to_uppercase(),
     );
+
     let is_blocked =
         |problem: &Problem| problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(node);
     let quorum = match (cluster.quorum, status.problems.iter().any(is_blocked)) {
@@ -59,6 +67,7 @@ fn headline(status: &Status) -> String {
         (true, true) => paint(BAD, "no quorum on the lease port"),
         (true, false) => "quorum".to_owned(),
     };
+
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let mode = if status.guard { " (guard mode)" } else { "" };
     format!(
@@ -83,29 +92,15 @@ pub fn problem_list(problems: &[Problem], limit: usize) -> String {
         );
         format!("\n{severity}  {}", paint(PLAIN, problem))
     });
+    let lines: String = lines.collect();
+
     let rest = omitted(problems.len(), limit, "problems");
-    format!(
-        "{}{}{rest}",
-        paint(HEADING, "PROBLEMS"),
-        String::from_iter(lines)
-    )
+    format!("{}{lines}{rest}", paint(HEADING, "PROBLEMS"))
 }
 
 fn node_table(nodes: &[NodeStatus], local: &str) -> String {
     let rows = nodes.iter().map(|node| {
-        let (style, state) = match node {
-            NodeStatus {
-                reachable: false, ..
-            } => (BAD, "unreachable"),
-            NodeStatus { faults, .. } if !faults.is_empty() => (WARNING, "FAULT"),
-            NodeStatus {
-                lease_port_reachable: false,
-                ..
-            } => (WARNING, "no lease port"),
-            NodeStatus { lagging: true, .. } => (WARNING, "lagging"),
-            NodeStatus { drained: true, .. } => (WARNING, "drained"),
-            NodeStatus { .. } => (PLAIN, "up"),
-        };
+        let (style, state) = node_state(node);
         let cells = [
             format!("{}{}", node.name, if node.name == local { "*" } else { "" }),
             state.to_owned(),
@@ -123,17 +118,17 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
         ],
         rows,
     );
+
     for node in nodes {
         let subject = if node.reachable {
             "not a voter"
         } else {
             "unreachable"
         };
-        text.extend(
-            node.reason
-                .iter()
-                .map(|reason| paint(PLAIN, format!("\n{}: {subject}, {reason}", node.name))),
-        );
+        if let Some(reason) = &node.reason {
+            text += &paint(PLAIN, format!("\n{}: {subject}, {reason}", node.name));
+        }
+
         if let [first, others @ ..] = &node.faults[..] {
             let more = if others.is_empty() {
                 String::new()
@@ -143,7 +138,24 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
             text += &paint(PLAIN, format!("\n{}: FAULT, {first}{more}", node.name));
         }
     }
+
     text
+}
+
+fn node_state(node: &NodeStatus) -> (Style, &'static str) {
+    if !node.reachable {
+        (BAD, "unreachable")
+    } else if !node.faults.is_empty() {
+        (WARNING, "FAULT")
+    } else if !node.lease_port_reachable {
+        (WARNING, "no lease port")
+    } else if node.lagging {
+        (WARNING, "lagging")
+    } else if node.drained {
+        (WARNING, "drained")
+    } else {
+        (PLAIN, "up")
+    }
 }
 
 pub fn guarantee_line(cluster: &ClusterStatus) -> String {
@@ -151,7 +163,8 @@ pub fn guarantee_line(cluster: &ClusterStatus) -> String {
         Guarantee::Quorum => "guarantee: quorum (never two owners)".to_owned(),
         Guarantee::PowerFencing => "guarantee: power fencing (never two owners)".to_owned(),
         Guarantee::TieBreaker => format!(
-            "guarantee: tie-breaker {} (one owner, unless it answers in both halves of a split LAN)",
+            "guarantee: tie-breaker {} (one owner, unless it answers in both halves of a split \
+             LAN)",
             or_dash(cluster.tie_breaker)
         ),
     }
@@ -163,13 +176,14 @@ fn format_line(status: &Status) -> String {
         log,
         lease_record,
     } = status.cluster.formats;
-    let wire = BTreeSet::from_iter(
-        status
-            .nodes
-            .iter()
-            .filter_map(|node| Some(node.formats.as_ref()?.wire)),
-    );
-    let wire = Vec::from_iter(wire.iter().map(u8::to_string)).join(" and ");
+    let versions: BTreeSet<_> = status
+        .nodes
+        .iter()
+        .filter_map(|node| Some(node.formats.as_ref()?.wire))
+        .collect();
+    let versions: Vec<_> = versions.iter().map(u8::to_string).collect();
+    let wire = versions.join(" and ");
+
     format!("format level {level}: log {log}, lease record {lease_record}, wire {wire}")
 }
 
@@ -181,15 +195,13 @@ fn link_table(nodes: &[NodeStatus]) -> String {
             } else {
                 (BAD, "down")
             };
-            (
-                style,
-                [
-                    node.name.clone(),
-                    number.to_string(),
-                    link.address.clone(),
-                    state.to_owned(),
-                ],
-            )
+            let cells = [
+                node.name.clone(),
+                number.to_string(),
+                link.address.clone(),
+                state.to_owned(),
+            ];
+            (style, cells)
         })
     });
     styled_table(["PEER", "LINK", "ADDRESS", "STATE"], rows)
@@ -197,63 +209,21 @@ fn link_table(nodes: &[NodeStatus]) -> String {
 
 /// One table for the VRRP VIPs, and one for those that are announced as host routes.
 fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
-    let mut sorted = Vec::from_iter(vips);
+    let mut sorted: Vec<_> = vips.iter().collect();
     sorted.sort_by_key(|vip| Reverse(vip.health));
     let (vrrp, routed): (Vec<_>, Vec<_>) = sorted
         .into_iter()
         .take(limit)
         .partition(|vip| vip.mode == VipMode::Vrrp);
-    let style = |vip: &VipStatus| {
-        if vip.health == Health::Ok {
-            PLAIN
-        } else {
-            health_style(vip.health)
-        }
-    };
+
     let mut tables = Vec::new();
     if !vrrp.is_empty() {
-        let rows = vrrp
-            .into_iter()
-            .map(|vip| (style(vip), vip_cells(vip, quorum)));
-        tables.push(styled_table(
-            [
-                "VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE",
-            ],
-            rows,
-        ));
+        tables.push(vrrp_table(&vrrp, quorum));
     }
     if !routed.is_empty() {
-        let rows = routed.into_iter().map(|vip| {
-            let [name, address, health, holder, standbys, token, state, gate] =
-                vip_cells(vip, quorum);
-            (
-                style(vip),
-                [
-                    name,
-                    address,
-                    vip.mode.to_string(),
-                    health,
-                    holder,
-                    standbys,
-                    token,
-                    state,
-                    gate,
-                ],
-            )
-        });
-        let header = [
-            "VIP",
-            "ADDRESS",
-            "MODE",
-            "HEALTH",
-            "ANNOUNCED BY",
-            "STANDBYS",
-            "TOKEN",
-            "STATE",
-            "GATE",
-        ];
-        tables.push(styled_table(header, rows));
+        tables.push(routed_table(&routed, quorum));
     }
+
     let mut text = tables.join("\n\n");
     if vips.len() > limit {
         let unheld = vips
@@ -265,6 +235,7 @@ fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
             .flat_map(VipStatus::holders)
             .map(String::as_str)
             .chain(unheld);
+
         text += &omitted(vips.len(), limit, "VIPs");
         text += &format!(
             "\nVIPs by health: {}",
@@ -272,21 +243,70 @@ fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
         );
         text += &format!("\nVIPs by holder: {}", tally(holders));
     }
+
     text
 }
 
+fn vrrp_table(vips: &[&VipStatus], quorum: bool) -> String {
+    let rows = vips
+        .iter()
+        .map(|vip| (vip_style(vip), vip_cells(vip, quorum)));
+    let header = [
+        "VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE",
+    ];
+    styled_table(header, rows)
+}
+
+fn routed_table(vips: &[&VipStatus], quorum: bool) -> String {
+    let rows = vips.iter().map(|vip| {
+        let [name, address, health, holder, standbys, token, state, gate] = vip_cells(vip, quorum);
+        let mode = vip.mode.to_string();
+        let cells = [
+            name, address, mode, health, holder, standbys, token, state, gate,
+        ];
+        (vip_style(vip), cells)
+    });
+
+    let header = [
+        "VIP",
+        "ADDRESS",
+        "MODE",
+        "HEALTH",
+        "ANNOUNCED BY",
+        "STANDBYS",
+        "TOKEN",
+        "STATE",
+        "GATE",
+    ];
+    styled_table(header, rows)
+}
+
+fn vip_style(vip: &VipStatus) -> Style {
+    if vip.health == Health::Ok {
+        PLAIN
+    } else {
+        health_style(vip.health)
+    }
+}
+
 fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
-    let standbys = Vec::from_iter(vip.standbys.iter().map(|node| with_priority(vip, node)));
+    let name = match &vip.sync {
+        Some(sync) => format!("{} (in {sync})", vip.name),
+        None => vip.name.clone(),
+    };
+    let standbys: Vec<_> = vip
+        .standbys
+        .iter()
+        .map(|node| with_priority(vip, node))
+        .collect();
     let no_standby = if vip.mode == VipMode::Anycast {
         "-"
     } else {
         "none"
     };
+
     [
-        vip.sync.as_ref().map_or_else(
-            || vip.name.clone(),
-            |sync| format!("{} (in {sync})", vip.name),
-        ),
+        name,
         shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
         vip.health.to_string(),
         holders(vip, quorum),
@@ -299,11 +319,12 @@ fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
 
 fn holders(vip: &VipStatus, quorum: bool) -> String {
     let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
-        return vip.external_master.map_or_else(
-            || "none".to_owned(),
-            |router| format!("{router} (external)"),
-        );
+        return match vip.external_master {
+            Some(router) => format!("{router} (external)"),
+            None => "none".to_owned(),
+        };
     };
+
     match &vip.pinned {
         _ if !quorum => format!("{holders} (last known)"),
         _ if vip.mode == VipMode::Anycast => holders,
@@ -318,18 +339,23 @@ fn with_priority(vip: &VipStatus, node: &str) -> String {
         .candidates
         .iter()
         .find(|candidate| candidate.node == node);
-    candidate.map_or_else(
-        || node.to_owned(),
-        |candidate| format!("{node} {}", candidate.priority),
-    )
+    match candidate {
+        Some(candidate) => format!("{node} {}", candidate.priority),
+        None => node.to_owned(),
+    }
 }
 
 /// Lists `shown` items and counts the others, as in `a, b, 3 more`. Returns `None` if there are no
 /// items.
 fn shorten(items: &[impl ToString], shown: usize) -> Option<String> {
-    let listed = Vec::from_iter(items.iter().take(shown).map(ToString::to_string)).join(", ");
+    if items.is_empty() {
+        return None;
+    }
+
+    let listed: Vec<_> = items.iter().take(shown).map(ToString::to_string).collect();
+    let listed = listed.join(", ");
     match items.len().saturating_sub(shown) {
-        0 => (!items.is_empty()).then_some(listed),
+        0 => Some(listed),
         others => Some(format!("{listed}, {others} more")),
     }
 }
@@ -337,24 +363,28 @@ fn shorten(items: &[impl ToString], shown: usize) -> Option<String> {
 /// Counts equal values, as in `lb1 500, lb2 499`.
 fn tally<T: Ord + std::fmt::Display>(values: impl Iterator<Item = T>) -> String {
     let mut counts: BTreeMap<T, usize> = BTreeMap::new();
-    values.for_each(|value| *counts.entry(value).or_default() += 1);
-    Vec::from_iter(
-        counts
-            .iter()
-            .map(|(value, count)| format!("{value} {count}")),
-    )
-    .join(", ")
+    for value in values {
+        *counts.entry(value).or_default() += 1;
+    }
+
+    let counts: Vec<_> = counts
+        .iter()
+        .map(|(value, count)| format!("{value} {count}"))
+        .collect();
+    counts.join(", ")
 }
 
 fn service_table(services: &[ServiceStatus], limit: usize) -> String {
-    let mut sorted = Vec::from_iter(services);
+    let mut sorted: Vec<_> = services.iter().collect();
     sorted.sort_by_key(|service| (service.quorum, Reverse(service.server_counts.down)));
+
     let rows = sorted.into_iter().take(limit).map(|service| {
         let counts = &service.server_counts;
+        let listen: Vec<_> = service.listen.split(", ").collect();
         let cells = [
             service.name.clone(),
             or_dash(service.vip.as_ref()),
-            shorten(&Vec::from_iter(service.listen.split(", ")), 1).unwrap_or_default(),
+            shorten(&listen, 1).unwrap_or_default(),
             counts.up.to_string(),
             counts.down.to_string(),
             counts.unknown.to_string(),
@@ -367,12 +397,11 @@ fn service_table(services: &[ServiceStatus], limit: usize) -> String {
         };
         (style, cells)
     });
-    styled_table(
-        [
-            "SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "QUORUM",
-        ],
-        rows,
-    ) + &omitted(services.len(), limit, "services")
+
+    let header = [
+        "SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "QUORUM",
+    ];
+    styled_table(header, rows) + &omitted(services.len(), limit, "services")
 }
 
 fn bfd_table(sessions: &[SessionStatus]) -> String {
