@@ -17,8 +17,10 @@ fn main() -> ExitCode {
         if message.starts_with("failed printing to std") && message.contains("Broken pipe") {
             exit(1);
         }
+
         default_hook(info);
         abort();
     }));
+
     hamesh::cli::main()
 }

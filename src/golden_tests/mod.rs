@@ -44,11 +44,10 @@ fn golden_file(name: &str, actual: &str) -> String {
 
 fn assert_golden(files: impl IntoIterator<Item = (String, String)>) {
     // All files are written before the first failure.
-    let files = Vec::from_iter(
-        files
-            .into_iter()
-            .map(|(name, actual)| (golden_file(&name, &actual), actual, name)),
-    );
+    let files = files
+        .into_iter()
+        .map(|(name, actual)| (golden_file(&name, &actual), actual, name))
+        .collect::<Vec<_>>();
     for (expected, actual, name) in files {
         for (number, (expected, actual)) in (1..).zip(expected.split('\n').zip(actual.split('\n')))
         {
@@ -94,7 +93,10 @@ fn section<T: Serialize + DeserializeOwned>(format: Format, version: u8) -> Stri
         );
         format!(
             "{layout}\n    {}\n",
-            String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")))
+            bytes
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
         )
     });
     lines.collect()
@@ -186,7 +188,7 @@ fn json_of_golden_files_is_still_read() {
         let lines = samples::<T>(FIRST_LEVEL)
             .into_iter()
             .map(|(_, value)| serde_json::to_string(&value).unwrap() + "\n");
-        let (name, actual) = (format!("{name}.jsonl"), String::from_iter(lines));
+        let (name, actual) = (format!("{name}.jsonl"), lines.collect::<String>());
         let golden = golden_file(&name, &actual);
         for line in golden.lines() {
             let value: T = serde_json::from_str(line)

@@ -334,11 +334,10 @@ fn samples_cover_the_nested_variants_of_a_version() {
         Added(#[serde(deserialize_with = "Since::<2>::require")] bool),
     }
     let layouts = |version| {
-        Vec::from_iter(
-            samples::<Outer>(version)
-                .into_iter()
-                .map(|(layout, _)| layout),
-        )
+        samples::<Outer>(version)
+            .into_iter()
+            .map(|(layout, _)| layout)
+            .collect::<Vec<_>>()
     };
     assert_eq!(
         layouts(1),

@@ -49,7 +49,9 @@ impl Lan {
     pub fn with_directors(dir: &Path, count: usize) -> Result<Self> {
         Self::new(
             dir,
-            &Vec::from_iter((1..=count).map(|number| format!("lb{number}"))),
+            &(1..=count)
+                .map(|number| format!("lb{number}"))
+                .collect::<Vec<_>>(),
         )
     }
 
@@ -73,7 +75,9 @@ impl Lan {
 /// requests the complete status many times, which is slow and would add to the memory that is
 /// measured.
 pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
-    let nodes = Vec::from_iter((0..cluster.size()).filter(|node| cluster.process(*node).is_ok()));
+    let nodes = (0..cluster.size())
+        .filter(|node| cluster.process(*node).is_ok())
+        .collect::<Vec<_>>();
     nodes
         .iter()
         .rev()

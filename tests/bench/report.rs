@@ -35,7 +35,9 @@ pub fn markdown_table<const N: usize>(
     header: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let lines = String::from_iter(rows.map(|cells| format!("| {} |\n", cells.join(" | "))));
+    let lines = rows
+        .map(|cells| format!("| {} |\n", cells.join(" | ")))
+        .collect::<String>();
     format!("| {} |\n|{}\n{lines}", header.join(" | "), "---|".repeat(N))
 }
 

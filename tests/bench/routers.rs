@@ -37,22 +37,20 @@ impl Routers {
 
     /// The `[vip]` sections of a `cluster.toml`. `priorities` starts with lb1.
     pub fn cluster_toml(self, priorities: &[u8]) -> String {
-        let priorities = Vec::from_iter(
-            (1..)
-                .zip(priorities)
-                .map(|(node, priority)| format!("lb{node} = {priority}")),
-        );
+        let priorities = (1..)
+            .zip(priorities)
+            .map(|(node, priority)| format!("lb{node} = {priority}"))
+            .collect::<Vec<_>>();
         let section = |(number, vrid)| {
             format!(
                 "[vip.v{number}-{vrid}]\ninterface = \"{}\"\nvrid = {vrid}\nadvertisement_interval = \"{}ms\"\n\
                  addresses = [{}]\npriority = {{ {} }}\n",
                 lan(number),
                 self.interval.as_millis(),
-                Vec::from_iter(
-                    self.vips_of(number, vrid)
-                        .map(|vip| format!("\"{vip}/32\""))
-                )
-                .join(", "),
+                self.vips_of(number, vrid)
+                    .map(|vip| format!("\"{vip}/32\""))
+                    .collect::<Vec<_>>()
+                    .join(", "),
                 priorities.join(", "),
             )
         };
@@ -67,15 +65,14 @@ impl Routers {
                  priority {priority}\n advert_int {}\n virtual_ipaddress {{\n{} }}\n}}\n",
                 lan(number),
                 self.interval.as_secs_f64(),
-                String::from_iter(
-                    self.vips_of(number, vrid)
-                        .map(|vip| format!("  {vip}/32\n"))
-                ),
+                self.vips_of(number, vrid)
+                    .map(|vip| format!("  {vip}/32\n"))
+                    .collect::<String>(),
             )
         };
         let text = format!(
             "global_defs {{\n vrrp_version 3\n}}\n{}",
-            String::from_iter(self.all().map(instance))
+            self.all().map(instance).collect::<String>()
         );
         let file = keepalived::config_path(host);
         fs::write(&file, text).with_context(|| file.display().to_string())?;

@@ -68,7 +68,7 @@ impl Services {
                 "[service.{}]\nlisten = \"{VIP}:{}\"\nforwarding = \"nat\"\nserver = [{}]\ncheck = {}\n",
                 self.service_of(number),
                 1000 + number,
-                Vec::from_iter(members.map(server)).join(", "),
+                members.map(server).collect::<Vec<_>>().join(", "),
                 check(self.check_interval),
             )
         };
@@ -134,11 +134,11 @@ impl ChangeReader {
             if let Some(change) = self.received.pop_front() {
                 return Ok(change);
             }
-            let mut fifos = Vec::from_iter(
-                self.fifos
-                    .iter()
-                    .map(|fifo| PollFd::new(fifo.get_ref(), PollFlags::IN)),
-            );
+            let mut fifos = self
+                .fifos
+                .iter()
+                .map(|fifo| PollFd::new(fifo.get_ref(), PollFlags::IN))
+                .collect::<Vec<_>>();
             ensure!(
                 poll(&mut fifos, Some(&Timespec::try_from(TIMEOUT)?))? > 0,
                 "no server changed in {TIMEOUT:?}"

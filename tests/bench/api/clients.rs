@@ -67,9 +67,9 @@ impl Load {
     /// `stats`.
     pub fn run(&self, stats: &mut BTreeMap<Route, RouteStats>) -> Result<()> {
         thread::scope(|scope| {
-            let clients = Vec::from_iter(
-                (0..self.clients).map(|client| scope.spawn(move || self.run_client(client))),
-            );
+            let clients = (0..self.clients)
+                .map(|client| scope.spawn(move || self.run_client(client)))
+                .collect::<Vec<_>>();
             for client in clients {
                 for (route, result) in client.join().ok().context("a client panicked")? {
                     let stats = stats.entry(route).or_default();

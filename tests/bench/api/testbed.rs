@@ -94,7 +94,9 @@ impl Size {
                 self.vip_name(service),
                 vip_address(service % self.vips),
                 1000 + service / self.vips,
-                Vec::from_iter(addresses.map(|address| format!("{{ address = \"{address}\" }}")))
+                addresses
+                    .map(|address| format!("{{ address = \"{address}\" }}"))
+                    .collect::<Vec<_>>()
                     .join(", "),
                 self.check_interval,
             )?;
@@ -141,7 +143,11 @@ impl Testbed {
             "--services must not exceed --servers"
         );
         let topology = Topology::with_vip(dir, 1, VIP.into(), PROBE_INTERVAL)?;
-        let hosts = Vec::from_iter(topology.directors.iter().map(|director| &director.host));
+        let hosts = topology
+            .directors
+            .iter()
+            .map(|director| &director.host)
+            .collect::<Vec<_>>();
         let lans = (0..size.vips.div_ceil(VIPS_PER_LAN))
             .map(|lan| add_lan(&hosts, lan))
             .collect::<Result<_>>()?;

@@ -384,13 +384,12 @@ impl Site {
         };
         println!("{error:#}");
 
-        let name = Vec::from_iter(
-            words
-                .iter()
-                .copied()
-                .take_while(|word| !word.starts_with(['-', '/'])),
-        )
-        .join(" ");
+        let name = words
+            .iter()
+            .copied()
+            .take_while(|word| !word.starts_with(['-', '/']))
+            .collect::<Vec<_>>()
+            .join(" ");
         let outcome = if error.to_string().contains("exit status: 7:") {
             "was refused"
         } else {

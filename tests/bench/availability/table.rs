@@ -142,7 +142,10 @@ fn list_remarks(rows: &[Row]) -> String {
     let lists = [
         (
             "Missed rows",
-            String::from_iter(missed.into_iter().map(Row::describe_miss)),
+            missed
+                .into_iter()
+                .map(Row::describe_miss)
+                .collect::<String>(),
         ),
         (
             "Commands and exits in the other rows",

@@ -27,18 +27,16 @@ const TITLE: &str = "Cost of hamesh relative to its targets (shorter is better)"
 
 /// Draws the figures that have a target.
 pub fn render(figures: &[Figure]) -> String {
-    let lines = Vec::from_iter(
-        figures
-            .iter()
-            .filter_map(|figure| Some((figure.work(), figure.outcome()?))),
-    );
+    let lines = figures
+        .iter()
+        .filter_map(|figure| Some((figure.work(), figure.outcome()?)))
+        .collect::<Vec<_>>();
     let top = |index| HEADER_HEIGHT + index * LINE_HEIGHT;
-    let bars = String::from_iter(
-        lines
-            .iter()
-            .enumerate()
-            .map(|(index, (work, outcome))| bar(top(index), work, outcome)),
-    );
+    let bars = lines
+        .iter()
+        .enumerate()
+        .map(|(index, (work, outcome))| bar(top(index), work, outcome))
+        .collect::<String>();
     let (bottom, target) = (top(lines.len()), BAR_START + usize::from(TARGET_LENGTH));
     let (height, caption) = (bottom + MARGIN, HEADER_HEIGHT - 8);
     format!(

@@ -13,7 +13,11 @@ const CHART: &str = "images/cost.svg";
 /// Replaces the stored results of these rows, and regenerates the table and the chart.
 pub fn publish(measured: BTreeMap<Row, Vec<Figure>>) -> Result<()> {
     let runs = report::store_results(BENCHMARK, measured)?;
-    let figures = Vec::from_iter(runs.values().flat_map(|run| &run.figures).cloned());
+    let figures = runs
+        .values()
+        .flat_map(|run| &run.figures)
+        .cloned()
+        .collect::<Vec<_>>();
     let section = format!(
         "![Each result of the table below, relative to its target]({CHART})\n\n{}\n{}",
         report::markdown_table(HEADER, figures.iter().map(Figure::cells)),

@@ -78,7 +78,9 @@ impl Testbed {
             .collect::<Result<_>>()?;
         let vip = cluster_toml(
             VrrpVariant::V3,
-            &Vec::from_iter((0..directors).map(|number| 200 - number)),
+            &(0..directors)
+                .map(|number| 200 - number)
+                .collect::<Vec<_>>(),
         );
         let vip = with_profile(&vip, profile);
         let mut cluster = ipvs::use_if_available(lan.configure_cluster(&vip)?);
@@ -134,23 +136,24 @@ impl Testbed {
             .map(|node| self.cluster.process(node))
             .collect::<Result<Vec<_>>>()?;
         let read_clocks = || {
-            Vec::from_iter(
-                daemons
-                    .iter()
-                    .map(|daemon| (daemon.cpu_time(), Instant::now())),
-            )
+            daemons
+                .iter()
+                .map(|daemon| (daemon.cpu_time(), Instant::now()))
+                .collect::<Vec<_>>()
         };
         let (before, checks_before) = (read_clocks(), self.servers.checks());
         sleep(interval * intervals);
         let (checks, after) = (self.servers.checks() - checks_before, read_clocks());
-        let cpu = Vec::from_iter(before.into_iter().zip(after).map(
-            |((cpu_before, start), (cpu_after, end))| {
+        let cpu = before
+            .into_iter()
+            .zip(after)
+            .map(|((cpu_before, start), (cpu_after, end))| {
                 cpu_after
                     .saturating_sub(cpu_before)
                     .div_duration_f64(end - start)
                     * 100.0
-            },
-        ));
+            })
+            .collect::<Vec<_>>();
         let memory = daemons
             .iter()
             .map(|daemon| Ok(daemon.memory()?.total_mib()))
@@ -233,9 +236,9 @@ impl Testbed {
     fn fail_servers(&mut self) -> Result<Vec<Vec<Instant>>> {
         let mut changes = ChangeReader::open(self.lan.hosts())?;
         self.switchable.clear();
-        let mut removals = BTreeMap::from_iter(
-            (0..FAILURES).map(|number| (switchable_address(number), BTreeMap::new())),
-        );
+        let mut removals = (0..FAILURES)
+            .map(|number| (switchable_address(number), BTreeMap::new()))
+            .collect::<BTreeMap<_, _>>();
         while removals
             .values()
             .any(|times| times.len() < self.cluster.size())

@@ -159,7 +159,7 @@ impl OwnerTracker {
                 socket.set_read_timeout(Some(POLL_INTERVAL))?;
                 let (ownership, stop) = (ownership.clone(), stop.clone());
                 threads.push(thread::spawn(move || {
-                    record_announcements(socket, 1 - at, &ownership, &stop)
+                    record_announcements(socket, 1 - at, &ownership, &stop);
                 }));
             }
         }

@@ -102,7 +102,11 @@ impl Sample {
             "{:>3}:{:02}{}",
             seconds / 60,
             seconds % 60,
-            String::from_iter(RESOURCES.iter().zip(self.values).map(column))
+            RESOURCES
+                .iter()
+                .zip(self.values)
+                .map(column)
+                .collect::<String>()
         );
     }
 }

@@ -191,7 +191,7 @@ fn configuration(step: usize) -> String {
     );
     cluster_toml(VrrpVariant::V3, &PRIORITIES)
         + &track
-        + &String::from_iter((1..VIPS).map(vip))
+        + &(1..VIPS).map(vip).collect::<String>()
         + &script
         + &services
 }

@@ -254,12 +254,11 @@ fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
         cluster.command(LB1, &["token"])?,
     );
     let output = cluster.command(LB1, &["token", "list"])?;
-    let ids = Vec::from_iter(
-        output
-            .lines()
-            .skip(1)
-            .filter_map(|line| line.split(' ').next()),
-    );
+    let ids = output
+        .lines()
+        .skip(1)
+        .filter_map(|line| line.split(' ').next())
+        .collect::<Vec<_>>();
     ensure!(ids.len() == 2, "expected the two unused tokens: {output}");
     ensure_contains(
         &cluster.command(LB1, &["token", "revoke", revoked.trim()])?,

@@ -146,7 +146,7 @@ impl TokenBed {
 
     fn received_tokens(&self) -> Result<Vec<u64>> {
         let text = fs::read_to_string(&self.tokens)?;
-        let mut lines = Vec::from_iter(text.lines());
+        let mut lines = text.lines().collect::<Vec<_>>();
         // A daemon that resumes its lease runs the script again, with the same token.
         lines.dedup();
 

@@ -328,9 +328,9 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
     for index in 0..1000 {
         let (link, vrid) = (index / VRIDS_PER_LINK, index % VRIDS_PER_LINK + 1);
         let servers = if index == 0 { 1037 } else { 36 };
-        let servers = Vec::from_iter(
-            (1..=servers).map(|port| format!("{{ address = \"127.0.0.2:{port}\" }}")),
-        );
+        let servers = (1..=servers)
+            .map(|port| format!("{{ address = \"127.0.0.2:{port}\" }}"))
+            .collect::<Vec<_>>();
         writeln!(
             config,
             "[vip.vip{index:03}]\ninterface = \"lan{link}\"\nvrid = {vrid}\naddresses = [\"10.80.{link}.{vrid}/24\"]\n\
@@ -421,12 +421,11 @@ fn open_dashboard(host: &Host, page: &str) -> Result<Browser> {
 
 /// Waits until the timeline shows `phrases` when its latest period has the keyboard focus.
 fn wait_latest_period(browser: &Browser, phrases: &[&str]) -> Result<()> {
-    let labels = Vec::from_iter(
-        phrases
-            .iter()
-            .map(|phrase| format!("[aria-label*='{phrase}']")),
-    )
-    .concat();
+    let labels = phrases
+        .iter()
+        .map(|phrase| format!("[aria-label*='{phrase}']"))
+        .collect::<Vec<_>>()
+        .concat();
     browser.wait_text(&format!(".period:last-child{labels}"), &[])?;
     browser
         .evaluate("document.querySelector('.period:last-child').focus({ preventScroll: true })")?;

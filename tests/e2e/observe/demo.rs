@@ -366,10 +366,9 @@ impl Demo {
             let names = entries
                 .iter()
                 .filter_map(|entry| entry.file_name()?.to_str());
-            let others =
-                Vec::from_iter(names.filter(|name| {
-                    name.parse::<u32>().is_ok() && !own.iter().any(|id| id == name)
-                }));
+            let others = names
+                .filter(|name| name.parse::<u32>().is_ok() && !own.iter().any(|id| id == name))
+                .collect::<Vec<_>>();
             ensure!(others.is_empty(), "processes are left: {others:?}");
             Ok(())
         })?;

@@ -191,7 +191,7 @@ fn process_faults(dir: &Path) -> Result<()> {
     wait_for("the stored events", || {
         ensure_contains(
             &bed.cluster.command(LB3, &["events"])?,
-            &Vec::from_iter(before.lines()),
+            &before.lines().collect::<Vec<_>>(),
         )
     })
 }

@@ -54,7 +54,12 @@ fn wait_announcers(cluster: &Cluster, node: usize, db: &str, web: &[&str]) -> Re
         let fields = |vip: &Value| {
             json!(["name", "mode", "holder", "announced_by", "vrid"].map(|field| &vip[field]))
         };
-        let actual = Value::from_iter(status["vips"].as_array().into_iter().flatten().map(fields));
+        let actual = status["vips"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(fields)
+            .collect::<Value>();
         ensure!(actual == expected, "the status is {status:#}");
         Ok(())
     })
@@ -73,7 +78,7 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
         .filter(|line| !line.starts_with("cluster ="));
     fs::write(
         cluster.config_file(WITNESS),
-        Vec::from_iter(without_cluster_file).join("\n"),
+        without_cluster_file.collect::<Vec<_>>().join("\n"),
     )?;
     cluster.init_and_join(&mut |_| {})?;
 

@@ -53,7 +53,10 @@ fn wait_logged(bed: &Testbed, node: usize, phrase: &str) -> Result<()> {
 
 fn ensure_plain(text: &str) -> Result<()> {
     let internal = Regex::new(INTERNAL_SYNTAX)?;
-    let lines = Vec::from_iter(text.lines().filter(|line| internal.is_match(line)));
+    let lines = text
+        .lines()
+        .filter(|line| internal.is_match(line))
+        .collect::<Vec<_>>();
     ensure!(
         lines.is_empty(),
         "IDs or debug output:\n{}",

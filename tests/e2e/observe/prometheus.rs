@@ -71,16 +71,17 @@ fn manual_lists_every_metric(dir: &Path) -> Result<()> {
 fn ensure_matches_manual(page: &str) -> Result<()> {
     let row = Regex::new(r"(?m)^\| `(hamesh_\w+)` \| (\w+) \|(.*)\| (.*) \|$")?;
     let family = Regex::new(r"(?m)^# HELP (\w+) (.*)\.\n# TYPE \w+ (\w+)$")?;
-    let documented = BTreeSet::from_iter(
-        row.captures_iter(MANUAL)
-            .map(|row| [1, 2, 4].map(|at| row[at].to_owned())),
-    );
-    let exported = BTreeSet::from_iter(
-        family
-            .captures_iter(page)
-            .map(|help| [1, 3, 2].map(|at| help[at].to_owned())),
-    );
-    let differences = Vec::from_iter(documented.symmetric_difference(&exported));
+    let documented = row
+        .captures_iter(MANUAL)
+        .map(|row| [1, 2, 4].map(|at| row[at].to_owned()))
+        .collect::<BTreeSet<_>>();
+    let exported = family
+        .captures_iter(page)
+        .map(|help| [1, 3, 2].map(|at| help[at].to_owned()))
+        .collect::<BTreeSet<_>>();
+    let differences = documented
+        .symmetric_difference(&exported)
+        .collect::<Vec<_>>();
     ensure!(
         !exported.is_empty() && differences.is_empty(),
         "only in the manual or on the page: {differences:#?}"
@@ -99,11 +100,10 @@ fn ensure_matches_manual(page: &str) -> Result<()> {
         else {
             continue;
         };
-        let labels = Vec::from_iter(
-            label
-                .captures_iter(sample)
-                .map(|label| format!("`{}`", &label[1])),
-        );
+        let labels = label
+            .captures_iter(sample)
+            .map(|label| format!("`{}`", &label[1]))
+            .collect::<Vec<_>>();
         ensure!(
             labels.join(", ") == row[3].trim(),
             "the manual lists other labels for {sample}"
@@ -292,9 +292,12 @@ impl Prometheus {
             }
         };
         let parameters = parameters.iter().map(|(name, value)| {
-            format!("{name}={}", String::from_iter(value.bytes().map(encode)))
+            format!("{name}={}", value.bytes().map(encode).collect::<String>())
         });
-        let target = format!("/api/v1/{path}?{}", Vec::from_iter(parameters).join("&"));
+        let target = format!(
+            "/api/v1/{path}?{}",
+            parameters.collect::<Vec<_>>().join("&")
+        );
         let response = self.host.netns().run(|| {
             let mut stream = TcpStream::connect(PROMETHEUS_ADDRESS)?;
             stream.set_read_timeout(Some(TIMEOUT))?;
@@ -408,8 +411,9 @@ impl Prometheus {
             let call = call.with_context(|| format!("unsupported variable: {variable}"))?;
             ensure_label(&call[1], &call[2])?;
         }
-        let targets =
-            Vec::from_iter(items(&dashboard["panels"]).flat_map(|panel| items(&panel["targets"])));
+        let targets = items(&dashboard["panels"])
+            .flat_map(|panel| items(&panel["targets"]))
+            .collect::<Vec<_>>();
         ensure!(
             targets.len() == text.matches("\"expr\"").count(),
             "some queries are not in a top-level panel"

@@ -190,12 +190,15 @@ fn status_of_many_vips_fits_a_terminal(dir: &Path) -> Result<()> {
             "[vip.v{number}]\ninterface = \"{interface}\"\nvrid = {number}\naddresses = [\"10.77.1.{number}/32\"]\n"
         )
     };
-    let config = base_config(VrrpVariant::V3) + &String::from_iter((60..=160).map(vip));
+    let config = base_config(VrrpVariant::V3) + &(60..=160).map(vip).collect::<String>();
     let topology = network(dir)?;
     let _cluster = Cluster::form(&topology, hamesh(), &config, |_| {})?;
     let lb1 = &topology.directors[LB1].host;
     let output = wait_result(lb1, "status", 1, &["82 more VIPs", "ok 101, critical 1"])?;
-    let table = Vec::from_iter(output.lines().skip_while(|line| !line.starts_with("VIP ")));
+    let table = output
+        .lines()
+        .skip_while(|line| !line.starts_with("VIP "))
+        .collect::<Vec<_>>();
     ensure!(
         table[1].starts_with("v99 "),
         "the critical VIP is not the first:\n{output}"

@@ -74,11 +74,10 @@ impl Fixture {
             .map(|name| self.lan.add(name))
             .collect::<Result<Vec<_>>>()?;
         thread::scope(|scope| {
-            let threads = Vec::from_iter(
-                containers
-                    .iter_mut()
-                    .map(|container| scope.spawn(|| start(container))),
-            );
+            let threads = containers
+                .iter_mut()
+                .map(|container| scope.spawn(|| start(container)))
+                .collect::<Vec<_>>();
             threads.into_iter().try_for_each(|thread| {
                 thread
                     .join()

@@ -172,7 +172,7 @@ fn withdraw_lb1(site: &mut Site, event: Event) -> Result<()> {
         report_latency(
             &format!("outage of {}", vip.address),
             vip.client.outage(&period),
-        )
+        );
     });
     Ok(())
 }

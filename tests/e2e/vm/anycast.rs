@@ -145,7 +145,7 @@ fn cluster_toml(forwarding: &str, pool: &[DualStack]) -> String {
             "[service.web{family}]\nlisten = \"{}\"\nforwarding = \"{forwarding}\"\nscheduler_flags = [\"mh-port\"]\n\
              server = [{}]\ncheck = {{ tcp = {{}}, interval = \"1s\", timeout = \"5s\", fall = 2, rise = 1 }}\n",
             socket_addr(ANYCAST_VIP[family], PORT),
-            Vec::from_iter(servers).join(", ")
+            servers.collect::<Vec<_>>().join(", ")
         )
     };
     let vip = format!("[vip.web]\nmode = \"anycast\"\naddresses = [\"{v4}/32\", \"{v6}/128\"]\n");
@@ -260,12 +260,11 @@ impl Site {
                 &format!("the servers {expected:?} on {}", director.host.name()),
                 || {
                     let servers = ipvs.servers(&tcp_key(socket_addr(ANYCAST_VIP[family], PORT)))?;
-                    let actual = Vec::from_iter(
-                        servers
-                            .iter()
-                            .rev()
-                            .map(|(endpoint, server, ..)| (endpoint.ip, server.weight)),
-                    );
+                    let actual = servers
+                        .iter()
+                        .rev()
+                        .map(|(endpoint, server, ..)| (endpoint.ip, server.weight))
+                        .collect::<Vec<_>>();
                     ensure!(actual == expected, "the servers are {actual:?}");
                     Ok(())
                 },

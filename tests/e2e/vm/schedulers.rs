@@ -438,9 +438,9 @@ pub fn one_packet_schedules_each_datagram(dir: &Path) -> Result<()> {
     let mut ipvs = become_director(&network.director)?;
     for (one_packet, expected) in [(false, [0, 6]), (true, [3, 3])] {
         let mut table = round_robin_table(Protocol::Udp, Forwarding::Direct);
-        table
-            .values_mut()
-            .for_each(|service| service.settings.one_packet = one_packet);
+        for service in table.values_mut() {
+            service.settings.one_packet = one_packet;
+        }
         write_table(&mut ipvs, &Table::new())?;
         write_table(&mut ipvs, &table)?;
         for family in [V4, V6] {

@@ -99,10 +99,10 @@ pub(crate) fn bind_udp(host: &Host, vip: IpAddr, port: u16) -> Result<UdpSocket>
         let socket = UdpSocket::from(socket);
         match vip {
             IpAddr::V4(_) => {
-                setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?
+                setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?;
             }
             IpAddr::V6(_) => {
-                setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?
+                setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?;
             }
         }
         Ok(socket)

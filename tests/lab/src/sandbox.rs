@@ -104,11 +104,10 @@ fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
         fs::write("/proc/self/uid_map", format!("0 {user} 1")).context("uid_map")?;
         fs::write("/proc/self/gid_map", format!("0 {group} 1")).context("gid_map")?;
     }
-    let descriptors = Vec::from_iter(
-        listeners
-            .iter()
-            .map(|listener| listener.as_raw_fd().to_string()),
-    );
+    let descriptors = listeners
+        .iter()
+        .map(|listener| listener.as_raw_fd().to_string())
+        .collect::<Vec<_>>();
     let status = stage_command(INIT)?
         .env(LISTENERS, descriptors.join(" "))
         .status();

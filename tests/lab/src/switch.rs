@@ -563,9 +563,9 @@ impl State {
                     } else {
                         let length = u32::try_from(frame.len()).unwrap_or(u32::MAX);
                         *busy_until = start + Duration::from_secs(1) * length / rate.max(1);
-                        copies
-                            .iter_mut()
-                            .for_each(|(at, _)| *at = (*at).max(*busy_until));
+                        for (at, _) in copies.iter_mut() {
+                            *at = (*at).max(*busy_until);
+                        }
                     }
                     overflows
                 }

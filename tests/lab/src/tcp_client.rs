@@ -127,7 +127,11 @@ impl TcpClient {
             .iter()
             .map(|reply| reply.received)
             .filter(|received| *received >= since);
-        let times = Vec::from_iter([since].into_iter().chain(arrivals).chain([Instant::now()]));
+        let times = [since]
+            .into_iter()
+            .chain(arrivals)
+            .chain([Instant::now()])
+            .collect::<Vec<_>>();
         times
             .array_windows()
             .map(|[earlier, later]| *later - *earlier)

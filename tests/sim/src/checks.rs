@@ -100,8 +100,12 @@ impl Checks {
                 .iter()
                 .for_each(|second| check_single_owner(env, first, second));
         }
-        all.iter().for_each(|open| self.check_lease(env, open));
-        all.iter().for_each(|open| self.check_deadline(env, open));
+        for open in all.iter() {
+            self.check_lease(env, open);
+        }
+        for open in all.iter() {
+            self.check_deadline(env, open);
+        }
     }
 
     /// An open gate matches a committed grant. This finds a stale holder even if no other node has

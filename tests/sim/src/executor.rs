@@ -507,9 +507,9 @@ impl Executor {
                 } else if matches!(message, LeaseMessage::TransferReady(_)) {
                     cx.env.count("lease: TransferReady sent");
                 }
-                nodes
-                    .into_iter()
-                    .for_each(|to| cx.env.send(id, to, Message::Lease(message.clone())));
+                for to in nodes.into_iter() {
+                    cx.env.send(id, to, Message::Lease(message.clone()));
+                }
             }
             Action::Propose(command) => cx.replica.propose(cx.env, command),
             Action::Publish(instance, state) => publish(cx, instance, state),
@@ -551,7 +551,9 @@ impl Executor {
             }
             FenceOp::Open(holds) => {
                 cx.try_call(Call::OpenGroup)?;
-                holds.iter().for_each(|hold| self.open(cx, hold));
+                for hold in holds.iter() {
+                    self.open(cx, hold);
+                }
             }
             FenceOp::Close(holds) => {
                 let any_closed = holds.iter().any(|hold| !cx.host.gate.holds(&hold.group));
@@ -559,9 +561,9 @@ impl Executor {
                     cx.env.count("director: release overtook a claim");
                 }
                 cx.try_call(Call::CloseGroup)?;
-                holds
-                    .iter()
-                    .for_each(|hold| cx.host.gate.release(&hold.definitions));
+                for hold in holds.iter() {
+                    cx.host.gate.release(&hold.definitions);
+                }
             }
             FenceOp::CloseAll => {
                 cx.try_call(Call::CloseGate)?;
@@ -589,7 +591,7 @@ impl Executor {
                 cx.host.kernel.attach_gate();
             }
             FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => {
-                cx.try_call(Call::ConfigureGate)?
+                cx.try_call(Call::ConfigureGate)?;
             }
         }
         cx.report(host_checks::after_change(cx.host));

@@ -117,7 +117,9 @@ pub fn when_settled(
         instance.serves_without_quorum
             && instances.get(*name).is_some_and(|status| status.gate_open)
     });
-    let exempt = Vec::from_iter(exempt.map(|(_, instance)| instance.definition()));
+    let exempt = exempt
+        .map(|(_, instance)| instance.definition())
+        .collect::<Vec<_>>();
     let held = || {
         gate.held()
             .iter()
@@ -132,7 +134,9 @@ pub fn when_settled(
         .filter(|(_, instance)| !instance.uses_vrrp());
     let successors = routed.filter_map(|(name, _)| cluster.successor(config.group_of(name)));
     let incoming = successors.filter(|grant| Some(grant.sid) == director.holder().live_session());
-    let expected = Vec::from_iter(held().chain(incoming.map(|grant| &grant.definition)));
+    let expected = held()
+        .chain(incoming.map(|grant| &grant.definition))
+        .collect::<Vec<_>>();
     if let Some(address) = kernel
         .addresses()
         .find(|address| !expected.iter().any(|own| own.addresses.contains(address)))

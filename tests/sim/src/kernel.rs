@@ -49,9 +49,9 @@ impl Kernel {
             node,
             last_index: 0,
         };
-        INTERFACES
-            .into_iter()
-            .for_each(|name| kernel.create_device(name, None));
+        for name in INTERFACES.into_iter() {
+            kernel.create_device(name, None);
+        }
         kernel
     }
 
@@ -186,7 +186,7 @@ impl Kernel {
                 self.add_addresses(&set.placements, now + *lifetime)?;
             }
             Operation::RefreshAddresses(placements, lifetime) => {
-                self.add_addresses(placements, now + *lifetime)?
+                self.add_addresses(placements, now + *lifetime)?;
             }
             Operation::RemoveAddresses(set) => {
                 for Placement { interface, vips } in &set.placements {

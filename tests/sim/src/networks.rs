@@ -28,8 +28,10 @@ pub struct Networks {
 impl Networks {
     /// Connects each node to all networks.
     pub fn new(ids: &[NodeId]) -> Self {
-        let members =
-            BTreeMap::from_iter((1..).zip(ids).map(|(host, id)| (*id, mesh_address(host))));
+        let members = (1..)
+            .zip(ids)
+            .map(|(host, id)| (*id, mesh_address(host)))
+            .collect::<BTreeMap<_, _>>();
         let nodes = members.iter().map(|(id, address)| {
             let mut paths = PathTable::new(*id, address.listen().collect(), |address| address);
             paths.set_members(members.clone());
@@ -71,7 +73,9 @@ fn mesh_address(host: u8) -> MeshAddress {
     let links = (0..)
         .take(NETWORK_COUNT)
         .map(|network| SocketAddr::from(([10, 3, network, host], 7112)));
-    Vec::from_iter(links.map(LinkAddress::direct))
+    links
+        .map(LinkAddress::direct)
+        .collect::<Vec<_>>()
         .try_into()
         .expect("the number of links is valid")
 }

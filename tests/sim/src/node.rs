@@ -208,7 +208,7 @@ impl Process {
         match event {
             // A witness has no VIPs to release.
             ProcessEvent::Executor(ExecutorEvent::Stop) if self.executor.is_none() => {
-                self.replica.stop(now)
+                self.replica.stop(now);
             }
             ProcessEvent::Executor(event) => {
                 let Some(executor) = &mut self.executor else {
@@ -230,7 +230,7 @@ impl Process {
             ProcessEvent::Received(from, message) => self.replica.receive(env, now, from, *message),
             ProcessEvent::ReplicaTimer => self.replica.on_timer(env, host, now),
             ProcessEvent::Flushed { generation, index } => {
-                self.replica.on_flushed(env, host, generation, index)
+                self.replica.on_flushed(env, host, generation, index);
             }
         }
         self.finish_replica_event(env, host, now);

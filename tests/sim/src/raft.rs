@@ -383,9 +383,9 @@ impl Raft {
         self.durable = self.durable.max(index);
         self.outputs.push(Output::Flushed(index));
         if self.is_leader() {
-            self.advance_commit(now)
+            self.advance_commit(now);
         } else {
-            self.acknowledge()
+            self.acknowledge();
         }
     }
 

@@ -228,7 +228,7 @@ impl Replica {
         }
         match message {
             Message::Lease(message) | Message::Forged(message) => {
-                self.receive_lease_message(env, now, from, message)
+                self.receive_lease_message(env, now, from, message);
             }
             Message::Raft(rpc) if !self.accepts(&rpc) => env.count("rejoin: Raft message refused"),
             Message::Raft(rpc) => self.receive_rpc(env, from, rpc),
@@ -243,7 +243,7 @@ impl Replica {
             }
             Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
                 (Some(leadership), _) => {
-                    self.append(env, leadership, self.grantor.assign_successors(command))
+                    self.append(env, leadership, self.grantor.assign_successors(command));
                 }
                 (None, Some(leader)) if leader != self.id && hops < MAX_PROPOSAL_HOPS => {
                     env.send(
@@ -301,7 +301,7 @@ impl Replica {
                 self.run_grantor(env, now, grantor::Event::ReportReceived(from, report));
             }
             LeaseMessage::Relay(proposals) => {
-                self.run_grantor(env, now, grantor::Event::Relayed(from, proposals))
+                self.run_grantor(env, now, grantor::Event::Relayed(from, proposals));
             }
             LeaseMessage::Ack(_)
             | LeaseMessage::SessionReport(_)
@@ -373,9 +373,9 @@ impl Replica {
             if outputs.is_empty() {
                 return;
             }
-            outputs
-                .into_iter()
-                .for_each(|output| self.handle_raft_output(env, host, now, output));
+            for output in outputs.into_iter() {
+                self.handle_raft_output(env, host, now, output);
+            }
         }
     }
 
@@ -488,9 +488,9 @@ impl Replica {
                 address,
             };
             if is_catching_up {
-                self.propose_through_peer(env, command)
+                self.propose_through_peer(env, command);
             } else {
-                self.propose(env, command)
+                self.propose(env, command);
             }
         }
     }
@@ -837,14 +837,14 @@ impl Replica {
 
     /// A rejoining node knows no leader, so any member that receives the command forwards it.
     fn propose_through_peer(&self, env: &mut Environment, command: Command) {
-        let peers = Vec::from_iter(
-            self.raft
-                .state
-                .members
-                .keys()
-                .copied()
-                .filter(|node| *node != self.id),
-        );
+        let peers = self
+            .raft
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != self.id)
+            .collect::<Vec<_>>();
         let peer = env.pick(&peers);
         env.send(self.id, peer, Message::Propose { command, hops: 0 });
     }

@@ -55,9 +55,9 @@ impl Version {
             successors: grants, ..
         } = &mut command
         {
-            grants
-                .iter_mut()
-                .for_each(|(group, to)| *to = newest_candidate(state, group).unwrap_or(*to));
+            for (group, to) in grants.iter_mut() {
+                *to = newest_candidate(state, group).unwrap_or(*to);
+            }
         }
         command
     }

@@ -138,7 +138,7 @@ fn add_routes(site: &mut Site) -> Result<()> {
     let networks = (0..ROUTE_COUNT).map(|number| Ipv4Addr::from_bits(first + (number << 8)));
     let commands =
         networks.map(|network| format!("route add {network}/24 via 10.77.0.15 proto bgp\n"));
-    fs::write(site.run_file(LB1, "routes"), String::from_iter(commands))?;
+    fs::write(site.run_file(LB1, "routes"), commands.collect::<String>())?;
 
     // Exit code 124 means that the time was up.
     let seconds = OVERLOAD_DURATION.as_secs();

@@ -32,18 +32,18 @@ pub fn command<S: AsRef<str>>(argv: &[S]) -> String {
     format!(
         "{} {:?}",
         resolved.unwrap_or_else(|| PathBuf::from(program)).display(),
-        Vec::from_iter(words)
+        words.collect::<Vec<_>>()
     )
 }
 
 /// Formats HTTP status codes as ranges, for example `200-299 304`.
 pub fn status_codes(codes: &BTreeSet<u16>) -> String {
-    let codes = Vec::from_iter(codes.iter().copied());
+    let codes = codes.iter().copied().collect::<Vec<_>>();
     let ranges = codes
         .chunk_by(|left, right| left + 1 == *right)
         .map(|range| match range {
             [first, .., last] => format!("{first}-{last}"),
             _ => range[0].to_string(),
         });
-    Vec::from_iter(ranges).join(" ")
+    ranges.collect::<Vec<_>>().join(" ")
 }

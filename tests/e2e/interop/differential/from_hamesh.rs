@@ -22,9 +22,9 @@ pub fn effect(config: &Config) -> Effect {
         add_notify(&mut effect, &format!("sync group {name}"), &group.notify);
     }
     for (interface, addresses) in &config.statics.addresses {
-        addresses.iter().for_each(|address| {
-            effect.add("static", "address", format!("{address} on {interface}"))
-        });
+        for address in addresses.iter() {
+            effect.add("static", "address", format!("{address} on {interface}"));
+        }
     }
     for service in config.services.values() {
         service
@@ -127,9 +127,9 @@ fn add_tracks(effect: &mut Effect, subject: &str, instance: &InstanceConfig, con
             .track_primary
             .then_some(instance.interface.as_str()),
     );
-    required
-        .iter()
-        .for_each(|name| effect.add(subject, "track", format!("interface {name} weight 0")));
+    for name in required.iter() {
+        effect.add(subject, "track", format!("interface {name} weight 0"));
+    }
     for track in &instance.track {
         let target = match &track.target {
             TrackTarget::Interface(name) => format!("interface {name}"),
@@ -196,9 +196,9 @@ fn add_server(effect: &mut Effect, service: &str, server: &RealServerConfig) {
     effect.add(&subject, "weight", server.weight);
     effect.add(&subject, "inhibit", server.inhibit_on_failure);
     for check in server.checks.iter() {
-        describe_check(check, server.address)
-            .iter()
-            .for_each(|check| effect.add(&subject, "check", check));
+        for check in describe_check(check, server.address).iter() {
+            effect.add(&subject, "check", check);
+        }
     }
 }
 
@@ -230,12 +230,12 @@ fn describe_check(check: &Check, server: SocketAddr) -> Option<String> {
                 "HTTP_GET"
             };
             let codes: BTreeSet<u16> = http.status.iter().cloned().flatten().collect();
-            let digest = String::from_iter(
-                http.digest
-                    .iter()
-                    .flatten()
-                    .map(|byte| format!("{byte:02x}")),
-            );
+            let digest = http
+                .digest
+                .iter()
+                .flatten()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>();
             format!(
                 "{kind} {target} {} status {} digest {digest}",
                 http.path,

@@ -74,11 +74,14 @@ fn quoted_command(text: &str) -> String {
         .strip_prefix('\'')
         .and_then(|rest| rest.strip_suffix('\''))
         .unwrap_or(quoted);
-    command(&Vec::from_iter(inner.split("' '")))
+    command(&inner.split("' '").collect::<Vec<_>>())
 }
 
 pub fn effect(dump: &str) -> Result<Effect> {
-    let lines = Vec::from_iter(dump.split('\n').filter(|line| !line.is_empty()));
+    let lines = dump
+        .split('\n')
+        .filter(|line| !line.is_empty())
+        .collect::<Vec<_>>();
     let dump = Node {
         text: "dump",
         children: Node::parse(&lines),
@@ -472,7 +475,7 @@ fn describe_checks(checker: &Node<'_>) -> Result<Vec<String>> {
                 .context("no port")?;
             let target = SocketAddr::new(ip.parse()?, port.parse()?);
             let describe_url = |(path, url): (&str, &Node<'_>)| {
-                let status = Vec::from_iter(url.list("HTTP Status Code")).join(" ");
+                let status = url.list("HTTP Status Code").collect::<Vec<_>>().join(" ");
                 format!(
                     "{target} {path} status {status} digest {}",
                     url.get("digest = ").unwrap_or_default()

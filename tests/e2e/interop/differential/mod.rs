@@ -106,9 +106,11 @@ fn compare_corpus(dir: &Path, corpus: &Path) -> Result<()> {
         let mut interfaces = INTERFACES.map(String::from).to_vec();
         let mut run = oracle.run(&file, &interfaces)?;
         if run.missing_interfaces().next().is_some() {
-            interfaces.extend(BTreeSet::from_iter(
-                run.missing_interfaces().map(str::to_owned),
-            ));
+            interfaces.extend(
+                run.missing_interfaces()
+                    .map(str::to_owned)
+                    .collect::<BTreeSet<_>>(),
+            );
             run = oracle.run(&file, &interfaces)?;
         }
         tally.compare(dir, &file, "unchanged", &run)?;
@@ -142,7 +144,7 @@ impl Tally {
                 "=== {} ({changes})\n{text}\nkeepalived's log:\n{}",
                 file.display(),
                 run.log
-            )
+            );
         };
         let node = dir.join("hamesh.toml");
         fs::write(
@@ -163,7 +165,7 @@ impl Tally {
         let extra = actual
             .without(&expected)
             .map(|line| format!("only hamesh:     {line}"));
-        let differences = Vec::from_iter(missing.chain(extra));
+        let differences = missing.chain(extra).collect::<Vec<_>>();
         if differences.is_empty() {
             self.same_effect += 1;
         } else if differences.iter().all(|line| is_documented(line, &config)) {

@@ -8,51 +8,51 @@ type Mutation = fn(&mut Vec<String>, usize, &mut Rng);
 
 const MUTATIONS: &[(&str, Mutation)] = &[
     ("misspell the keyword", |lines, at, rng| {
-        edit_word(&mut lines[at], 0, |word| misspell(word, rng))
+        edit_word(&mut lines[at], 0, |word| misspell(word, rng));
     }),
     ("change the keyword's case", |lines, at, _| {
-        edit_word(&mut lines[at], 0, swap_case)
+        edit_word(&mut lines[at], 0, swap_case);
     }),
     ("change the value's case", |lines, at, _| {
-        edit_word(&mut lines[at], 1, swap_case)
+        edit_word(&mut lines[at], 1, swap_case);
     }),
     ("misspell the value", |lines, at, rng| {
-        edit_word(&mut lines[at], 1, |word| misspell(word, rng))
+        edit_word(&mut lines[at], 1, |word| misspell(word, rng));
     }),
     ("omit the value", |lines, at, _| {
-        edit_word(&mut lines[at], 1, |_| String::new())
+        edit_word(&mut lines[at], 1, |_| String::new());
     }),
     ("quote the value", |lines, at, _| {
-        edit_word(&mut lines[at], 1, |word| format!("\"{word}\""))
+        edit_word(&mut lines[at], 1, |word| format!("\"{word}\""));
     }),
     ("assign the value", |lines, at, _| {
-        edit_word(&mut lines[at], 1, |word| format!("= {word}"))
+        edit_word(&mut lines[at], 1, |word| format!("= {word}"));
     }),
     ("change a number", change_number),
     ("change an address", change_address),
     ("remove the quotes", |lines, at, _| {
-        lines[at] = lines[at].replace('"', "")
+        lines[at] = lines[at].replace('"', "");
     }),
     ("use single quotes", |lines, at, _| {
-        lines[at] = lines[at].replace('"', "'")
+        lines[at] = lines[at].replace('"', "'");
     }),
     ("append a semicolon", |lines, at, _| lines[at] += ";"),
     ("append a comment", |lines, at, rng| {
         lines[at] += pick(&[" # note", "# note", " ! note", " // note", " note"], rng);
     }),
     ("comment out the line", |lines, at, rng| {
-        lines[at].insert_str(0, pick(&["#", "! ", "// "], rng))
+        lines[at].insert_str(0, pick(&["#", "! ", "// "], rng));
     }),
     ("delete the line", |lines, at, _| drop(lines.remove(at))),
     ("repeat the line", |lines, at, _| {
-        lines.insert(at, lines[at].clone())
+        lines.insert(at, lines[at].clone());
     }),
     ("repeat the line with another number", |lines, at, rng| {
         lines.insert(at, lines[at].clone());
         change_number(lines, at + 1, rng);
     }),
     ("delete the block", |lines, at, _| {
-        drop(take_statement(lines, at))
+        drop(take_statement(lines, at));
     }),
     ("repeat the block", |lines, at, _| {
         let statement = take_statement(lines, at);
@@ -64,19 +64,19 @@ const MUTATIONS: &[(&str, Mutation)] = &[
         lines.splice(to..to, statement);
     }),
     ("insert a line", |lines, at, rng| {
-        lines.insert(at, pick(STRAY_LINES, rng).to_owned())
+        lines.insert(at, pick(STRAY_LINES, rng).to_owned());
     }),
     ("add a closing brace", |lines, at, _| {
-        lines.insert(at + 1, "}".to_owned())
+        lines.insert(at + 1, "}".to_owned());
     }),
     ("omit the opening brace", |lines, at, _| {
-        lines[at] = lines[at].replace(" {", "")
+        lines[at] = lines[at].replace(" {", "");
     }),
     ("put the brace on the next line", |lines, at, _| {
-        lines[at] = lines[at].replace(" {", "\n{")
+        lines[at] = lines[at].replace(" {", "\n{");
     }),
     ("omit the space before the brace", |lines, at, _| {
-        lines[at] = lines[at].replace(" {", "{")
+        lines[at] = lines[at].replace(" {", "{");
     }),
     ("join two lines", |lines, at, _| {
         if at + 1 < lines.len() {
@@ -85,10 +85,12 @@ const MUTATIONS: &[(&str, Mutation)] = &[
         }
     }),
     ("paste a no-break space", |lines, at, _| {
-        lines[at] = lines[at].replacen(' ', "\u{a0}", 1)
+        lines[at] = lines[at].replacen(' ', "\u{a0}", 1);
     }),
     ("use CRLF", |lines, _, _| {
-        lines.iter_mut().for_each(|line| line.push('\r'))
+        for line in lines.iter_mut() {
+            line.push('\r');
+        }
     }),
 ];
 
@@ -117,7 +119,7 @@ const STRAY_LINES: &[&str] = &[
 
 /// Returns `text` with one or two mutations, and their descriptions.
 pub fn mutate(text: &str, rng: &mut Rng) -> (String, String) {
-    let mut lines = Vec::from_iter(text.lines().map(str::to_owned));
+    let mut lines = text.lines().map(str::to_owned).collect::<Vec<_>>();
     let (count, mut applied) = (rng.usize(1..=2), Vec::new());
     while applied.len() < count {
         let (name, mutation) = pick(MUTATIONS, rng);
@@ -136,7 +138,10 @@ fn pick<T: Copy>(choices: &[T], rng: &mut Rng) -> T {
 
 /// Replaces the word at `index`, unless it is a brace.
 fn edit_word(line: &mut String, index: usize, edit: impl FnOnce(&str) -> String) {
-    let mut words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
+    let mut words = line
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect::<Vec<_>>();
     let Some(word) = words
         .get_mut(index)
         .filter(|word| !word.contains(['{', '}']))
@@ -151,7 +156,7 @@ fn edit_word(line: &mut String, index: usize, edit: impl FnOnce(&str) -> String)
 }
 
 fn misspell(word: &str, rng: &mut Rng) -> String {
-    let mut letters = Vec::from_iter(word.chars());
+    let mut letters = word.chars().collect::<Vec<_>>();
     letters.remove(rng.usize(..letters.len()));
     String::from_iter(letters)
 }

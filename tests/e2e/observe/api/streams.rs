@@ -90,9 +90,11 @@ pub fn follow(dir: &Path) -> Result<()> {
     bed.cluster.command(LB1, &["reload"])?;
     wait_for("each event exactly once", || {
         let (printed, history) = (printed()?, bed.cluster.command(LB1, &["events"])?);
-        let mut lines = [&printed, &history].map(|text| Vec::from_iter(text.lines()));
+        let mut lines = [&printed, &history].map(|text| text.lines().collect::<Vec<_>>());
         lines[0].retain(|line| !line.starts_with("hamesh: "));
-        lines.iter_mut().for_each(|lines| lines.sort_unstable());
+        for lines in lines.iter_mut() {
+            lines.sort_unstable();
+        }
         ensure!(
             lines[0] == lines[1],
             "printed:\n{printed}\nhistory:\n{history}"

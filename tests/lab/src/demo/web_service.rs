@@ -58,11 +58,11 @@ impl WebService {
 
     /// The `[service]` section of `cluster.toml`.
     pub(super) fn toml(&self) -> String {
-        let servers = Vec::from_iter(
-            self.servers
-                .iter()
-                .map(|server| format!("{{ address = \"{}\" }}", server.address)),
-        );
+        let servers = self
+            .servers
+            .iter()
+            .map(|server| format!("{{ address = \"{}\" }}", server.address))
+            .collect::<Vec<_>>();
         format!(
             "
 [service.{SERVICE}]
@@ -85,7 +85,7 @@ check = {{ http = {{ path = \"/\" }}, interval = \"500ms\", fall = 2, rise = 1 }
             .map(|server| format!("{} ({})", server.name(), server.address));
         format!(
             "HTTP servers behind {VIP}:{HTTP_PORT}: {}",
-            Vec::from_iter(servers).join(", ")
+            servers.collect::<Vec<_>>().join(", ")
         )
     }
 
@@ -109,12 +109,11 @@ check = {{ http = {{ path = \"/\" }}, interval = \"500ms\", fall = 2, rise = 1 }
             }
             Ok(())
         })?;
-        let counts = Vec::from_iter(
-            counts
-                .iter()
-                .map(|(server, count)| format!("{server} {count}")),
-        )
-        .join(", ");
+        let counts = counts
+            .iter()
+            .map(|(server, count)| format!("{server} {count}"))
+            .collect::<Vec<_>>()
+            .join(", ");
         Ok(format!(
             "IPVS balances {REQUESTS} requests from {} to http://{VIP}/: {counts}",
             client.name()

@@ -176,13 +176,13 @@ pub fn replace_and_restore_voter(world: &mut World, victim: NodeId) {
         .env
         .cut_mesh(links_between(outgoing, world.peers_of(outgoing)), reconnect);
     world.defer(cut_off_holder, move |world| {
-        cut(world, links_between(holder, [leader, outgoing]))
+        cut(world, links_between(holder, [leader, outgoing]));
     });
     world.defer(restore, |world| world.env.forced_voters = Some(before));
     world.defer(isolate_holder, move |world| isolate(world, holder));
     if world.env.rng.bool() {
         world.defer(election, move |world| {
-            world.set_election_timer(outgoing, Duration::ZERO)
+            world.set_election_timer(outgoing, Duration::ZERO);
         });
     }
 }

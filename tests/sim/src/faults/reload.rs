@@ -27,7 +27,7 @@ pub fn move_addresses(world: &mut World, victim: NodeId) {
     let edit = move |world: &mut World| {
         let count = world.env.rng.u8(0..3);
         roll_out(world, victim, move |settings| {
-            settings.instances[instance].moved_addresses = count
+            settings.instances[instance].moved_addresses = count;
         });
     };
     edit(world);
@@ -52,14 +52,14 @@ pub fn restructure(world: &mut World, victim: NodeId) {
     let (option, instance) = (world.env.pick(&options), world.random_instance());
     let value = !*option(&mut world.host(victim).settings().clone(), instance);
     roll_out(world, victim, move |settings| {
-        *option(settings, instance) = value
+        *option(settings, instance) = value;
     });
     if world.env.one_in(3) {
         let delay = world.env.lease_percent(0..60);
         world.defer(delay, move |world| {
             roll_out(world, victim, move |settings| {
-                *option(settings, instance) = !value
-            })
+                *option(settings, instance) = !value;
+            });
         });
     }
 }
@@ -70,7 +70,7 @@ pub fn change_mode(world: &mut World, victim: NodeId) {
     world.env.count("reload: mode changed");
     let (instance, mode) = (world.random_instance(), world.env.pick(&MODES));
     roll_out(world, victim, move |settings| {
-        settings.instances[instance].mode = mode
+        settings.instances[instance].mode = mode;
     });
 }
 

@@ -47,9 +47,9 @@ pub fn run(world: &mut World) {
         return;
     };
     if new_standby {
-        check_new_standby(world, &target)
+        check_new_standby(world, &target);
     } else {
-        check_fault_pair(world, &target)
+        check_fault_pair(world, &target);
     }
 }
 

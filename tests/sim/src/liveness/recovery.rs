@@ -35,7 +35,7 @@ pub fn end_faults(world: &mut World) {
         node.host.edit_settings(|settings| {
             *settings = env
                 .baseline
-                .for_node(&mut env.rng, settings.node, settings.profile)
+                .for_node(&mut env.rng, settings.node, settings.profile);
         });
         if std::mem::replace(&mut node.host.version, Version::Newer) == Version::Older {
             node.kill(env, "process: killed");
@@ -83,9 +83,9 @@ pub fn wait_until_stable(world: &mut World, timeout: Duration) {
 
 /// Acts as the operator: unpins, undrains, and repeats rejected reloads.
 fn restore_baseline(world: &mut World) {
-    undo_commands(world)
-        .into_iter()
-        .for_each(|command| world.submit(command));
+    for command in undo_commands(world).into_iter() {
+        world.submit(command);
+    }
     for node in &world.nodes {
         if node.executor().is_some_and(|executor| {
             !executor.is_reloading() && !executor.has_loaded(node.host.config())

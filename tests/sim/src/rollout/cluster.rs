@@ -176,12 +176,11 @@ impl Rollouts {
                         .filter(|_| connects(world, id, director))?
                         .report(world)
                 };
-                Reports::from_iter(
-                    trial
-                        .directors
-                        .iter()
-                        .map(|director| (director.to_string(), report(*director))),
-                )
+                trial
+                    .directors
+                    .iter()
+                    .map(|director| (director.to_string(), report(*director)))
+                    .collect::<Reports>()
             });
         if let Some(agent) = self.agents.get_mut(&id) {
             agent.supervise(world, reports.as_ref());
