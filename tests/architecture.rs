@@ -5,6 +5,7 @@ use regex::Regex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 /// A module path relative to the crate root.
 type Module = Vec<String>;
@@ -110,49 +111,95 @@ fn modules_in_cycles(graph: &ImportGraph) -> Vec<String> {
         .collect()
 }
 
+/// The source directories of the crates that must neither perform I/O nor read a clock.
+const CORE: [&str; 5] = [
+    "raft/state/src",
+    "fencing/src",
+    "src/model/src",
+    "src/vrrp/src",
+    "src/director/src",
+];
+/// The source directories of the other product crates.
+const SHELL: [&str; 7] = [
+    "raft/src",
+    "gossip/src",
+    "fencing/gate/src",
+    "src/config/src",
+    "src/kernel/src",
+    "src/mesh/src",
+    "src/hamesh",
+];
+
 #[test]
 fn files_have_no_import_cycles() {
-    let cycles = ["src", "fencing/src", "raft/src", "gossip/src"]
-        .map(|directory| modules_in_cycles(&import_graph(directory)));
-    assert!(cycles.iter().all(Vec::is_empty), "{cycles:?}");
+    for directory in CORE.into_iter().chain(SHELL) {
+        let cycles = modules_in_cycles(&import_graph(directory));
+        assert!(cycles.is_empty(), "{directory}: {cycles:?}");
+    }
 }
 
 #[test]
-fn modules_import_only_earlier_rows_of_the_readme() {
-    let table = include_str!("../src/README.md")
-        .split("## Modules")
-        .nth(1)
+fn modules_import_only_the_rows_below_them_in_the_readme() {
+    let (_, table) = include_str!("../src/README.md")
+        .split_once("## The binary's modules")
         .unwrap();
-    let row = |name: &str| {
-        table
-            .find(&format!("\n| `{name}` |"))
-            .unwrap_or_else(|| panic!("{name} is not in the table"))
+    // A group's own files have the row of the group.
+    let row = |module: &[String]| {
+        let find = |path: &[String]| table.find(&format!("\n| `{}` |", path.join("/")));
+        let row = module
+            .get(..2)
+            .and_then(find)
+            .or_else(|| find(&module[..1]));
+        row.unwrap_or_else(|| panic!("{} is not in the table", module.join("/")))
     };
-    for (module, imports) in import_graph("src")
-        .iter()
-        .filter(|(module, _)| !module.is_empty())
-    {
-        for imported in imports.iter().filter_map(|import| import.first()) {
+
+    for (module, imports) in import_graph("src/hamesh") {
+        for imported in imports.iter().filter(|imported| !imported.is_empty()) {
             assert!(
-                row(imported) <= row(&module[0]),
-                "{} imports {imported}",
-                module.join("::")
+                module.is_empty() || row(imported) >= row(&module),
+                "{} imports {}",
+                module.join("::"),
+                imported.join("::")
             );
         }
     }
 }
 
+/// Cargo keeps other libraries out of these crates, but not the standard library.
 #[test]
-fn director_performs_no_io() {
-    let mut sources = BTreeMap::new();
-    read_modules(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src/director"),
-        &[],
-        &mut sources,
-    );
-    let io =
-        Regex::new(r"tokio|Instant::now|SystemTime|std::(fs|io|env|thread|process)\b").unwrap();
-    for (module, text) in sources {
-        assert_eq!(io.find(&text), None, "{module:?}");
+fn core_uses_no_io_of_the_standard_library() {
+    let io = r"Instant::now|SystemTime::now|std::(fs|env|thread|process)\b|UdpSocket|TcpStream";
+    let io = Regex::new(io).unwrap();
+
+    for directory in CORE {
+        let mut sources = BTreeMap::new();
+        read_modules(
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join(directory),
+            &[],
+            &mut sources,
+        );
+        for (module, text) in sources {
+            assert_eq!(io.find(&text), None, "{directory}: {module:?}");
+        }
+    }
+}
+
+#[test]
+fn simulator_depends_on_no_runtime_or_transport() {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--frozen", "--package=hamesh-sim", "--prefix=none"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    let tree = String::from_utf8(output.stdout).unwrap();
+    let depends_on = |name| {
+        tree.lines()
+            .any(|line| line.split(' ').next() == Some(name))
+    };
+    assert!(depends_on("hamesh-director"), "{tree}");
+    for name in ["tokio", "quinn", "openraft", "redb", "netlink-sys"] {
+        assert!(!depends_on(name), "the simulator depends on {name}");
     }
 }

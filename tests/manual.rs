@@ -374,7 +374,7 @@ impl ExampleLoader {
         let path = directory.join("hamesh.toml");
         fs::write(&path, node)?;
         // Other warnings depend on the host, for example on whether a script exists.
-        let warnings = hamesh::config::load(&path)?.warnings;
+        let warnings = hamesh_config::load(&path)?.warnings;
         match warnings
             .iter()
             .find(|warning| warning.message.ends_with("the line is ignored"))

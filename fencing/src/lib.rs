@@ -1,12 +1,11 @@
-//! Quorum leases for VIPs, and the nftables gate that enforces them.
+//! Quorum leases for VIPs.
 //!
-//! [`holder`], [`voter`], [`grantor`], [`power`] and [`tie_breaker`] are state machines without
-//! I/O. Only [`gate`], [`record::RecordFile`] and [`clock::LeaseInstant::now`] make system calls.
+//! [`holder`], [`voter`], [`grantor`], [`power`] and [`tie_breaker`] are state machines that perform
+//! no I/O and read no clock. `hamesh-gate` enforces their leases in the kernel.
 //!
 #![doc = include_str!("safety.md")]
 
 pub mod clock;
-pub mod gate;
 pub mod grantor;
 pub mod holder;
 pub mod message;

@@ -1,8 +1,8 @@
 //! The datagrams that holders, voters and the leader exchange on the lease port.
 
 use crate::clock::LeaseInstant;
-use hamesh_raft::command::{FencingToken, GroupName, SessionId};
-use hamesh_raft::membership::Membership;
+use hamesh_state::command::{FencingToken, GroupName, SessionId};
+use hamesh_state::membership::Membership;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

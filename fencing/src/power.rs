@@ -9,8 +9,8 @@
 //! [`PowerFencing::agent_task`]. Time is counted in heartbeats, so a node that was paused does not
 //! blame its peer.
 
-use hamesh_raft::command::{ClusterEpoch, NodeId, WallTime};
-use hamesh_raft::membership::Membership;
+use hamesh_state::command::{ClusterEpoch, NodeId, WallTime};
+use hamesh_state::membership::Membership;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

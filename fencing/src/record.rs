@@ -4,16 +4,10 @@
 //! is removed before `OpenSession` and `CloseSession`. It therefore never lists a grant that a
 //! pending proposal gives up.
 
-use hamesh_raft::codec::{FormatLevel, LEVELS, RECORD};
-use hamesh_raft::command::{FencingToken, GateId, GroupName, SessionId};
+use hamesh_state::command::{FencingToken, GateId, GroupName, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-const MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// The session and the grants that the next process may resume.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -31,110 +25,4 @@ pub struct LeaseRecord {
     /// The applied log index at the time of writing. An older state may list addresses that were
     /// since given up.
     pub applied: u64,
-}
-
-/// The file of the lease record. It must be on a file system that a reboot clears, such as `/run`.
-#[derive(Clone, Debug, Hash)]
-pub struct RecordFile {
-    path: PathBuf,
-    level: FormatLevel,
-}
-
-impl RecordFile {
-    /// The record file in `directory`. It is written at the oldest supported format level until
-    /// [`Self::set_level`].
-    pub fn in_directory(directory: &Path) -> Self {
-        Self {
-            path: directory.join("lease-record"),
-            level: LEVELS.oldest,
-        }
-    }
-
-    /// The format level at which the record is written.
-    pub fn level(&self) -> FormatLevel {
-        self.level
-    }
-
-    /// Follows the cluster's format level. Converts an existing record, because the next build may
-    /// not read its version.
-    pub fn set_level(&mut self, level: FormatLevel) -> io::Result<()> {
-        let previous = std::mem::replace(&mut self.level, level);
-        if RECORD.version_at(previous) == RECORD.version_at(level) {
-            return Ok(());
-        }
-
-        self.write(self.read()?.as_ref())
-    }
-
-    /// Reads the record. A corrupt file counts as missing, so its session is not resumed.
-    pub fn read(&self) -> io::Result<Option<LeaseRecord>> {
-        match fs::read(&self.path) {
-            Ok(bytes) => Ok(RECORD.decode(&bytes, MAX_RECORD_BYTES).ok()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Replaces the record atomically, or removes it if `record` is `None`.
-    ///
-    /// If writing fails, the old record is removed instead. That is safe, because it only prevents
-    /// a resume.
-    ///
-    /// # Errors
-    /// The old record could not be removed.
-    pub fn write(&self, record: Option<&LeaseRecord>) -> io::Result<()> {
-        let Some(record) = record else {
-            return self.remove();
-        };
-
-        let temporary = self.path.with_extension("new");
-        let result = fs::write(&temporary, RECORD.encode(self.level, record))
-            .and_then(|()| fs::rename(&temporary, &self.path));
-        if let Err(error) = result {
-            let path = self.path.display();
-            tracing::warn!(
-                %path,
-                %error,
-                "cannot write the lease record: a restart will cause a failover"
-            );
-            return self.remove();
-        }
-
-        Ok(())
-    }
-
-    fn remove(&self) -> io::Result<()> {
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failed_write_removes_old_record() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = RecordFile::in_directory(directory.path());
-        let second = Duration::from_secs(1);
-        let record = LeaseRecord {
-            sid: SessionId(1),
-            ttl: second,
-            promise: second,
-            gate: GateId(1),
-            grants: BTreeSet::new(),
-            applied: 1,
-        };
-        file.write(Some(&record)).unwrap();
-        assert_eq!(file.read().unwrap(), Some(record.clone()));
-        // Makes the write fail, as a full disk would.
-        fs::create_dir(directory.path().join("lease-record.new")).unwrap();
-        file.write(Some(&record)).unwrap();
-        assert_eq!(file.read().unwrap(), None);
-        drop(directory);
-        file.write(Some(&record)).unwrap();
-    }
 }

@@ -1,7 +1,7 @@
 //! Shared by the unit tests.
 
-use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, Command, NewMember, NodeId, Role};
+use hamesh_state::address::MeshAddress;
+use hamesh_state::command::{ClusterEpoch, ClusterId, Command, NewMember, NodeId, Role};
 use std::net::Ipv4Addr;
 
 /// The commands that create a cluster with one director, and register it as node 1 with

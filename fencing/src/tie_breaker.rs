@@ -9,7 +9,7 @@
 //! "Tie-breaker" in the [crate documentation](crate).
 
 use crate::clock::LeaseInstant;
-use hamesh_raft::command::{ClusterEpoch, ClusterId};
+use hamesh_state::command::{ClusterEpoch, ClusterId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -7,9 +7,9 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ack, Message, Renew, SessionActivity, SessionQuery, SessionReport};
-use hamesh_raft::command::{Command, GateId, NodeId, SessionId};
-use hamesh_raft::membership::Membership;
-use hamesh_raft::state::State;
+use hamesh_state::command::{Command, GateId, NodeId, SessionId};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use std::collections::BTreeMap;
 
 /// An input to [`Voter::handle`].

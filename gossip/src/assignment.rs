@@ -5,7 +5,7 @@
 //! directors, a target may have more or fewer observers than requested.
 
 use crate::observation::TargetId;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 use std::collections::BTreeSet;
 
 /// Chooses up to `count` directors to check `target`.

@@ -24,7 +24,7 @@ use chitchat::{
     NodeState, VersionedValue, spawn_chitchat,
 };
 use failure_detector::FailureDetector;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

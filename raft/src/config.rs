@@ -1,6 +1,7 @@
-//! Raft timeouts and the configuration of openraft.
+//! The configuration of openraft.
 
-use crate::disk::HUNG_WRITE;
+use hamesh_state::Timing;
+use hamesh_state::disk::HUNG_WRITE;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use std::time::Duration;
 
@@ -15,24 +16,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for a vote request. The voter may have to finish another write before it
 /// flushes its vote.
 const VOTE_TIMEOUT: Duration = HUNG_WRITE.saturating_mul(2);
-
-/// Raft timeouts, in whole milliseconds. Requires `heartbeat` < `election_min` < `election_max`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// The heartbeat interval. Must be well above the round-trip time between voters.
-    pub heartbeat: Duration,
-    /// The lower bound of the random election timeout, which starts when the leader lease ends.
-    pub election_min: Duration,
-    /// The upper bound of the election timeout. Also the leader lease: a follower grants no votes
-    /// for this long after a message from the leader.
-    pub election_max: Duration,
-}
-
-impl Timing {
-    pub(crate) fn is_ordered(&self) -> bool {
-        self.heartbeat < self.election_min && self.election_min < self.election_max
-    }
-}
 
 pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
     let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);

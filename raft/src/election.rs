@@ -10,13 +10,13 @@
 //! openraft decides every real vote.
 
 use crate::adapter::OpenRaft;
-use crate::command::{Leadership, NodeId};
-use crate::config::Timing;
-use crate::entry::LogId;
-use crate::followers::Followers;
-use crate::observer::ClusterView;
 use crate::store::Store;
 use futures_util::{Stream, StreamExt};
+use hamesh_state::ClusterView;
+use hamesh_state::Timing;
+use hamesh_state::command::{Leadership, NodeId};
+use hamesh_state::entry::LogId;
+use hamesh_state::followers::Followers;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;

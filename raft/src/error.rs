@@ -1,9 +1,9 @@
 //! The errors of [`crate::Raft`], and their conversion from openraft's errors.
 
 use crate::adapter::TypeConfig;
-use crate::codec::{DecodeError, FormatLevel, LEVELS};
-use crate::command::NodeId;
-use crate::disk::DiskFault;
+use hamesh_state::codec::{DecodeError, FormatLevel, LEVELS};
+use hamesh_state::command::NodeId;
+use hamesh_state::disk::DiskFault;
 use openraft::error::{
     ChangeMembershipError, ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError,
 };
@@ -12,7 +12,7 @@ use thiserror::Error;
 /// An error from [`crate::Raft::start`].
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The [`crate::Timing`] is inconsistent.
+    /// The [`hamesh_state::Timing`] is inconsistent.
     #[error("invalid Raft timing: {0}")]
     Timing(String),
     /// openraft rejected the contents of the store.

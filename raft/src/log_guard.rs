@@ -1,10 +1,10 @@
 //! Enforces the [`LogStatus`] on a running node.
 
 use crate::adapter::LogNotifier;
-use crate::entry::{LogId, Vote};
 use crate::error::ServeError;
-use crate::log_status::{LogFault, LogStatus};
 use crate::store::Store;
+use hamesh_state::entry::{LogId, Vote};
+use hamesh_state::log_status::{LogFault, LogStatus};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -31,7 +31,7 @@ impl LogGuard {
     }
 
     /// Fails if the node must not accept entries. For the arguments, see
-    /// [`crate::log_status::FollowerLog::find_fault`].
+    /// [`hamesh_state::log_status::FollowerLog::find_fault`].
     pub(crate) fn check_replication(
         &self,
         leader: Vote,

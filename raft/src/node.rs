@@ -3,23 +3,25 @@
 use crate::adapter::{
     LogNotifier, LogStore, OpenRaft, Proposal, StateMachine, TypeConfig, to_openraft,
 };
-use crate::codec::{FormatLevel, LOG};
-use crate::command::{Command, Leadership, NodeId, Outcome};
-use crate::config::{Timing, openraft_config};
-use crate::disk::DiskHealth;
+use crate::config::openraft_config;
 use crate::election::{self, Election};
 use crate::error::{
     BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped,
     change_error, fatal_cause, write_error,
 };
 use crate::log_guard::LogGuard;
-use crate::log_status::LogFault;
-use crate::membership::Membership;
-use crate::observer::{ClusterView, LogObserver};
+use crate::observer::LogObserver;
 use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
 use crate::status::{self, RaftStatus, ReplicationStatus, StatusWatches};
 use crate::store::Store;
 use futures_util::future::BoxFuture;
+use hamesh_state::ClusterView;
+use hamesh_state::Timing;
+use hamesh_state::codec::{FormatLevel, LOG};
+use hamesh_state::command::{Command, Leadership, NodeId, Outcome};
+use hamesh_state::disk::DiskHealth;
+use hamesh_state::log_status::LogFault;
+use hamesh_state::membership::Membership;
 use openraft::error::RaftError;
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;

@@ -1,9 +1,6 @@
 //! Notifications about changes to the local log and the applied state.
 
-use crate::entry::LogEntry;
-use crate::membership::Membership;
-use crate::state::State;
-use std::sync::Arc;
+use hamesh_state::{ClusterView, LogEntry};
 
 /// Receives changes to the local log and state, one at a time and in order.
 ///
@@ -24,20 +21,7 @@ pub trait LogObserver: Send + Sync + 'static {
     /// A snapshot can advance [`ClusterView::applied`] past entries that were never reported as
     /// appended, and past appended entries that were never committed.
     fn applied(&self, view: &ClusterView);
-    /// Memberships before `index` give this node no vote; see [`crate::LogStatus::votes_from`].
+    /// Memberships before `index` give this node no vote; see [`hamesh_state::LogStatus::votes_from`].
     /// This is the first call at startup, and is repeated when the log becomes unusable.
     fn votes_from(&self, index: u64);
-}
-
-/// This node's copy of the replicated state and the membership.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClusterView {
-    /// The state after the entry at index `applied`.
-    pub state: Arc<State>,
-    /// The index of the last applied entry, or 0 if there is none.
-    pub applied: u64,
-    /// The last applied membership.
-    pub membership: Membership,
-    /// The last membership in the log, committed or not. It determines the quorums.
-    pub effective: Membership,
 }

@@ -1,16 +1,16 @@
 //! Raft RPCs: the wire format, validation, the server side and the client side.
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft, to_openraft};
-use crate::codec::{FormatLevel, LEVELS, WIRE};
-use crate::command::{Leadership, NodeId};
 use crate::election::Election;
-use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::error::ServeError;
 use crate::log_guard::LogGuard;
-use crate::membership::Membership;
-use crate::state::State;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt};
+use hamesh_state::codec::{FormatLevel, LEVELS, WIRE};
+use hamesh_state::command::{Leadership, NodeId};
+use hamesh_state::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use openraft::alias::{LogIdOf, SnapshotOf, VoteOf};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;

@@ -4,9 +4,9 @@
 //! idle cluster does not wake their watchers.
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft};
-use crate::command::{Leadership, NodeId};
 use crate::election::Election;
 use crate::error::fatal_cause;
+use hamesh_state::command::{Leadership, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};

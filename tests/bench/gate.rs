@@ -6,13 +6,13 @@
 //! trial also flushes the rule set. A trial is inconclusive if the client itself was delayed.
 
 use anyhow::{Context, Result, ensure};
-use hamesh::kernel::realtime;
-use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::gate::{Gate, GateConfig};
+use hamesh_gate::lease_now;
+use hamesh_gate::{Gate, GateConfig};
+use hamesh_kernel::realtime;
 use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::host::Netns;
 use hamesh_lab::{VIP, VIP6};
-use hamesh_raft::command::{Family, GateId, GroupDefinition};
+use hamesh_state::command::{Family, GateId, GroupDefinition};
 use rtnetlink::LinkVeth;
 use rustix::time::{ClockId, clock_gettime};
 use std::net::{IpAddr, Ipv6Addr};
@@ -61,7 +61,7 @@ struct Trial {
 
 /// Returns `None` if the gate stayed closed because opening it took too long.
 fn run_trial(gate: &mut GateFixture, lease: Duration, flush: bool) -> Result<Option<Trial>> {
-    let end = LeaseInstant::now() + lease;
+    let end = lease_now() + lease;
     let started = wall_clock();
     let (deadline, nominal) = (
         started + lease,
@@ -259,7 +259,7 @@ fn measure_updates() -> Result<()> {
             for _ in 0..RENEWALS {
                 let start = Instant::now();
                 // A renewal that was reverted for being too slow is still a valid sample.
-                gate.arm(LeaseInstant::now() + Duration::from_secs(1)).ok();
+                gate.arm(lease_now() + Duration::from_secs(1)).ok();
                 times.push(start.elapsed());
             }
             let start = Instant::now();

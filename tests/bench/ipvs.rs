@@ -1,6 +1,6 @@
 //! Detects whether the running kernel can do the IPVS part of a benchmark.
 
-use hamesh::kernel::ipvs::Ipvs;
+use hamesh_kernel::ipvs::Ipvs;
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::Netns;
 

@@ -7,12 +7,12 @@ use crate::single_node::{self, EXIT_TIMEOUT, STEP_TIMEOUT};
 use crate::status::{ServerStatus, Snapshot};
 use crate::{ipvs, servers};
 use anyhow::{Context, Result, ensure};
-use hamesh::kernel::ipvs::Ipvs;
-use hamesh::model::ipvs::{
-    Endpoint, Forwarding, Protocol, RealServer, Scope, Service, ServiceKey, Settings, Table,
-};
+use hamesh_kernel::ipvs::Ipvs;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
+use hamesh_model::ipvs::{
+    Endpoint, Forwarding, Protocol, RealServer, Scope, Service, ServiceKey, Settings, Table,
+};
 use nix::sys::signal::Signal;
 use std::fmt::Write;
 use std::fs;

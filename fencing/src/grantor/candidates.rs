@@ -2,8 +2,8 @@
 
 use super::losses::LossHistory;
 use crate::clock::LeaseInstant;
-use hamesh_raft::command::{GroupName, NodeId, SessionId};
-use hamesh_raft::state::{Candidate, Grant, State};
+use hamesh_state::command::{GroupName, NodeId, SessionId};
+use hamesh_state::state::{Candidate, Grant, State};
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
 use std::cmp::Reverse;

@@ -4,8 +4,8 @@
 //! hold-down only applies to preemption. A free group always goes to the best candidate.
 
 use crate::clock::LeaseInstant;
-use hamesh_raft::command::{FencingToken, GroupName, NodeId};
-use hamesh_raft::state::State;
+use hamesh_state::command::{FencingToken, GroupName, NodeId};
+use hamesh_state::state::State;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

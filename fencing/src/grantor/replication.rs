@@ -3,7 +3,7 @@
 //! Heartbeats alone do not show this: a follower whose disk hangs may still respond to them.
 
 use crate::clock::LeaseInstant;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 

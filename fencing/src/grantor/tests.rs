@@ -4,8 +4,8 @@ mod reachability;
 mod stalled;
 
 use super::*;
-use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::{
+use hamesh_state::address::MeshAddress;
+use hamesh_state::command::{
     ClusterEpoch, ClusterId, Family, GateId, GroupDefinition, InvitationId, NewMember, Role,
 };
 use std::net::Ipv4Addr;

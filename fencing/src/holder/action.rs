@@ -3,7 +3,7 @@
 use crate::clock::LeaseInstant;
 use crate::message::{RelayedProposal, Renew};
 use crate::record::LeaseRecord;
-use hamesh_raft::command::{Command, FencingToken, GroupDefinition, GroupName, NodeId};
+use hamesh_state::command::{Command, FencingToken, GroupDefinition, GroupName, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use super::action::RETRY_INTERVAL;
 use crate::clock::LeaseInstant;
-use hamesh_raft::state::Candidate;
+use hamesh_state::state::Candidate;
 use std::time::Duration;
 
 /// The longest wait after a failed claim before the director becomes a candidate again.
@@ -91,7 +91,7 @@ impl Candidacy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_raft::command::{Family, GroupDefinition};
+    use hamesh_state::command::{Family, GroupDefinition};
 
     fn at(millis: u64) -> LeaseInstant {
         LeaseInstant::default() + Duration::from_millis(millis)

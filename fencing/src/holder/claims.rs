@@ -5,11 +5,11 @@ use super::candidacy::Candidacy;
 use crate::clock::LeaseInstant;
 use crate::message::{GrantChange, RelayedProposal};
 use crate::record::LeaseRecord;
-use hamesh_raft::command::{
+use hamesh_state::command::{
     Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses,
     split_anycast_group,
 };
-use hamesh_raft::state::{Grant, State};
+use hamesh_state::state::{Grant, State};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

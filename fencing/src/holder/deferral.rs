@@ -5,8 +5,8 @@
 //! other directors held.
 
 use crate::clock::LeaseInstant;
-use hamesh_raft::command::{GroupName, NodeId};
-use hamesh_raft::state::State;
+use hamesh_state::command::{GroupName, NodeId};
+use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

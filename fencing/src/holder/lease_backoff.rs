@@ -6,7 +6,7 @@
 
 use super::renewals::LeaseTiming;
 use crate::clock::{LeaseInstant, promise_duration};
-use hamesh_raft::state::State;
+use hamesh_state::state::State;
 use std::time::Duration;
 
 /// No lease is lengthened beyond this.

@@ -3,7 +3,7 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::RelayedProposal;
-use hamesh_raft::codec::{LEVELS, WIRE};
+use hamesh_state::codec::{LEVELS, WIRE};
 use std::time::Duration;
 
 /// How long proposals stay unapplied before they are relayed, and the pause between two passes over
@@ -70,7 +70,7 @@ impl RelayTimer {
 mod tests {
     use super::*;
     use crate::message::GrantChange;
-    use hamesh_raft::command::FencingToken;
+    use hamesh_state::command::FencingToken;
 
     #[test]
     fn thousand_releases_are_relayed_within_three_seconds() {

@@ -2,8 +2,8 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::Ack;
-use hamesh_raft::command::NodeId;
-use hamesh_raft::membership::Membership;
+use hamesh_state::command::NodeId;
+use hamesh_state::membership::Membership;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

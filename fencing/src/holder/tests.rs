@@ -4,9 +4,9 @@ mod overload;
 use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};
 use crate::testing::first_member;
-use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::GroupDefinition;
-use hamesh_raft::command::{Family, InvitationId, Leadership, NewMember, Role};
+use hamesh_state::address::MeshAddress;
+use hamesh_state::command::GroupDefinition;
+use hamesh_state::command::{Family, InvitationId, Leadership, NewMember, Role};
 use std::net::Ipv4Addr;
 
 const TTL: Duration = Duration::from_secs(1);

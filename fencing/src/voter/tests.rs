@@ -1,6 +1,6 @@
 use super::*;
 use crate::testing::first_member;
-use hamesh_raft::command::Leadership;
+use hamesh_state::command::Leadership;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Conversions from openraft's types to this crate's.
 
 use super::types::TypeConfig;
-use crate::command::{Leadership, NodeId};
-use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
-use crate::membership::Membership;
-use crate::state::State;
+use hamesh_state::command::{Leadership, NodeId};
+use hamesh_state::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use openraft::EmptyNode;
 use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, VoteOf};
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Reports log and state changes to the [`LogObserver`] and publishes the [`ClusterView`].
 
-use crate::entry::{EntryPayload, LogEntry};
-use crate::membership::Membership;
-use crate::observer::{ClusterView, LogObserver};
+use crate::observer::LogObserver;
+use hamesh_state::ClusterView;
+use hamesh_state::entry::{EntryPayload, LogEntry};
+use hamesh_state::membership::Membership;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
@@ -125,7 +126,7 @@ impl LogNotifier {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Leadership, NodeId};
+    use hamesh_state::command::{Leadership, NodeId};
 
     #[derive(Default)]
     struct FlushRecorder(Mutex<Vec<u64>>);

@@ -3,12 +3,12 @@
 use super::notifier::LogNotifier;
 use super::types::TypeConfig;
 use super::{from_openraft, to_openraft};
-use crate::command::Outcome;
-use crate::entry::{EntryPayload, LogEntry, Snapshot};
-use crate::observer::ClusterView;
-use crate::state::State;
 use crate::store::{Store, wait_for_flush};
 use futures_util::{Stream, TryStreamExt};
+use hamesh_state::ClusterView;
+use hamesh_state::command::Outcome;
+use hamesh_state::entry::{EntryPayload, LogEntry, Snapshot};
+use hamesh_state::state::State;
 use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};

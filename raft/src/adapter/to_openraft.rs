@@ -1,10 +1,10 @@
 //! Conversions from this crate's types to openraft's.
 
 use super::types::{Proposal, TypeConfig};
-use crate::command::Leadership;
-use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
-use crate::membership::Membership;
-use crate::state::State;
+use hamesh_state::command::Leadership;
+use hamesh_state::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use openraft::EmptyNode;
 use openraft::alias::{
     EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,

@@ -1,7 +1,7 @@
 //! The type parameters of openraft.
 
-use crate::command::{Command, Outcome};
 use derive_more::Display;
+use hamesh_state::command::{Command, Outcome};
 use openraft::EmptyNode;
 use std::sync::Arc;
 

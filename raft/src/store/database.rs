@@ -4,9 +4,9 @@
 //! transaction that raises it converts all records, so a later build need not read older versions.
 
 use super::error::StoreError;
-use crate::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
-use crate::entry::{LogEntry, LogId, Snapshot, Vote};
-use crate::log_status::LogStatus;
+use hamesh_state::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
+use hamesh_state::entry::{LogEntry, LogId, Snapshot, Vote};
+use hamesh_state::log_status::LogStatus;
 use redb::backends::FileBackend;
 use redb::{
     Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend,

@@ -1,6 +1,6 @@
 //! Errors of the Raft store.
 
-use crate::codec::{FormatLevel, LEVELS};
+use hamesh_state::codec::{FormatLevel, LEVELS};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

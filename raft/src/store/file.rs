@@ -6,7 +6,7 @@
 
 use super::database;
 use super::error::StoreError;
-use crate::disk::DiskSpace;
+use hamesh_state::disk::DiskSpace;
 use redb::{Database, StorageBackend};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use std::fs::{DirBuilder, File, TryLockError};
@@ -142,7 +142,11 @@ fn reserve(file: &File) {
 }
 
 fn space(file: &File) -> Option<DiskSpace> {
-    fstatvfs(file).ok().map(DiskSpace::from)
+    let status = fstatvfs(file).ok()?;
+    Some(DiskSpace {
+        available: status.f_bavail.saturating_mul(status.f_frsize),
+        size: status.f_blocks.saturating_mul(status.f_frsize),
+    })
 }
 
 /// Keeps the reservation when redb shrinks the file.

@@ -7,8 +7,8 @@
 use super::database::{CommitUpdate, FlushCallback, Write, commit};
 use super::error::StoreError;
 use super::file::Medium;
-use crate::command::Leadership;
-use crate::disk::{DiskMonitor, PROBE_INTERVAL};
+use hamesh_state::command::Leadership;
+use hamesh_state::disk::{DiskMonitor, PROBE_INTERVAL};
 use redb::Database;
 use std::collections::VecDeque;
 use std::io;

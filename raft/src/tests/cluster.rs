@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::MAX_COMMAND;
-use crate::codec;
-use crate::command::{Leadership, Outcome};
-use crate::{BootstrapError, LogFault, LogStatus, MembershipChangeError, ProposeError, ServeError};
+use crate::{BootstrapError, MembershipChangeError, ProposeError, ServeError};
+use hamesh_state::codec;
+use hamesh_state::command::{Leadership, Outcome};
+use hamesh_state::{LogFault, LogStatus};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposal_is_appended_then_applied_on_all_nodes() {
@@ -518,13 +519,13 @@ async fn follower_does_not_store_a_level_that_it_lacks() {
         node: NodeId(1),
     };
     let (leader, raise) = (
-        crate::entry::Vote {
+        hamesh_state::entry::Vote {
             leadership,
             committed: true,
         },
         Command::RaiseFormatLevel(next),
     );
-    let mut state = crate::state::State::default();
+    let mut state = hamesh_state::state::State::default();
     state.apply(0, leadership, &raise);
     let entry = LogEntry {
         index: 0,
@@ -532,7 +533,7 @@ async fn follower_does_not_store_a_level_that_it_lacks() {
         payload: EntryPayload::Command(raise.into()),
     };
     let membership = members[0].raft.view().borrow().membership.clone();
-    let snapshot = crate::entry::Snapshot {
+    let snapshot = hamesh_state::entry::Snapshot {
         last: Some(entry.log_id()),
         membership,
         state: state.into(),
@@ -619,8 +620,8 @@ async fn oversized_command_is_not_appended() {
     let (_network, members) = cluster(1, dir.path()).await;
     let last = members[0].raft.replication().borrow().last_log_index;
     let long = Command::CloseSession {
-        sid: crate::command::SessionId(1),
-        grants: vec![("x".repeat(MAX_COMMAND), crate::command::SessionId(1))],
+        sid: hamesh_state::command::SessionId(1),
+        grants: vec![("x".repeat(MAX_COMMAND), hamesh_state::command::SessionId(1))],
     };
     assert!(
         matches!(members[0].raft.propose(long).await, Err(ProposeError::TooLong(length)) if length > MAX_COMMAND)
@@ -679,14 +680,14 @@ async fn reverted_follower_abstains_until_it_is_demoted_and_has_caught_up() {
         wait_for(reverted.raft.new_log_fault(), Option::is_some).await,
         Some(LogFault::Reverted)
     );
-    let candidate = crate::entry::Vote {
+    let candidate = hamesh_state::entry::Vote {
         leadership: Leadership {
             term: 99,
             node: NodeId(2),
         },
         committed: false,
     };
-    let last = Some(crate::entry::LogId {
+    let last = Some(hamesh_state::entry::LogId {
         leadership: candidate.leadership,
         index: 99,
     });

@@ -2,9 +2,9 @@
 
 use super::{NoopObserver, SINGLE_NODE_TIMING, TestTransport, invite};
 use crate::Raft;
-use crate::command::NodeId;
-use crate::entry::{EntryPayload, Vote};
 use crate::store::Store;
+use hamesh_state::command::NodeId;
+use hamesh_state::entry::{EntryPayload, Vote};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;

@@ -5,16 +5,15 @@ mod crash;
 mod disks;
 mod suite;
 
-use crate::codec::{FormatLevel, LEVELS};
-use crate::command::{Command, InvitationId, NodeId, Role};
-use crate::entry::{EntryPayload, LogEntry};
-use crate::membership::Membership;
 use crate::store::Store;
-use crate::{
-    ClusterView, LogObserver, Raft, RaftTransport, ReplicationStatus, Timing, Unreachable,
-};
+use crate::{LogObserver, Raft, RaftTransport, ReplicationStatus, Unreachable};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use hamesh_state::codec::{FormatLevel, LEVELS};
+use hamesh_state::command::{Command, InvitationId, NodeId, Role};
+use hamesh_state::entry::{EntryPayload, LogEntry};
+use hamesh_state::membership::Membership;
+use hamesh_state::{ClusterView, Timing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -273,7 +272,7 @@ impl TestNode {
         wait_for(self.raft.view(), condition).await
     }
 
-    async fn wait_until_leader(&self) -> crate::command::Leadership {
+    async fn wait_until_leader(&self) -> hamesh_state::command::Leadership {
         wait_for(self.raft.status(), |status| status.leading.is_some())
             .await
             .leading

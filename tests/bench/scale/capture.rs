@@ -3,7 +3,6 @@
 use crate::routers::{LANS, Routers, lan};
 use crate::statistics::percentile;
 use anyhow::{Result, ensure};
-use hamesh::vrrp;
 use hamesh_lab::frame::{is_gratuitous, parse_arp};
 use hamesh_lab::host::{Host, link_index};
 use hamesh_lab::sys;
@@ -73,7 +72,7 @@ fn advert_socket(host: &Host, number: u16, vrids: Option<u8>) -> Result<Socket> 
         let socket = Socket::new(
             Domain::IPV4,
             Type::RAW,
-            Some(Protocol::from(i32::from(vrrp::PROTOCOL))),
+            Some(Protocol::from(i32::from(hamesh_vrrp::PROTOCOL))),
         )?;
         if let Some(last) = vrids {
             // Load the VRID, and drop the packet if it is above `last`.

@@ -8,24 +8,25 @@ use crate::testbed::{DIRECTORS, ensure_contains};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::BoxFuture;
 use hamesh::cluster::rpc::{CaRotationRequest, MAX_MESSAGE_BYTES, Reply, Request, RpcClient};
-use hamesh::config::Config;
-use hamesh::mesh::join::{JoinError, JoinRefusal, JoinToken, Joiner, join};
-use hamesh::mesh::pki::authority::{Authority, role_of};
-use hamesh::mesh::pki::ca_rotation::RotationStep;
-use hamesh::mesh::pki::identity::{Identity, load_or_create_key};
-use hamesh::mesh::pki::incarnation;
-use hamesh::mesh::transport::{
-    ConnectionTiming, Datagram, HandlerError, LeaseEndpoint, Mesh, MeshHandler, MessageKind,
-};
-use hamesh::mesh::{peers, wall_now};
-use hamesh::model::digest::digest_of;
-use hamesh::rollout::{self, RunningText};
+use hamesh_config::Config;
+use hamesh_director::rollout::message::{self as rollout, RunningText};
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
-use hamesh_raft::codec::{FIRST_LEVEL, WIRE};
-use hamesh_raft::command::{Command, NewMember, NewRevision, NodeId, Outcome, Role, Trial};
-use hamesh_raft::state::State;
-use hamesh_raft::{ClusterView, LogEntry, LogObserver, Raft, Store};
+use hamesh_mesh::join::{JoinError, JoinRefusal, JoinToken, Joiner, join};
+use hamesh_mesh::pki::authority::{Authority, role_of};
+use hamesh_mesh::pki::ca_rotation::RotationStep;
+use hamesh_mesh::pki::identity::{Identity, load_or_create_key};
+use hamesh_mesh::pki::incarnation;
+use hamesh_mesh::transport::{
+    ConnectionTiming, Datagram, HandlerError, LeaseEndpoint, Mesh, MeshHandler, MessageKind,
+};
+use hamesh_mesh::{peers, wall_now};
+use hamesh_model::digest::digest_of;
+use hamesh_raft::{LogObserver, Raft, Store};
+use hamesh_state::codec::{FIRST_LEVEL, WIRE};
+use hamesh_state::command::{Command, NewMember, NewRevision, NodeId, Outcome, Role, Trial};
+use hamesh_state::state::State;
+use hamesh_state::{ClusterView, LogEntry};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use tokio::runtime::Runtime;
@@ -69,7 +70,7 @@ fn attack(fixture: &mut Fixture) -> Result<()> {
         let fixture = &*fixture;
         fixture.topology.witness.netns().run(|| {
             let attacker = Attacker::start(
-                hamesh::config::load(&fixture.cluster.config_file(WITNESS))?,
+                hamesh_config::load(&fixture.cluster.config_file(WITNESS))?,
                 &text,
             )?;
             send_requests(&attacker, &text)?;

@@ -7,7 +7,7 @@ use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
-use hamesh_raft::codec::{FormatLevel, LEVELS, LOG, RECORD, WIRE};
+use hamesh_state::codec::{FormatLevel, LEVELS, LOG, RECORD, WIRE};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::Path;

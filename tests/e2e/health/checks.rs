@@ -3,8 +3,8 @@
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, anyhow, ensure};
-use hamesh::config::{self, Check};
-use hamesh::health::CheckResult;
+use hamesh::checks::health::CheckResult;
+use hamesh_config::Check;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use std::ffi::OsString;
@@ -350,7 +350,7 @@ fn checks_classify_real_servers(dir: &Path) -> Result<()> {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            Ok(runtime.block_on(hamesh::health::probe::run(address, &check)))
+            Ok(runtime.block_on(hamesh::checks::health::probe::run(address, &check)))
         })?;
         let matches = match &result.result {
             CheckResult::Up(_) => expected.is_empty(),
@@ -386,8 +386,8 @@ check = {{ {options}, timeout = "{}s" }}
     fs::write(dir.join("cluster.toml"), cluster)?;
     let node = "[node]\nname = \"lb1\"\nlisten = \"10.77.9.9:7112\"\ncluster = \"cluster.toml\"\n";
     fs::write(dir.join("hamesh.toml"), node)?;
-    let config =
-        config::load(&dir.join("hamesh.toml")).map_err(|errors| anyhow!("{options}: {errors}"))?;
+    let config = hamesh_config::load(&dir.join("hamesh.toml"))
+        .map_err(|errors| anyhow!("{options}: {errors}"))?;
     config.services["web"].servers[0]
         .checks
         .first()

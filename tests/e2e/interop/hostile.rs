@@ -8,17 +8,17 @@ use crate::vrrp::{
     count_adverts, is_director, variant_name,
 };
 use anyhow::{Context, Result, bail, ensure};
-use hamesh::vrrp::advert::AdvertCodec;
-use hamesh::vrrp::ah::AhAuthenticator;
-use hamesh::vrrp::checksum::{self, ChecksumMode};
-use hamesh::vrrp::{self, Password, Version};
 use hamesh_lab::GROUP;
 use hamesh_lab::metrics::metrics;
 use hamesh_lab::topology::{PRIORITIES, RouterAddresses, Topology, router_addresses};
 use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
-use hamesh_raft::command::Family;
+use hamesh_state::command::Family;
+use hamesh_vrrp::advert::AdvertCodec;
+use hamesh_vrrp::ah::AhAuthenticator;
+use hamesh_vrrp::checksum::{self, ChecksumMode};
+use hamesh_vrrp::{Password, Version};
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
 use std::fs;
@@ -364,9 +364,9 @@ fn advert_format(variant: VrrpVariant) -> AdvertCodec {
     };
     let password = Password::truncated(VrrpVariant::PASSWORD);
     let auth = match variant.auth {
-        Auth::None => vrrp::Auth::None,
-        Auth::Pass => vrrp::Auth::Pass(password),
-        Auth::Ah => vrrp::Auth::Ah(password),
+        Auth::None => hamesh_vrrp::Auth::None,
+        Auth::Pass => hamesh_vrrp::Auth::Pass(password),
+        Auth::Ah => hamesh_vrrp::Auth::Ah(password),
     };
     let (checksum, addresses) = (ChecksumMode::Pseudo, vec![variant.vip()]);
     let family = Family::of(variant.vip());
@@ -446,9 +446,9 @@ impl Forger {
             directors: [master, member, _],
         } = router_addresses(variant.ipv6);
         let multicast = if variant.ipv6 {
-            vrrp::MULTICAST_V6.into()
+            hamesh_vrrp::MULTICAST_V6.into()
         } else {
-            vrrp::MULTICAST_V4.into()
+            hamesh_vrrp::MULTICAST_V4.into()
         };
         Self {
             peer,
@@ -512,7 +512,7 @@ impl Forger {
         }
         if variant.auth == Auth::Pass {
             let another = AdvertCodec {
-                auth: vrrp::Auth::Pass(Password::truncated("another")),
+                auth: hamesh_vrrp::Auth::Pass(Password::truncated("another")),
                 ..format.clone()
             };
             forgeries.push(forge(
@@ -570,7 +570,7 @@ impl Forger {
             };
             let other = AdvertCodec {
                 version,
-                auth: vrrp::Auth::None,
+                auth: hamesh_vrrp::Auth::None,
                 ..format.clone()
             };
             forgeries.push(forge(

@@ -12,9 +12,6 @@ use crate::testbed::{
     FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh::mesh::pki::authority::{LIFETIME, expires_at};
-use hamesh::mesh::pki::identity::Identity;
-use hamesh::mesh::wall_now;
 use hamesh_lab::GROUP;
 use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
 use hamesh_lab::frame::FrameFilter;
@@ -26,6 +23,9 @@ use hamesh_lab::topology::Topology;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use hamesh_lab::{MESH_NIC, PREFIX};
+use hamesh_mesh::pki::authority::{LIFETIME, expires_at};
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_mesh::wall_now;
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::fs;

@@ -6,15 +6,15 @@ use crate::harness::TestCase;
 use crate::testbed::{LB1, LB2};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
-use hamesh::mesh::pki::identity::{Identity, read_members};
-use hamesh::mesh::transport::{
-    ConnectionTiming, HandlerError, LocalLog, Mesh, MeshHandler, MessageKind,
-};
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::disk::Snapshot;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
-use hamesh_raft::command::NodeId;
+use hamesh_mesh::pki::identity::{Identity, read_members};
+use hamesh_mesh::transport::{
+    ConnectionTiming, HandlerError, LocalLog, Mesh, MeshHandler, MessageKind,
+};
+use hamesh_state::command::NodeId;
 use std::fs;
 use std::future::pending;
 use std::net::SocketAddr;
@@ -328,7 +328,7 @@ fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start_trio(dir)?;
     test.kill(&[WITNESS])?;
     let cluster = &mut test.bed.cluster;
-    let config = hamesh::config::load(&cluster.config_file(WITNESS))?;
+    let config = hamesh_config::load(&cluster.config_file(WITNESS))?;
     let identity = Arc::new(Identity::load(&config.node.data_dir)?);
     let mut members = read_members(&config.node.data_dir)?;
     let incarnation = members[&identity.record.id].incarnation;
@@ -358,7 +358,7 @@ fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
     })?;
 
     let mut newer = LocalLog::new(&identity.record);
-    newer.summary.epoch = identity.record.epoch.next(0, hamesh::mesh::wall_now());
+    newer.summary.epoch = identity.record.epoch.next(0, hamesh_mesh::wall_now());
     newer.summary.origin = newer.summary.epoch.log_origin();
     newer.summary.supporters = 3;
     for (log, refusal) in [

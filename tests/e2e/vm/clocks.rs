@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gate::lease_now;
 use hamesh_lab::VIP;
 use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::wait::wait_for;
@@ -39,7 +40,7 @@ fn probe(gate: &GateFixture) -> Result<bool> {
 fn open_gate_and_freeze(gate: &mut GateFixture) -> Result<LeaseInstant> {
     // The gate discards an update that was delayed. Like the daemon, renew until one takes effect.
     wait_for("the gate to open", || {
-        let deadline = LeaseInstant::now() + LEASE;
+        let deadline = lease_now() + LEASE;
         gate.thaw()?;
         ensure!(gate.arm(deadline)?, "the update of the gate was too slow");
         gate.freeze()?;
@@ -55,7 +56,7 @@ fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
     let deadline = open_gate_and_freeze(&mut gate)?;
     fault()?;
     let mut replies = 0;
-    while !LeaseInstant::now().reached(deadline) {
+    while !lease_now().reached(deadline) {
         replies += u32::from(probe(&gate)?);
     }
     for _ in 0..PROBES_AFTER_DEADLINE {
@@ -86,7 +87,7 @@ pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
 pub fn slewed_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
     for (tick_micros, ppm) in [(9_000, -500), (11_000, 500)] {
         slew_clock(tick_micros, ppm)?;
-        let (start, slewed_start) = (LeaseInstant::now(), Instant::now());
+        let (start, slewed_start) = (lease_now(), Instant::now());
         let result = check_gate_closes(|| Ok(()));
         let (slewed, raw) = (slewed_start.elapsed(), elapsed_since(start).1);
         slew_clock(10_000, 0)?;
@@ -107,7 +108,7 @@ pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
     const ALARM_DELAY: Duration = Duration::from_secs(15);
 
     let suspend = || {
-        let start = LeaseInstant::now();
+        let start = lease_now();
         let alarm = format!("+{}", ALARM_DELAY.as_secs());
         fs::write("/sys/class/rtc/rtc0/wakealarm", alarm).context("setting the wake alarm")?;
         fs::write("/sys/power/state", "mem").context("suspending")?;
@@ -135,6 +136,6 @@ fn slew_clock(tick_micros: u32, ppm: i32) -> Result<()> {
 /// The elapsed time on the lease clock, which ignores slewing: with and without the time spent
 /// suspended.
 fn elapsed_since(start: LeaseInstant) -> (Duration, Duration) {
-    let (start, now) = (start.to_parts(), LeaseInstant::now().to_parts());
+    let (start, now) = (start.to_parts(), lease_now().to_parts());
     (now.0 - start.0, now.1 - start.1)
 }

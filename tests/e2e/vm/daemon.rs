@@ -6,13 +6,13 @@ use super::network::{
 use super::table::{mark, open_ipvs, tcp_key};
 use crate::harness::hamesh;
 use anyhow::{Context, Result, ensure};
-use hamesh::model::ipvs::{Scope, ServiceKey};
 use hamesh_lab::cluster::MESH_PORT;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::metrics::{METRICS_ADDRESS, http_get};
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
-use hamesh_raft::command::Family;
+use hamesh_model::ipvs::{Scope, ServiceKey};
+use hamesh_state::command::Family;
 use nix::sys::signal::Signal;
 use serde::de::DeserializeOwned;
 use std::ffi::OsString;

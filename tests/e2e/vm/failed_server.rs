@@ -7,8 +7,8 @@ use super::network::{
 use super::node::config_without_services;
 use super::table::open_ipvs;
 use anyhow::{Context, Result, ensure};
-use hamesh::model::ipvs::{Protocol, ServiceKey};
 use hamesh_lab::wait::{wait_for, wait_until};
+use hamesh_model::ipvs::{Protocol, ServiceKey};
 use std::fs;
 use std::net::UdpSocket;
 use std::path::Path;

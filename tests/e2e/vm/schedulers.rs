@@ -10,11 +10,11 @@ use super::traffic::{
     become_director, dual_stack_table, persistent_table, round_robin_table, two_server_service,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh::model::ipvs::{
+use hamesh_lab::wait::wait_for;
+use hamesh_model::ipvs::{
     Connections, Forwarding, Granularity, Protocol, Scope, Service, ServiceKey, Table,
 };
-use hamesh_lab::wait::wait_for;
-use hamesh_raft::command::Family;
+use hamesh_state::command::Family;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicU16, Ordering};

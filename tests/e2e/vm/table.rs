@@ -2,14 +2,14 @@
 
 use super::network::{VIP, ip, parse_ip};
 use anyhow::{Context, Result, ensure};
-use hamesh::config::IpvsTimeouts;
-use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole};
-use hamesh::model::ipvs::{
+use hamesh_config::IpvsTimeouts;
+use hamesh_kernel::ipvs::{Ipvs, SyncDaemon, SyncRole};
+use hamesh_lab::host::Host;
+use hamesh_model::ipvs::{
     Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, RealServer, Scope,
     Service, ServiceKey, Settings, Table, Tunnel, diff,
 };
-use hamesh_lab::host::Host;
-use hamesh_raft::command::Family;
+use hamesh_state::command::Family;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -300,7 +300,7 @@ pub fn updates_keep_foreign_services(dir: &Path) -> Result<()> {
         service.settings.scheduler = "lblcr".to_owned();
         service.settings.persistence = None;
         service.settings.one_packet = false;
-        service.settings.flags = hamesh::model::ipvs::SchedulerFlags {
+        service.settings.flags = hamesh_model::ipvs::SchedulerFlags {
             first: false,
             second: false,
             third: true,

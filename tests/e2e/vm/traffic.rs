@@ -7,14 +7,14 @@ use super::network::{
 };
 use super::table::{open_ipvs, service, sync_daemon, tcp_key, write_table};
 use anyhow::{Context, Result, ensure};
-use hamesh::kernel::ipvs::{Ipvs, SyncRole, resync_connections};
-use hamesh::model::ipvs::{
+use hamesh_kernel::ipvs::{Ipvs, SyncRole, resync_connections};
+use hamesh_lab::host::Host;
+use hamesh_lab::wait::{TIMEOUT, wait_for};
+use hamesh_model::ipvs::{
     Checksum, Forwarding, Granularity, Persistence, Protocol, RealServer, Service, ServiceKey,
     Table, Tunnel,
 };
-use hamesh_lab::host::Host;
-use hamesh_lab::wait::{TIMEOUT, wait_for};
-use hamesh_raft::command::Family;
+use hamesh_state::command::Family;
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
 use std::io::Read;

@@ -3,22 +3,22 @@
 
 use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;
-use hamesh::bfd::packet as bfd;
-use hamesh::mesh::join::JoinToken;
-use hamesh::mesh::pki::authority::{self, Authority, PrivateKey};
-use hamesh::model::ipvs::Scope;
-use hamesh::vrrp::address_lists::AddressLists;
-use hamesh::vrrp::{TTL, hmac, multicast_group};
-use hamesh::vrrp::{arp, ndp};
+use hamesh::checks::bfd::packet as bfd;
 use hamesh_fencing::message::{Message, Renew, SessionQuery};
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_raft::codec::{LEVELS, LOG, RECORD, WIRE};
-use hamesh_raft::command::{
+use hamesh_mesh::join::JoinToken;
+use hamesh_mesh::pki::authority::{self, Authority, PrivateKey};
+use hamesh_model::ipvs::Scope;
+use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
+use hamesh_state::command::{
     Command, Family, FencingToken, GateId, Leadership, NodeId, Role, SessionId,
 };
-use hamesh_raft::membership::Membership;
-use hamesh_raft::state::State;
-use hamesh_raft::{EntryPayload, LogEntry};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
+use hamesh_state::{EntryPayload, LogEntry};
+use hamesh_vrrp::address_lists::AddressLists;
+use hamesh_vrrp::{TTL, hmac, multicast_group};
+use hamesh_vrrp::{arp, ndp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;

@@ -1,24 +1,24 @@
 //! One function per fuzz target. No input may cause a panic or a hang.
 
 use crate::{sandbox, vrrp};
-use hamesh::health::probe::{dns, ping, smtp};
-use hamesh::mesh::join::JoinToken;
-use hamesh::mesh::join::{JoinRequest, JoinResponse};
-use hamesh::mesh::pki::authority;
-use hamesh::mesh::transport::Hello;
-use hamesh::model::ipvs::Scope;
-use hamesh::vrrp::address_lists::AddressLists;
-use hamesh::vrrp::arp;
-use hamesh::vrrp::ndp;
-use hamesh::vrrp::{ah, hmac};
-use hamesh::{bfd, config};
+use hamesh::checks::bfd;
+use hamesh::checks::health::probe::{dns, ping, smtp};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_gossip::observation;
-use hamesh_raft::LogEntry;
-use hamesh_raft::codec::{Format, HANDSHAKE, LOG, RECORD, WIRE};
-use hamesh_raft::command::{ClusterId, Command, Family};
-use hamesh_raft::state::State;
+use hamesh_mesh::join::JoinToken;
+use hamesh_mesh::join::{JoinRequest, JoinResponse};
+use hamesh_mesh::pki::authority;
+use hamesh_mesh::transport::Hello;
+use hamesh_model::ipvs::Scope;
+use hamesh_state::LogEntry;
+use hamesh_state::codec::{Format, HANDSHAKE, LOG, RECORD, WIRE};
+use hamesh_state::command::{ClusterId, Command, Family};
+use hamesh_state::state::State;
+use hamesh_vrrp::address_lists::AddressLists;
+use hamesh_vrrp::arp;
+use hamesh_vrrp::ndp;
+use hamesh_vrrp::{ah, hmac};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use tempfile::TempDir;
@@ -45,11 +45,11 @@ pub fn config(input: &[u8]) {
     let path = directory.path().join("x.conf");
     std::fs::write(&path, input).expect("write the configuration");
     sandbox::run(directory.path(), || {
-        if let Err(errors) = config::check(&path, Some("lb2")) {
+        if let Err(errors) = hamesh_config::check(&path, Some("lb2")) {
             // Rendering detects invalid spans.
             errors.iter().for_each(|error| consume(error.to_string()));
         }
-        consume(config::convert(&path, Some("lb1"), None));
+        consume(hamesh_config::convert(&path, Some("lb1"), None));
     });
 }
 
@@ -138,7 +138,7 @@ pub fn state_files(input: &[u8]) {
 
 /// The contents of a tracked file.
 pub fn track_file(input: &[u8]) {
-    consume(hamesh::health::probe::local::parse_number(
+    consume(hamesh::checks::health::probe::local::parse_number(
         &String::from_utf8_lossy(input),
     ));
 }

@@ -1,10 +1,10 @@
 //! Router settings shared by the VRRP targets and their seeds.
 
-use hamesh::vrrp::advert::{AdvertCodec, IpHeader};
-use hamesh::vrrp::ah::AhAuthenticator;
-use hamesh::vrrp::checksum::{self, ChecksumMode};
-use hamesh::vrrp::{Auth, Password, TTL, Version, hmac, multicast_group};
-use hamesh_raft::command::Family;
+use hamesh_state::command::Family;
+use hamesh_vrrp::advert::{AdvertCodec, IpHeader};
+use hamesh_vrrp::ah::AhAuthenticator;
+use hamesh_vrrp::checksum::{self, ChecksumMode};
+use hamesh_vrrp::{Auth, Password, TTL, Version, hmac, multicast_group};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;

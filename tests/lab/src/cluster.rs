@@ -8,7 +8,7 @@ use super::variant::{Auth, VrrpVariant};
 use super::wait::{TIMEOUT, wait_for, wait_until};
 use super::{ADVERT_SECONDS, GROUP, LAN_NIC, VRID};
 use anyhow::{Context, Result, bail};
-use hamesh_raft::voters::MAX_VOTERS;
+use hamesh_state::voters::MAX_VOTERS;
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::fs::{self, File};

@@ -7,8 +7,8 @@ use super::host::{Netns, link_index};
 use anyhow::{Context, Result, bail, ensure};
 use etherparse::ArpOperation;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::gate::{Gate, GateConfig, GateError};
-use hamesh_raft::command::{Family, GateId, GroupDefinition};
+use hamesh_gate::{Gate, GateConfig, GateError};
+use hamesh_state::command::{Family, GateId, GroupDefinition};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{

@@ -4,11 +4,11 @@ use crate::clocks::Time;
 use crate::environment::Environment;
 use crate::gate::Held;
 use crate::node::Node;
-use hamesh::config::LEASE_PROFILES;
-use hamesh_raft::command::{
+use hamesh_config::LEASE_PROFILES;
+use hamesh_state::command::{
     FencingToken, GateId, GroupName, NodeId, SessionId, split_anycast_group,
 };
-use hamesh_raft::state::State;
+use hamesh_state::state::State;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use crate::clocks::Time;
 use crate::environment::Environment;
 use crate::host::Host;
 use crate::persistent_fault::PersistentFault::{DiskFails, DiskHangs};
-use hamesh_raft::disk::{DiskHealth, DiskMonitor, DiskSpace, PROBE_INTERVAL};
+use hamesh_state::disk::{DiskHealth, DiskMonitor, DiskSpace, PROBE_INTERVAL};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const DISK_SIZE: u64 = 1 << 30;
 
-/// Converts virtual time for the types of `hamesh_raft`, which only use differences.
+/// Converts virtual time for the types of `hamesh_state`, which only use differences.
 pub fn instant(time: Time) -> Instant {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     *ORIGIN + time

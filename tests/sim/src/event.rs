@@ -1,11 +1,11 @@
 //! The events and network messages of a simulation.
 
 use crate::raft::Rpc;
-use hamesh::director::KnownRevision;
-use hamesh::director::VrrpPacket;
+use hamesh_director::KnownRevision;
+use hamesh_director::VrrpPacket;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message as LeaseMessage;
-use hamesh_raft::command::{Command, Leadership, NodeId};
+use hamesh_state::command::{Command, Leadership, NodeId};
 
 /// An entry of the event queue.
 #[derive(Clone, Debug)]

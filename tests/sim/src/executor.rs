@@ -11,18 +11,18 @@ use crate::host::{Call, Host};
 use crate::replica::Replica;
 use crate::settings::{INSTANCES, instance_index};
 use crate::{host_checks, lan};
-use hamesh::config::Config;
-use hamesh::director::{
+use hamesh_config::Config;
+use hamesh_director::{
     Action, Advertisement, Announcement, Director, Event, FenceOp, Hold, HostError, InstanceChange,
     Operation, OperationId, PeerLinkState, ReloadError, Setup, StartMode, VrrpPacket,
 };
-use hamesh::model::ipvs::ServiceGroup;
-use hamesh::model::track::TrackEffect;
-use hamesh::vrrp::router::State;
 use hamesh_fencing::clock::{LeaseInstant, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message as LeaseMessage;
-use hamesh_raft::command::GroupName;
+use hamesh_model::ipvs::ServiceGroup;
+use hamesh_model::track::TrackEffect;
+use hamesh_state::command::GroupName;
+use hamesh_vrrp::router::State;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! A model of the nftables gate of one network namespace. It outlives the process.
 
 use crate::clocks::{Clocks, Time};
-use hamesh::director::Hold;
+use hamesh_director::Hold;
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY};
-use hamesh_raft::command::{FencingToken, GateId, GroupDefinition, GroupName};
+use hamesh_state::command::{FencingToken, GateId, GroupDefinition, GroupName};
 use std::net::IpAddr;
 use std::time::Duration;
 

@@ -9,11 +9,11 @@ use crate::kernel::Kernel;
 use crate::log::Disk;
 use crate::settings::{Settings, instance_index, instance_name};
 use crate::version::Version;
-use hamesh::config::Config;
-use hamesh::director::{HostError, link_specs, resumable, resumed_addresses, resumed_services};
-use hamesh::model::link::Link;
+use hamesh_config::Config;
+use hamesh_director::{HostError, link_specs, resumable, resumed_addresses, resumed_services};
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_raft::command::NodeId;
+use hamesh_model::link::Link;
+use hamesh_state::command::NodeId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -2,13 +2,13 @@
 
 use crate::host::Host;
 use crate::settings::{INSTANCES, SYNC_GROUP, instance_name};
-use hamesh::config::Config;
-use hamesh::director::{Director, Hold, link_specs};
-use hamesh::model::ipvs::ServiceGroup;
-use hamesh::vrrp::router::State;
+use hamesh_config::Config;
+use hamesh_director::{Director, Hold, link_specs};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::{NodeId, anycast_group};
-use hamesh_raft::state::State as ClusterState;
+use hamesh_model::ipvs::ServiceGroup;
+use hamesh_state::command::{NodeId, anycast_group};
+use hamesh_state::state::State as ClusterState;
+use hamesh_vrrp::router::State;
 
 /// The gate opens last. `config` is `None` if a reload may have overlapped with the claim.
 pub fn before_open(

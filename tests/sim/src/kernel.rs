@@ -3,11 +3,11 @@
 use crate::clocks::Time;
 use crate::lan::{address_of, mac_of};
 use crate::settings::INTERFACES;
-use hamesh::director::{HostError, Operation, Placement};
-use hamesh::model::address::{Interface, Mac};
-use hamesh::model::ipvs::ServiceGroup;
-use hamesh::model::link::Link;
-use hamesh_raft::command::NodeId;
+use hamesh_director::{HostError, Operation, Placement};
+use hamesh_model::address::{Interface, Mac};
+use hamesh_model::ipvs::ServiceGroup;
+use hamesh_model::link::Link;
+use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;

@@ -2,9 +2,9 @@
 
 use crate::environment::{Environment, node_number};
 use crate::event::{ExecutorEvent, Packet};
-use hamesh::director::NeighbourPacket;
-use hamesh::model::address::Mac;
-use hamesh_raft::command::NodeId;
+use hamesh_director::NeighbourPacket;
+use hamesh_model::address::Mac;
+use hamesh_state::command::NodeId;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// A node has the same address on every LAN.

@@ -1,9 +1,9 @@
 //! The entries, snapshots and durable storage of the Raft model.
 
-use hamesh_raft::LogStatus;
-use hamesh_raft::command::{Command, Leadership, NodeId};
-use hamesh_raft::membership::Membership;
-use hamesh_raft::state::State;
+use hamesh_state::LogStatus;
+use hamesh_state::command::{Command, Leadership, NodeId};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

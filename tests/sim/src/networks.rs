@@ -1,9 +1,9 @@
 //! The two networks of the mesh. The real [`PathTable`] of each node decides where a message
 //! travels.
 
-use hamesh::mesh::transport::PathTable;
-use hamesh_raft::address::{LinkAddress, MeshAddress};
-use hamesh_raft::command::NodeId;
+use hamesh_state::address::{LinkAddress, MeshAddress};
+use hamesh_state::command::NodeId;
+use hamesh_state::paths::PathTable;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;

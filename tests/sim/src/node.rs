@@ -11,8 +11,8 @@ use crate::raft::Raft;
 use crate::replica::Replica;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_raft::LogStatus;
-use hamesh_raft::command::{Command, NodeId};
+use hamesh_state::LogStatus;
+use hamesh_state::command::{Command, NodeId};
 use std::time::Duration;
 
 const RESTART_DELAY: Duration = Duration::from_millis(300);

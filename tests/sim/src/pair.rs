@@ -7,8 +7,8 @@
 use hamesh_fencing::power::{
     AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage, takeover_epoch,
 };
-use hamesh_raft::command::{ClusterEpoch, NodeId};
-use hamesh_raft::membership::Membership;
+use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::membership::Membership;
 use std::time::Duration;
 
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];

@@ -3,7 +3,7 @@
 use crate::clocks::Time;
 use crate::event::Message;
 use PersistentFault::*;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 
 /// A fault of one node, or another reason for the VIP to leave it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

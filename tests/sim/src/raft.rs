@@ -5,9 +5,9 @@
 use crate::clocks::Time;
 use crate::log::{Disk, Entry, Payload, Snapshot, membership_of};
 use hamesh_fencing::grantor::LogProgress;
-use hamesh_raft::command::{Command, Leadership, NodeId, Outcome, SessionId};
-use hamesh_raft::membership::Membership;
-use hamesh_raft::state::State;
+use hamesh_state::command::{Command, Leadership, NodeId, Outcome, SessionId};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

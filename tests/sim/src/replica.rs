@@ -9,22 +9,21 @@ use crate::host::Host;
 use crate::log::{Payload, membership_of};
 use crate::raft::{Output, Raft, Rpc};
 use crate::version::Version;
-use hamesh::cluster::membership::departure::{Departure, DepartureStep};
-use hamesh::cluster::membership::planner::{
+use hamesh_config::RaftTiming;
+use hamesh_director::membership::departure::{Departure, DepartureStep};
+use hamesh_director::membership::planner::{
     self, ClusterSnapshot, Planner, REACHABLE_WINDOW, is_demoted,
 };
-use hamesh::config::RaftTiming;
-use hamesh::director;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor, LanReachability, LogProgress};
 use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message as LeaseMessage;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_raft::command::{Command, Leadership, NodeId, SessionId};
-use hamesh_raft::disk::DiskHealth;
-use hamesh_raft::followers::Followers;
-use hamesh_raft::membership::Membership;
-use hamesh_raft::{ClusterView, LogStatus};
+use hamesh_state::command::{Command, Leadership, NodeId, SessionId};
+use hamesh_state::disk::DiskHealth;
+use hamesh_state::followers::Followers;
+use hamesh_state::membership::Membership;
+use hamesh_state::{ClusterView, LogStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ pub struct Replica {
     pub raft: Raft,
     pub voter: Voter,
     /// Events that the caller must pass to the director.
-    pub director_events: Vec<director::Event>,
+    pub director_events: Vec<hamesh_director::Event>,
     /// The stored status, or `Demoted` once the process must restart.
     pub log_status: LogStatus,
     /// The `Rejoin` entries of demoted nodes that this leader has appended, but not yet applied.
@@ -309,7 +308,7 @@ impl Replica {
             | LeaseMessage::Ping(_)
             | LeaseMessage::Pong(_) => {
                 self.director_events
-                    .push(director::Event::Message(from, message));
+                    .push(hamesh_director::Event::Message(from, message));
             }
             LeaseMessage::Renew(_) | LeaseMessage::SessionQuery(_) => {
                 if let LeaseMessage::SessionQuery(query) = &message
@@ -459,7 +458,7 @@ impl Replica {
             .handle(now, voter::Event::Applied(applied, &state, &membership));
         self.run_grantor(env, now, grantor::Event::Applied(state.clone(), membership));
         self.director_events
-            .push(director::Event::Applied(applied, state, effective));
+            .push(hamesh_director::Event::Applied(applied, state, effective));
         self.confirm_demotions(env);
     }
 

@@ -1,10 +1,8 @@
 //! The parts of a node's configuration that schedules vary.
 
-use hamesh::config::{
-    ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget, VipMode,
-};
-use hamesh::vrrp::LegacyPeers;
-use hamesh_raft::command::{GroupDefinition, GroupName, NodeId, anycast_group};
+use hamesh_config::{ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget, VipMode};
+use hamesh_state::command::{GroupDefinition, GroupName, NodeId, anycast_group};
+use hamesh_vrrp::LegacyPeers;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

@@ -7,7 +7,7 @@
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::power::takeover_epoch;
 use hamesh_fencing::tie_breaker::{Beacon, Conditions, Mandate, Probe, Stage, TieBreaker};
-use hamesh_raft::command::{ClusterEpoch, LogOrigin, NodeId};
+use hamesh_state::command::{ClusterEpoch, LogOrigin, NodeId};
 use std::collections::VecDeque;
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Models a rolling upgrade between two builds at one format level (see [`hamesh_raft::codec`]).
+//! Models a rolling upgrade between two builds at one format level (see [`hamesh_state::codec`]).
 //!
 //! The older build differs in two ways. As leader it prefers other grantees, which must be harmless
 //! because each entry names its grantee. It also cannot decode one command, and drops any message
@@ -7,8 +7,8 @@
 use crate::event::Message;
 use crate::log::{Entry, Payload};
 use crate::raft::Rpc;
-use hamesh_raft::command::{Command, SessionId};
-use hamesh_raft::state::State;
+use hamesh_state::command::{Command, SessionId};
+use hamesh_state::state::State;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 

@@ -12,11 +12,11 @@ use crate::networks::Networks;
 use crate::node::Node;
 use crate::settings::Settings;
 use crate::version::Version;
-use hamesh_raft::command::{
+use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, GroupName, InvitationId, Leadership, NewMember, NodeId, Role,
 };
-use hamesh_raft::membership::Membership;
-use hamesh_raft::state::State;
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! A disk in memory whose flushes can be slow or fail.
 
 use super::*;
-use crate::disk::DiskSpace;
+use hamesh_state::disk::DiskSpace;
 use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
 use std::io;

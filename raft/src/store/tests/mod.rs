@@ -4,9 +4,9 @@ mod power_loss;
 pub(crate) use faulty_disk::FaultyDisk;
 
 use super::*;
-use crate::codec::{FIRST_LEVEL, LEVELS, LOG};
-use crate::command::{Command, Leadership, NodeId, SessionId};
-use crate::entry::EntryPayload;
+use hamesh_state::codec::{FIRST_LEVEL, LEVELS, LOG};
+use hamesh_state::command::{Command, Leadership, NodeId, SessionId};
+use hamesh_state::entry::EntryPayload;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;

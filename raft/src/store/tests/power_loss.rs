@@ -1,7 +1,7 @@
 //! Durability across power loss, which keeps an arbitrary subset of the unflushed sectors.
 
 use super::*;
-use crate::disk::DiskSpace;
+use hamesh_state::disk::DiskSpace;
 use redb::StorageBackend;
 use std::io;
 use std::sync::atomic::AtomicU64;

@@ -1,12 +1,12 @@
 //! Reduces hamesh's [`Config`] to its [`Effect`].
 
 use super::effect::{Effect, command, status_codes};
-use hamesh::config::{
+use hamesh_config::{
     Check, Config, InstanceConfig, InstanceNotify, NotifyTrigger, Probe, RealServerConfig,
     ServiceConfig, TrackTarget,
 };
-use hamesh::model::ipvs::{Forwarding, ServiceKey};
-use hamesh::vrrp::Auth;
+use hamesh_model::ipvs::{Forwarding, ServiceKey};
+use hamesh_vrrp::Auth;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;

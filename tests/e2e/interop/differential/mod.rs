@@ -10,7 +10,7 @@ mod oracle;
 
 use crate::harness::{TestCase, seed};
 use anyhow::{Context, Result, ensure};
-use hamesh::config::{self, Config};
+use hamesh_config::Config;
 use oracle::{Oracle, Run};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -153,7 +153,8 @@ impl Tally {
                 "[node]\nname = 'lb1'\nlisten = '198.19.0.1:7112'\nkeepalived_config = {file:?}\n"
             ),
         )?;
-        let Ok(config) = config::load(&node).inspect_err(|errors| report(&errors.to_string()))
+        let Ok(config) =
+            hamesh_config::load(&node).inspect_err(|errors| report(&errors.to_string()))
         else {
             return Ok(());
         };

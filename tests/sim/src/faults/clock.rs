@@ -7,7 +7,7 @@
 use super::network::isolate;
 use crate::event::{Event, ExecutorEvent};
 use crate::world::World;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 use std::ops::Range;
 use std::time::Duration;
 

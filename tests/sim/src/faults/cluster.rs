@@ -3,8 +3,8 @@
 use super::network::{cut, isolate};
 use crate::environment::{NORMAL_DELAY_RATE, links_between};
 use crate::world::{World, max_voters};
-use hamesh::cluster::membership::planner::REACHABLE_WINDOW;
-use hamesh_raft::command::{Command, NodeId};
+use hamesh_director::membership::planner::REACHABLE_WINDOW;
+use hamesh_state::command::{Command, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -5,13 +5,13 @@ use crate::event::{Message, Packet};
 use crate::lan;
 use crate::settings::{INSTANCES, LEGACY_PEER};
 use crate::world::World;
-use hamesh::director::VrrpPacket;
-use hamesh::vrrp::TTL;
-use hamesh::vrrp::advert::IpHeader;
+use hamesh_director::VrrpPacket;
 use hamesh_fencing::message::{Ack, Message as LeaseMessage, Renew};
-use hamesh_raft::command::NodeId;
-use hamesh_raft::membership::Membership;
-use hamesh_raft::state::Grant;
+use hamesh_state::command::NodeId;
+use hamesh_state::membership::Membership;
+use hamesh_state::state::Grant;
+use hamesh_vrrp::TTL;
+use hamesh_vrrp::advert::IpHeader;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Neither a member nor a legacy peer.

@@ -6,7 +6,7 @@ use crate::host::Call;
 use crate::kernel::Kernel;
 use crate::settings::INSTANCES;
 use crate::world::World;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 
 pub fn slow_disk(world: &mut World, victim: NodeId) {
     world.host(victim).faults.slow_disk_until = world.env.now + world.env.lease_percent(10..400);

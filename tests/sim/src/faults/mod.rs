@@ -18,7 +18,7 @@ use clock::*;
 use cluster::*;
 use forgery::*;
 use hamesh_fencing::grantor::LanReachability;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 use host::*;
 use network::*;
 use process::*;

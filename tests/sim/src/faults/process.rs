@@ -7,7 +7,7 @@ use crate::event::{Event, ExecutorEvent};
 use crate::host::Call;
 use crate::version::{Version, new_command};
 use crate::world::World;
-use hamesh_raft::command::NodeId;
+use hamesh_state::command::NodeId;
 use std::time::Duration;
 
 /// Half of the restarts are fast enough to resume the session.

@@ -2,8 +2,8 @@
 
 use crate::log::Disk;
 use crate::world::World;
-use hamesh_raft::command::{ClusterEpoch, Command, FencingToken, NodeId};
-use hamesh_raft::{LogFault, LogStatus};
+use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NodeId};
+use hamesh_state::{LogFault, LogStatus};
 use std::collections::BTreeSet;
 
 /// Takes a snapshot of the victim's disk, and reverts the machine to it later. The next start

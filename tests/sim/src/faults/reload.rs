@@ -3,8 +3,8 @@
 
 use crate::settings::Settings;
 use crate::world::World;
-use hamesh::config::VipMode;
-use hamesh_raft::command::NodeId;
+use hamesh_config::VipMode;
+use hamesh_state::command::NodeId;
 
 pub fn change_priority(world: &mut World, victim: NodeId) {
     world.env.count("reload: priority edited");

@@ -4,7 +4,7 @@ use crate::node::Node;
 use crate::settings::INSTANCES;
 use crate::world::World;
 use hamesh_fencing::clock::MAX_CLOSE_DELAY;
-use hamesh_raft::command::{GroupName, NodeId};
+use hamesh_state::command::{GroupName, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

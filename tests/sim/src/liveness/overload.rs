@@ -6,7 +6,7 @@ use crate::environment::{Environment, links_between};
 use crate::faults;
 use crate::world::World;
 use hamesh_fencing::holder::MAX_LENGTHENED_TTL;
-use hamesh_raft::command::Command;
+use hamesh_state::command::Command;
 use std::time::Duration;
 
 /// Each director may need this many takeovers before its lease outlasts the stall, and preempt once

@@ -7,9 +7,9 @@ use crate::event::ExecutorEvent;
 use crate::persistent_fault::PersistentFault::{self, *};
 use crate::persistent_fault::{HANDOVER_REASONS, LOG_FAULTS, NODE_FAULTS};
 use crate::world::World;
-use hamesh::vrrp::LegacyPeers;
 use hamesh_fencing::grantor::LanReachability;
-use hamesh_raft::command::{Command, GroupName, NodeId};
+use hamesh_state::command::{Command, GroupName, NodeId};
+use hamesh_vrrp::LegacyPeers;
 use std::time::Duration;
 
 /// Longer than any schedule.

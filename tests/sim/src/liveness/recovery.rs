@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::settings::INTERFACES;
 use crate::version::Version;
 use crate::world::World;
-use hamesh_raft::command::{Command, SessionId};
+use hamesh_state::command::{Command, SessionId};
 use std::time::Duration;
 
 /// The cluster must be stable this long after the last fault.

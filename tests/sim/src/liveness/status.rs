@@ -10,8 +10,8 @@ use crate::disk::DiskFault;
 use crate::node::Node;
 use crate::persistent_fault::PersistentFault::{RaftPortBlocked, RaftPortCannotSend};
 use crate::world::World;
-use hamesh_raft::command::NodeId;
-use hamesh_raft::disk::DiskSpace;
+use hamesh_state::command::NodeId;
+use hamesh_state::disk::DiskSpace;
 use std::time::Duration;
 
 /// The status must show every fault that began this long ago.

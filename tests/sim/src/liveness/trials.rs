@@ -9,7 +9,7 @@ use crate::kernel::Kernel;
 use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::persistent_fault::PersistentFault;
 use crate::world::World;
-use hamesh_raft::command::{Command, NodeId};
+use hamesh_state::command::{Command, NodeId};
 use std::time::Duration;
 
 /// A trial returns `None` if the cluster does not meet its preconditions.

@@ -7,18 +7,18 @@ use super::nodes::{Director, Entry, Failure, GROUP, LEASE, LONG_LEASE, Member, T
 use super::nodes::{gate_id, identity, instant, lease_timing, membership, start_voter, voter_id};
 use super::shared::{Shared, digest};
 use super::step::{CoveragePoint, Delivery, FaultBudget, Step};
-use hamesh::director::ActionSequence;
+use hamesh_director::ActionSequence;
 use hamesh_fencing::clock::{MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::{self, Action, Holder};
 use hamesh_fencing::message::{Ack, Message, Renew, SessionQuery};
 use hamesh_fencing::voter;
-use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::{
+use hamesh_state::address::MeshAddress;
+use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, InvitationId, Leadership, NewMember, NodeId,
     Role, SessionId,
 };
-use hamesh_raft::state::State;
+use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;

@@ -4,11 +4,11 @@ use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{self, Holder, Identity, LeaseTiming};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_raft::command::{
+use hamesh_state::command::{
     Command, Family, FencingToken, GateId, GroupDefinition, Leadership, NodeId, SessionId,
 };
-use hamesh_raft::membership::Membership;
-use hamesh_raft::state::{Candidate, State};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::{Candidate, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;

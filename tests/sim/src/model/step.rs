@@ -1,7 +1,7 @@
 //! The steps of a search, their limits, and the events that a search must cover.
 
 use super::nodes::{Failure, VOTERS};
-use hamesh_raft::command::FencingToken;
+use hamesh_state::command::FencingToken;
 use std::fmt;
 
 /// A transition of the model. A leading `usize` selects a voter, unless stated otherwise.

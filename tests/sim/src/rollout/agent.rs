@@ -8,14 +8,14 @@ use crate::cluster_file::ClusterFile;
 use crate::event::ExecutorEvent;
 use crate::executor::Executor;
 use crate::world::World;
-use hamesh::director::KnownRevision;
-use hamesh::model::digest::digest_of;
-use hamesh::rollout::{
-    Condition, Job, NodeReport, NodeState, Operation, Progress, Purpose, Reconciler, Reports, Task,
-    TrialTimer, Verdict,
-};
-use hamesh_raft::command::{Command, NodeId};
-use hamesh_raft::state::Revision;
+use hamesh_director::KnownRevision;
+use hamesh_director::rollout::message::NodeReport;
+use hamesh_director::rollout::progress::Progress;
+use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Reconciler, Task};
+use hamesh_director::rollout::trial::{Condition, Reports, TrialTimer, Verdict};
+use hamesh_model::digest::digest_of;
+use hamesh_state::command::{Command, NodeId};
+use hamesh_state::state::Revision;
 use std::time::Duration;
 
 /// The contents of a node's data directory.

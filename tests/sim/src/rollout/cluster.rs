@@ -3,10 +3,12 @@
 use super::agent::{Agent, Store};
 use crate::cluster_file::{Change, ClusterFile};
 use crate::world::World;
-use hamesh::model::digest::digest_of;
-use hamesh::rollout::{Purpose, Reports, RunningText};
-use hamesh_raft::command::{Command, NewRevision, NodeId, Trial};
-use hamesh_raft::state::{Revision, RevisionStatus};
+use hamesh_director::rollout::message::RunningText;
+use hamesh_director::rollout::reconciler::Purpose;
+use hamesh_director::rollout::trial::Reports;
+use hamesh_model::digest::digest_of;
+use hamesh_state::command::{Command, NewRevision, NodeId, Trial};
+use hamesh_state::state::{Revision, RevisionStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -6,8 +6,8 @@ use crate::faults;
 use crate::liveness::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
 use crate::settings::INSTANCES;
 use crate::world::World;
-use hamesh_raft::command::Trial;
-use hamesh_raft::state::RevisionStatus;
+use hamesh_state::command::Trial;
+use hamesh_state::state::RevisionStatus;
 use std::time::Duration;
 
 /// Shorter than the default, because a schedule lasts only seconds.

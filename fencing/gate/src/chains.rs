@@ -1,0 +1,691 @@
+//! The chains of the gate. `nft list ruleset` on a director shows the result.
+//!
+//! # Fencing
+//!
+//! A base chain sends each packet that involves a VIP to a chain that requires the lease:
+//!
+//! ```text
+//! base chain:  FIELD @vips jump FIELD
+//! FIELD:       FIELD != @held drop
+//!              jump lease            # returns while the lease is valid, and drops otherwise
+//! ```
+//!
+//! The `arp` and `inet` tables match on every interface, because Linux answers for an address on
+//! all of them. The `netdev` table covers packet sockets, which bypass the other two.
+//!
+//! # Address translation
+//!
+//! Without the lease, a host must not translate a VIP, but it must still route and bridge the
+//! holder's traffic. Only the packet's history distinguishes the two cases. A `ct` expression would
+//! reveal it, but would also turn on connection tracking for all traffic of a load balancer, and
+//! would miss IPVS and stateless NAT.
+//!
+//! The gate therefore tags the packet with its VIP before any translation, and compares afterwards:
+//!
+//! | Address | Tagged in | Compared at the end of | Result |
+//! |---|---|---|---|
+//! | Destination | `prerouting`, `output` | The same hook | Dropped if it changed |
+//! | Source | `forward`, `input` | `postrouting` | Needs the lease, unless it is unchanged |
+//!
+//! The tag is stored in `meta priority`, because firewalls, container networks and IPVS use every
+//! bit of `meta mark`. Packets of a leased VIP are not tagged.
+//!
+//! # Cost
+//!
+//! Rules that need an element of an empty set are left out (see `usage.rs`). This is only correct
+//! if such a rule could have no effect, so every counter, assignment and verdict must follow the
+//! rule's last set lookup.
+//!
+//! # Saved rulesets
+//!
+//! nft must be able to print every rule and parse the result. That explains the protocol matches
+//! that repeat those of the calling chain, and why raw payload is only matched in chains without a
+//! protocol match.
+
+use super::advertisements::RETENTION;
+use super::expression::*;
+use super::sets::{DESTINATION_TAG, Scope, Set};
+use super::table::{KernelFeatures, Table};
+use super::usage::Usage;
+use hamesh_state::command::Family;
+use netlink_packet_netfilter::nftables::{Expressions, MetaKey};
+
+/// Returns while the lease is valid, and drops otherwise.
+pub(super) const LEASE: &str = "lease";
+/// Accepts while the lease is valid, and returns otherwise. Only the `inet` table has it.
+pub(super) const ACCEPT_IF_LEASED: &str = "accept_if_leased";
+/// The base chain of the `netdev` table.
+pub(super) const EGRESS: &str = "egress";
+
+const RECORD_PLAIN: &str = "record_plain";
+const RECORD_AH: &str = "record_ah";
+const ADVERT_AH: &str = "advert_ah";
+const ND_TARGET: &str = "nd_target";
+const VERIFY_DESTINATION: &str = "verify_destination";
+const VERIFY_SOURCE: &str = "verify_source";
+const TAG_MESH: &str = "tag_mesh";
+const VERIFY_MESH: &str = "verify_mesh";
+
+/// Selects the kind of a tag. The remaining bits number the VIP.
+const TAG_KIND: u32 = 0xffff_0000;
+const SOURCE_TAG: u32 = 0x7113_0000;
+const MESH_TAG: u32 = 0x7114_0000;
+
+// Chain priorities. Bridge netfilter needs the very first, and connection tracking the very last.
+const FIRST: i32 = i32::MIN + 1;
+const LAST: i32 = i32::MAX - 1;
+const BEFORE_DNAT: i32 = -101;
+/// After the rules that set firewall marks, and before IPVS (`NF_IP_PRI_NAT_SRC - 2`).
+const BEFORE_IPVS: i32 = 97;
+/// The same position in the output hook, where IPVS has the priority `NF_IP_PRI_NAT_DST + 2`.
+const BEFORE_LOCAL_IPVS: i32 = -99;
+
+const UDP: u8 = 17;
+const AH: u8 = 51;
+const VRRP: u8 = 112;
+/// The length in bytes of VRRPv2's authentication header (RFC 2338 section 5.3.6.3).
+const AH_LENGTH: u32 = 24;
+// ICMPv6 types (RFC 4861 sections 4.3 and 4.4).
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+
+pub(super) type Rule = Vec<Expressions>;
+
+/// Concatenates matches and statements.
+macro_rules! rule {
+    ($($part:expr),+ $(,)?) => { [$($part),+].concat() };
+}
+
+pub(super) struct Chain {
+    pub(super) name: &'static str,
+    /// The hook number and priority of a base chain.
+    pub(super) hook: Option<(u32, i32)>,
+    pub(super) rules: Vec<Rule>,
+}
+
+fn regular(name: &'static str, rules: Vec<Rule>) -> Chain {
+    Chain {
+        name,
+        hook: None,
+        rules,
+    }
+}
+
+fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain {
+    Chain {
+        name,
+        hook: Some((hook, priority)),
+        rules,
+    }
+}
+
+/// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately.
+///
+/// The same chains exist for every `usage`. Only the rules in them differ.
+pub(super) fn chains(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Chain> {
+    let mut chains: Vec<_> = Field::all(table)
+        .iter()
+        .map(|field| field.fence_chain(table))
+        .collect();
+
+    match table {
+        Table::Arp => chains.extend(arp_base_chains()),
+        Table::Inet => {
+            chains.extend(announcement_chains());
+            chains.extend(translation_chains());
+            chains.extend(mesh_chains(features));
+            chains.extend([
+                record_chain(RECORD_PLAIN, 0),
+                record_chain(RECORD_AH, AH_LENGTH),
+            ]);
+            chains.extend(inet_base_chains(usage.guard_mode));
+        }
+        Table::Netdev => chains.extend(announcement_chains()),
+    }
+
+    let failing = usage.failing_lookups(table);
+    for chain in &mut chains {
+        let can_match = |rule: &Rule| !rule.iter().any(|expression| failing.contains(expression));
+        chain.rules.retain(can_match);
+    }
+
+    chains
+}
+
+/// A packet field that can name a VIP or a device with a virtual MAC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Field {
+    InputDevice,
+    OutputDevice,
+    ArpSender,
+    ArpTarget,
+    Source(Family),
+    Destination(Family),
+}
+
+impl Field {
+    fn all(table: Table) -> &'static [Self] {
+        use {Family::*, Field::*};
+        match table {
+            Table::Arp => &[OutputDevice, ArpSender, ArpTarget],
+            Table::Inet => &[
+                InputDevice,
+                OutputDevice,
+                Source(V4),
+                Source(V6),
+                Destination(V4),
+                Destination(V6),
+            ],
+            Table::Netdev => &[OutputDevice, ArpSender, Source(V4), Source(V6)],
+        }
+    }
+
+    fn chain_name(self) -> &'static str {
+        match self {
+            Self::InputDevice => "input_device",
+            Self::OutputDevice => "output_device",
+            Self::ArpSender => "arp_sender",
+            Self::ArpTarget => "arp_target",
+            Self::Source(family) => by_family(family, "source4", "source6"),
+            Self::Destination(family) => by_family(family, "destination4", "destination6"),
+        }
+    }
+
+    /// Loads the field. The rule ends here for packets of another protocol.
+    fn load(self, table: Table) -> Rule {
+        let is_arp = || {
+            if table == Table::Netdev {
+                has_ethertype(0x0806)
+            } else {
+                Rule::new()
+            }
+        };
+
+        match self {
+            Self::InputDevice => meta(MetaKey::Iifname),
+            Self::OutputDevice => meta(MetaKey::Oifname),
+            Self::ArpSender => rule![is_arp(), arp_sender()],
+            Self::ArpTarget => rule![is_arp(), arp_target()],
+            Self::Source(family) => rule![is_family(table, family), ip_source(family)],
+            Self::Destination(family) => rule![is_family(table, family), ip_destination(family)],
+        }
+    }
+
+    fn set(self, scope: Scope) -> Set {
+        match self {
+            Self::InputDevice | Self::OutputDevice => Set::Devices(scope),
+            Self::ArpSender | Self::ArpTarget => Set::Addresses(scope, Family::V4),
+            Self::Source(family) | Self::Destination(family) => Set::Addresses(scope, family),
+        }
+    }
+
+    fn is(self, table: Table, scope: Scope) -> Rule {
+        rule![self.load(table), is_in(self.set(scope).name())]
+    }
+
+    /// Requires the lease if the field is guarded.
+    fn fence(self, table: Table) -> Rule {
+        rule![self.is(table, Scope::Guarded), jump(self.chain_name())]
+    }
+
+    fn fence_chain(self, table: Table) -> Chain {
+        let mut rules = match self {
+            // keepalived receives the MASTER's advertisements on this device while it is BACKUP.
+            Self::InputDevice => [VRRP, AH]
+                .map(|protocol| rule![has_protocol(protocol), leave_chain()])
+                .into(),
+            Self::Destination(family) => vec![accept_for_localnode(family)],
+            Self::Source(family) => vec![rule![
+                self.load(table),
+                is_in(Set::Localnode(family).name()),
+                leave_chain()
+            ]],
+            Self::OutputDevice | Self::ArpSender | Self::ArpTarget => Vec::new(),
+        };
+
+        rules.push(rule![
+            self.load(table),
+            is_not_in(self.set(Scope::Held).name()),
+            drop_packet()
+        ]);
+        rules.push(jump(LEASE));
+
+        // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).
+        if self == Self::Destination(Family::V6) {
+            for kind in [SOLICITATION, ADVERTISEMENT] {
+                rules.push(rule![has_icmpv6_type(kind), leave_chain()]);
+            }
+        }
+        if let Self::Destination(family) = self {
+            rules.push(rule![
+                self.load(table),
+                is_in(Set::NoAccept(family).name()),
+                drop_packet()
+            ]);
+        }
+
+        regular(self.chain_name(), rules)
+    }
+}
+
+fn by_family<T>(family: Family, v4: T, v6: T) -> T {
+    match family {
+        Family::V4 => v4,
+        Family::V6 => v6,
+    }
+}
+
+fn is_family(table: Table, family: Family) -> Rule {
+    if table == Table::Netdev {
+        has_ethertype(by_family(family, 0x0800, 0x86dd))
+    } else {
+        // NFPROTO_IPV4 and NFPROTO_IPV6.
+        rule![meta(MetaKey::Nfproto), equal(&[by_family(family, 2, 10)])]
+    }
+}
+
+/// Accepts a packet that another director's IPVS has forwarded to this host as a real server.
+fn accept_for_localnode(family: Family) -> Rule {
+    rule![
+        Field::Destination(family).load(Table::Inet),
+        is_in(Set::Localnode(family).name()),
+        ethernet_source(),
+        is_in(Set::DirectorMacs.name()),
+        accept(),
+    ]
+}
+
+fn arp_base_chains() -> [Chain; 2] {
+    const INPUT: u32 = 0;
+    const OUTPUT: u32 = 1;
+    const REQUEST: [u8; 2] = [0, 1];
+
+    let table = Table::Arp;
+    // A request from a VIP is the holder's announcement, and must update this host's cache.
+    let from_client = rule![
+        arp_sender(),
+        is_not_in(Field::ArpSender.set(Scope::Guarded).name())
+    ];
+    let requests = rule![
+        arp_operation(),
+        equal(&REQUEST),
+        from_client,
+        Field::ArpTarget.fence(table)
+    ];
+    let output = vec![
+        Field::OutputDevice.fence(table),
+        Field::ArpSender.fence(table),
+    ];
+
+    [
+        base("input", INPUT, FIRST, vec![requests]),
+        base("output", OUTPUT, LAST, output),
+    ]
+}
+
+fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
+    use Family::{V4, V6};
+
+    const PREROUTING: u32 = 0;
+    const INPUT: u32 = 1;
+    const FORWARD: u32 = 2;
+    const OUTPUT: u32 = 3;
+    const POSTROUTING: u32 = 4;
+
+    let table = Table::Inet;
+    let tag_destination = |family| {
+        rule![
+            Field::Destination(family).is(table, Scope::Guarded),
+            jump(destination_tagger(family))
+        ]
+    };
+    let tag_source = |family| {
+        rule![
+            Field::Source(family).is(table, Scope::Guarded),
+            jump(source_tagger(family))
+        ]
+    };
+    let verify_destination = || rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)];
+
+    let prerouting = vec![
+        Field::InputDevice.fence(table),
+        tag_destination(V4),
+        tag_destination(V6),
+    ];
+    // A QoS rule in a mangle chain may have overwritten the tag.
+    let retag = vec![
+        verify_destination(),
+        tag_destination(V4),
+        tag_destination(V6),
+    ];
+    let prerouting_end = vec![verify_destination()];
+
+    let mut input = vec![
+        rule![
+            is_family(table, V6),
+            has_icmpv6_type(SOLICITATION),
+            jump(ND_TARGET)
+        ],
+        Field::Destination(V4).fence(table),
+        Field::Destination(V6).fence(table),
+    ];
+    input.extend(fence_services());
+    // IPVS forwards from this hook.
+    input.extend([tag_source(V4), tag_source(V6)]);
+
+    let forward = vec![tag_source(V4), tag_source(V6)];
+
+    let output = vec![
+        // A packet that is already tagged has been redirected by IPVS. With a running daemon that
+        // is a synchronized connection of the holder. Otherwise it may be a stale service.
+        rule![has_tag(DESTINATION_TAG), jump(LEASE)],
+        rule![has_tag(DESTINATION_TAG), set_tag(0), accept()],
+        tag_destination(V4),
+        tag_destination(V6),
+        rule![is_from_mesh(V4), jump(TAG_MESH)],
+        rule![is_from_mesh(V6), jump(TAG_MESH)],
+    ];
+
+    let mut output_end = Vec::new();
+    if guard_mode {
+        output_end.extend(record_adverts());
+    }
+    output_end.push(verify_destination());
+    output_end.extend(fence_announcements(table));
+
+    let postrouting = vec![
+        Field::OutputDevice.fence(table),
+        rule![has_tag(SOURCE_TAG), jump(VERIFY_SOURCE)],
+        rule![has_tag(MESH_TAG), jump(VERIFY_MESH)],
+        Field::Source(V4).fence(table),
+        Field::Source(V6).fence(table),
+    ];
+
+    [
+        base("prerouting", PREROUTING, FIRST, prerouting),
+        base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
+        base("prerouting_end", PREROUTING, LAST, prerouting_end),
+        base("input", INPUT, BEFORE_IPVS, input),
+        base("forward", FORWARD, FIRST, forward),
+        base("output", OUTPUT, FIRST, output),
+        base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
+        base("output_end", OUTPUT, LAST, output_end),
+        base("postrouting", POSTROUTING, LAST, postrouting),
+    ]
+}
+
+/// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a
+/// firewall mark, which accept any destination, and those that belong to no VIP group. Other
+/// traffic to their addresses passes.
+fn fence_services() -> Vec<Rule> {
+    let mut rules = vec![rule![
+        meta(MetaKey::Mark),
+        is_in(Set::ServiceMarks.name()),
+        jump(LEASE)
+    ]];
+
+    for family in Family::ALL {
+        let key = || {
+            rule![
+                Field::Destination(family).load(Table::Inet),
+                append_meta(family, MetaKey::L4Proto)
+            ]
+        };
+        rules.push(rule![
+            key(),
+            append_destination_port(family),
+            is_in(Set::Services(family).name()),
+            jump(LEASE)
+        ]);
+        rules.push(rule![
+            key(),
+            is_in(Set::WildcardServices(family).name()),
+            jump(LEASE)
+        ]);
+    }
+
+    rules
+}
+
+/// The chain [`EGRESS`].
+pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
+    const HOOK: u32 = 1;
+
+    let table = Table::Netdev;
+    // The comparison is always true, but loading the key fails for a packet that lacks it.
+    let has = |key| rule![meta(key), at_least(&[0; 4])];
+
+    let mut rules = Vec::new();
+    if features.route_match {
+        // A packet with a route has passed the inet table.
+        rules.push(rule![has(MetaKey::Rtclassid), leave_chain()]);
+    }
+    rules.push(Field::OutputDevice.fence(table));
+
+    // Frames of guests and of other namespaces have no local socket.
+    let senders = [
+        Field::ArpSender,
+        Field::Source(Family::V4),
+        Field::Source(Family::V6),
+    ];
+    let local = senders
+        .map(|field| field.fence(table))
+        .into_iter()
+        .chain(fence_announcements(table));
+    rules.extend(local.map(|fence| rule![has(MetaKey::SocketUserId), fence]));
+
+    base(EGRESS, HOOK, LAST, rules)
+}
+
+fn destination_tagger(family: Family) -> &'static str {
+    by_family(family, "tag_destination4", "tag_destination6")
+}
+
+fn source_tagger(family: Family) -> &'static str {
+    by_family(family, "tag_source4", "tag_source6")
+}
+
+fn has_tag(kind: u32) -> Rule {
+    rule![
+        meta(MetaKey::Priority),
+        and_xor(TAG_KIND, 0),
+        equal(&kind.to_ne_bytes())
+    ]
+}
+
+fn set_tag(tag: u32) -> Rule {
+    rule![constant(&tag.to_ne_bytes()), store_meta(MetaKey::Priority)]
+}
+
+fn translation_chains() -> Vec<Chain> {
+    let table = Table::Inet;
+    // The sets only hold destination tags. This converts between the two kinds.
+    let toggle_kind = || {
+        rule![
+            meta(MetaKey::Priority),
+            and_xor(u32::MAX, DESTINATION_TAG ^ SOURCE_TAG),
+            store_meta(MetaKey::Priority)
+        ]
+    };
+
+    let mut chains = Vec::new();
+    let mut verify_destination = Vec::new();
+    let mut verify_source = vec![toggle_kind()];
+    for family in Family::ALL {
+        let destination = Field::Destination(family);
+        let source = Field::Source(family);
+        let skip_leased =
+            |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
+        let tag = |field: Field| {
+            rule![
+                field.load(table),
+                map(Set::TagMap(family).name()),
+                store_meta(MetaKey::Priority)
+            ]
+        };
+        let is_unchanged = |field: Field| {
+            rule![
+                field.load(table),
+                append_meta(family, MetaKey::Priority),
+                is_in(Set::Tags(family).name())
+            ]
+        };
+
+        let rules = vec![
+            skip_leased(destination),
+            accept_for_localnode(family),
+            tag(destination),
+        ];
+        chains.push(regular(destination_tagger(family), rules));
+
+        let rules = vec![skip_leased(source), rule![tag(source), toggle_kind()]];
+        chains.push(regular(source_tagger(family), rules));
+
+        verify_destination.push(rule![is_unchanged(destination), set_tag(0), leave_chain()]);
+        verify_source.push(rule![is_unchanged(source), set_tag(0), accept()]);
+    }
+
+    verify_destination.push(drop_packet());
+    verify_source.push(set_tag(0));
+    chains.extend([
+        regular(VERIFY_DESTINATION, verify_destination),
+        regular(VERIFY_SOURCE, verify_source),
+    ]);
+
+    chains
+}
+
+fn is_from_mesh(family: Family) -> Rule {
+    let endpoint = rule![ip_source(family), append_source_port(family)];
+    rule![
+        is_family(Table::Inet, family),
+        has_protocol(UDP),
+        endpoint,
+        is_in(Set::Mesh(family).name())
+    ]
+}
+
+/// Keeps source NAT to a VIP from putting the mesh behind the gate.
+///
+/// The first translated packet is dropped, which discards its NAT mapping. All later ones bypass
+/// connection tracking. They do not bypass it from the start, because a stateful output firewall
+/// may reject untracked packets.
+fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
+    if !features.notrack {
+        return [
+            regular(TAG_MESH, Vec::new()),
+            regular(VERIFY_MESH, Vec::new()),
+        ];
+    }
+
+    let key = || meta(MetaKey::L4Proto);
+    let flag = Set::MeshUntracked.name();
+    let tag = vec![
+        rule![key(), is_in(flag), notrack(), leave_chain()],
+        set_tag(MESH_TAG),
+    ];
+
+    let mut verify = vec![set_tag(0)];
+    for family in Family::ALL {
+        let translated = Field::Source(family).is(Table::Inet, Scope::Guarded);
+        verify.push(rule![translated, key(), update(flag, None), drop_packet()]);
+    }
+
+    [regular(TAG_MESH, tag), regular(VERIFY_MESH, verify)]
+}
+
+fn advert_chain(family: Family) -> &'static str {
+    by_family(family, "advert4", "advert6")
+}
+
+/// Fences the packets that claim a VIP in their payload, whatever their source address.
+fn fence_announcements(table: Table) -> Vec<Rule> {
+    use Family::{V4, V6};
+    vec![
+        rule![
+            is_family(table, V4),
+            has_protocol(VRRP),
+            jump(advert_chain(V4))
+        ],
+        rule![is_family(table, V4), has_protocol(AH), jump(ADVERT_AH)],
+        rule![
+            is_family(table, V6),
+            has_protocol(VRRP),
+            jump(advert_chain(V6))
+        ],
+        rule![
+            is_family(table, V6),
+            has_icmpv6_type(ADVERTISEMENT),
+            jump(ND_TARGET)
+        ],
+    ]
+}
+
+fn announcement_chains() -> [Chain; 4] {
+    /// The header's length field counts 32-bit words, less two.
+    const AH_WORDS: u8 = 4;
+
+    let other_ah = [(0, VRRP), (1, AH_WORDS)]
+        .map(|(offset, value)| rule![transport(offset, 1), not_equal(&[value]), leave_chain()]);
+    let ah_rules = [other_ah.into(), fence_advert(AH_LENGTH, Family::V4)].concat();
+
+    [
+        regular(advert_chain(Family::V4), fence_advert(0, Family::V4)),
+        regular(advert_chain(Family::V6), fence_advert(0, Family::V6)),
+        regular(ADVERT_AH, ah_rules),
+        regular(ND_TARGET, fence_payload(&transport(8, 16), Set::NdTargets)),
+    ]
+}
+
+/// Fences an advertisement that starts `offset` bytes after the IP header. Priority 0 passes: it
+/// releases the VIP.
+fn fence_advert(offset: u32, family: Family) -> Vec<Rule> {
+    let vrid = transport(offset + 1, 1);
+    let priority = transport(offset + 2, 1);
+
+    let mut rules = vec![rule![priority, equal(&[0]), leave_chain()]];
+    rules.extend(fence_payload(&vrid, |scope| Set::Vrids(scope, family)));
+    rules
+}
+
+/// Requires the lease if `key` is guarded. Every rule loads the key, so a fragment without it
+/// passes.
+fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
+    let guarded = set(Scope::Guarded).name();
+    let held = set(Scope::Held).name();
+
+    vec![
+        rule![key.clone(), is_not_in(guarded), leave_chain()],
+        rule![key.clone(), is_not_in(held), drop_packet()],
+        rule![key.clone(), is_in(held), jump(LEASE)],
+    ]
+}
+
+/// Records keepalived's advertisements in guard mode, before they are fenced.
+fn record_adverts() -> [Rule; 2] {
+    [
+        rule![has_protocol(VRRP), jump(RECORD_PLAIN)],
+        rule![
+            has_protocol(AH),
+            transport(0, 1),
+            equal(&[VRRP]),
+            jump(RECORD_AH)
+        ],
+    ]
+}
+
+fn record_chain(name: &'static str, offset: u32) -> Chain {
+    let record = |family| {
+        let key = rule![
+            meta(MetaKey::Oifname),
+            append_transport_to_name(offset + 1, 2)
+        ];
+        rule![
+            is_family(Table::Inet, family),
+            key,
+            update(Set::Adverts(family).name(), Some(RETENTION))
+        ]
+    };
+
+    regular(name, Family::ALL.map(record).into())
+}

@@ -1,0 +1,51 @@
+//! The host-specific settings of the gate.
+
+use hamesh_state::command::GroupDefinition;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+/// The settings that the gate needs besides the VIP groups. The named interfaces need not exist
+/// yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GateConfig {
+    /// The interfaces that send advertisements. Frames from packet sockets are fenced on them.
+    pub vrrp_interfaces: Vec<String>,
+    /// The virtual MAC device of each instance that has one. The whole device is fenced with its
+    /// instance.
+    pub virtual_macs: Vec<(GroupDefinition, String)>,
+    /// keepalived runs VRRP on this host. The gate then records its advertisements. keepalived also
+    /// creates the virtual MAC devices, so packet sockets are only fenced on the parent interfaces.
+    pub guard_mode: bool,
+    /// The local UDP endpoints of the mesh, which are exempted from source NAT to a VIP.
+    pub mesh_endpoints: Vec<SocketAddr>,
+    /// The firewall marks of IPVS services. Marked packets are only delivered while the gate is
+    /// armed.
+    pub service_marks: BTreeSet<u32>,
+    /// The IP protocol number, address and port of each IPVS service that belongs to no VIP group.
+    /// Its packets are only delivered while the gate is armed. Port 0 stands for all ports.
+    pub service_endpoints: BTreeSet<(u8, SocketAddr)>,
+    /// The anycast addresses that are served even without a lease. The gate ignores them, whether
+    /// or not they are held.
+    pub exempt_addresses: BTreeSet<IpAddr>,
+}
+
+impl GateConfig {
+    /// Whether `group` has addresses, and the gate ignores all of them.
+    pub(super) fn is_exempt(&self, group: &GroupDefinition) -> bool {
+        !group.addresses.is_empty()
+            && group
+                .addresses
+                .iter()
+                .all(|address| self.exempt_addresses.contains(address))
+    }
+
+    /// The interfaces of the egress chain, without duplicates, which the kernel rejects.
+    pub(super) fn egress_interfaces(&self) -> Vec<String> {
+        let mut names: BTreeSet<_> = self.vrrp_interfaces.iter().collect();
+        if !self.guard_mode {
+            names.extend(self.virtual_macs.iter().map(|(_, device)| device));
+        }
+
+        names.into_iter().cloned().collect()
+    }
+}

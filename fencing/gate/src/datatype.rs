@@ -1,0 +1,142 @@
+//! Describes set keys to nft. The kernel only uses their length, but nft needs the rest to print a
+//! ruleset that it can parse again. The numbers are those of libnftnl's `udata.h` and nft's
+//! `datatype.h` and `expression.h`.
+
+use hamesh_state::command::Family;
+
+/// The type of a set key, or of one part of a concatenated key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Datatype {
+    Address(Family),
+    Mac,
+    Protocol,
+    Port,
+    Mark,
+    Priority,
+    InterfaceName,
+    /// Raw bytes of the transport header.
+    Raw {
+        offset: u32,
+        length: u32,
+    },
+}
+
+impl Datatype {
+    pub(super) fn id(self) -> u32 {
+        match self {
+            Self::Raw { .. } => 4,
+            Self::Address(Family::V4) => 7,
+            Self::Address(Family::V6) => 8,
+            Self::Mac => 9,
+            Self::Protocol => 12,
+            Self::Port => 13,
+            Self::Mark => 19,
+            Self::Priority => 23,
+            Self::InterfaceName => 41,
+        }
+    }
+
+    /// In bytes.
+    pub(super) fn length(self) -> u32 {
+        match self {
+            Self::Protocol => 1,
+            Self::Port => 2,
+            Self::Address(Family::V4) | Self::Mark | Self::Priority => 4,
+            Self::Mac => 6,
+            Self::Address(Family::V6) | Self::InterfaceName => 16,
+            Self::Raw { length, .. } => length,
+        }
+    }
+
+    fn byte_order(self) -> u32 {
+        const HOST: u32 = 1;
+        const NETWORK: u32 = 2;
+
+        if matches!(self, Self::Mark | Self::Priority | Self::InterfaceName) {
+            HOST
+        } else {
+            NETWORK
+        }
+    }
+}
+
+/// The type id and the length in bytes of a key. Each part of a concatenation is padded to four
+/// bytes.
+pub(super) fn key_layout(key: &[Datatype]) -> (u32, u32) {
+    const TYPE_BITS: u32 = 6;
+
+    if let [only] = key {
+        return (only.id(), only.length());
+    }
+
+    let mut id = 0;
+    let mut length = 0;
+    for part in key {
+        id = id << TYPE_BITS | part.id();
+        length += part.length().next_multiple_of(4);
+    }
+
+    (id, length)
+}
+
+/// The user data of a set, or of a map with a `value`.
+pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8> {
+    const KEY_BYTE_ORDER: u8 = 0;
+    const VALUE_BYTE_ORDER: u8 = 1;
+    const KEY_TYPEOF: u8 = 3;
+
+    let mut data = Vec::new();
+    if let [only] = key {
+        data.extend(number(KEY_BYTE_ORDER, only.byte_order()));
+    }
+    if let Some(value) = value {
+        data.extend(number(VALUE_BYTE_ORDER, value.byte_order()));
+    }
+    if let Some(expression) = type_expression(key) {
+        data.extend(record(KEY_TYPEOF, &expression));
+    }
+
+    data
+}
+
+/// Raw bytes have no type name. nft declares such a key by an example expression, as in
+/// `typeof @th,8,8`.
+fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
+    const EXPR_PAYLOAD: u32 = 7;
+    const EXPR_META: u32 = 9;
+    const EXPR_CONCAT: u32 = 13;
+    const NFT_META_OIFNAME: u32 = 7;
+    const PROTO_BASE_TRANSPORT_HDR: u32 = 3;
+
+    let expression =
+        |kind, fields: &[Vec<u8>]| [number(0, kind), record(1, &fields.concat())].concat();
+
+    match *key {
+        [Datatype::Raw { offset, length }] => {
+            // No protocol, no named field, then the base, offset and length in bits.
+            let values = [0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8];
+            let fields: Vec<_> = (0..)
+                .zip(values)
+                .map(|(kind, value)| number(kind, value))
+                .collect();
+            Some(expression(EXPR_PAYLOAD, &fields))
+        }
+        [Datatype::InterfaceName, raw] => {
+            let name = expression(EXPR_META, &[number(0, NFT_META_OIFNAME)]);
+            let bytes = type_expression(&[raw])?;
+            let parts = [record(0, &name), record(1, &bytes)];
+            Some(expression(EXPR_CONCAT, &parts))
+        }
+        _ => None,
+    }
+}
+
+fn number(kind: u8, value: u32) -> Vec<u8> {
+    record(kind, &value.to_ne_bytes())
+}
+
+/// One type-length-value record of user data. `value` has at most 255 bytes.
+pub(super) fn record(kind: u8, value: &[u8]) -> Vec<u8> {
+    let length = u8::try_from(value.len()).unwrap_or(u8::MAX);
+    [&[kind, length], value].concat()
+}

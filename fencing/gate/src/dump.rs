@@ -1,0 +1,332 @@
+//! Reads the gate's current state from the kernel.
+
+use super::chains::{ACCEPT_IF_LEASED, EGRESS, LEASE};
+use super::config::GateConfig;
+use super::expression::drop_packet;
+use super::netlink::{self, NFNL_SUBSYS_NFTABLES, NftSocket, Request};
+use super::requests;
+use super::sets::{self, Elements, Resources, Scope, Set, device_name};
+use super::table::{KernelFeatures, TABLE_NAME, Table};
+use hamesh_state::command::{Family, GateId};
+use netlink_packet_core::{DecodeError, NetlinkBuffer, Nla, NlasIterator, Parseable};
+use netlink_packet_netfilter::NetfilterProtoFamily;
+use netlink_packet_netfilter::nftables::*;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+/// An existing table of the gate.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TableInfo {
+    /// `None` if the table has another layout or is a restored copy.
+    pub(super) id: Option<GateId>,
+    pub(super) persistent: bool,
+    /// The netlink port of the socket that owns the table.
+    pub(super) owner: Option<u32>,
+}
+
+pub(super) fn table_info(socket: &mut NftSocket, table: Table) -> io::Result<Option<TableInfo>> {
+    let query = NfTablesMessage::GetTable(TableMessage {
+        attributes: Vec::new(),
+    });
+
+    for reply in socket.dump(table.family(), &query)? {
+        let NfTablesMessage::NewTable(TableMessage { attributes }) = reply else {
+            continue;
+        };
+        if !attributes.contains(&TableAttribute::Name(TABLE_NAME.into())) {
+            continue;
+        }
+
+        return Ok(Some(parse_table(attributes)));
+    }
+
+    Ok(None)
+}
+
+fn parse_table(attributes: Vec<TableAttribute>) -> TableInfo {
+    let mut info = TableInfo {
+        id: None,
+        persistent: false,
+        owner: None,
+    };
+    for attribute in attributes {
+        if let TableAttribute::UserData(bytes) = &attribute {
+            info.id = requests::gate_id(bytes);
+        } else if let TableAttribute::Flags(flags) = attribute {
+            info.persistent = flags.contains(TableFlags::Persisent);
+        } else if let TableAttribute::Owner(port) = attribute {
+            info.owner = Some(port);
+        }
+    }
+
+    info
+}
+
+/// The requests that delete all existing tables of the gate.
+pub(super) fn table_deletions(socket: &mut NftSocket) -> io::Result<Vec<Request>> {
+    let mut requests = Vec::new();
+    for table in Table::ALL {
+        if table_info(socket, table)?.is_some() {
+            requests.push(requests::delete_table(table));
+        }
+    }
+
+    Ok(requests)
+}
+
+/// The request that deletes the egress chain, if it exists. The kernel may have removed it with its
+/// last interface.
+pub(super) fn egress_deletion(socket: &mut NftSocket) -> io::Result<Vec<Request>> {
+    let query = NfTablesMessage::GetChain(ChainMessage {
+        attributes: Vec::new(),
+    });
+    let expected = [
+        ChainAttribute::Table(TABLE_NAME.into()),
+        ChainAttribute::Name(EGRESS.into()),
+    ];
+    let is_egress = |reply: &NfTablesMessage| {
+        let NfTablesMessage::NewChain(chain) = reply else {
+            return false;
+        };
+        expected
+            .iter()
+            .all(|attribute| chain.attributes.contains(attribute))
+    };
+
+    let chains = socket.dump(Table::Netdev.family(), &query)?;
+    if !chains.iter().any(is_egress) {
+        return Ok(Vec::new());
+    }
+
+    Ok(vec![requests::delete_chain(Table::Netdev, EGRESS)])
+}
+
+/// The configured interfaces that this kernel can attach the egress chain to.
+pub(super) fn egress_interfaces(
+    socket: &NftSocket,
+    config: &GateConfig,
+    features: KernelFeatures,
+) -> Vec<String> {
+    let mut names = config.egress_interfaces();
+    names.retain(|name| features.missing_interfaces || socket.has_interface(name));
+    names
+}
+
+/// Whether the `lease` chain has the rules of an armed or a disarmed gate. An empty chain would
+/// never close.
+pub(super) fn is_lease_chain_intact(socket: &mut NftSocket, table: Table) -> io::Result<bool> {
+    let rules = rules(socket, table, Some(LEASE))?;
+    let drop_all = RuleAttribute::Expressions(drop_packet().into_iter().map(Into::into).collect());
+    let ends_with_drop = rules
+        .last()
+        .is_some_and(|rule| rule.attributes.contains(&drop_all));
+
+    Ok(rules.len() <= 2 && ends_with_drop)
+}
+
+fn rules(
+    socket: &mut NftSocket,
+    table: Table,
+    chain: Option<&str>,
+) -> io::Result<Vec<RuleMessage>> {
+    let mut attributes = vec![RuleAttribute::Table(TABLE_NAME.into())];
+    if let Some(chain) = chain {
+        attributes.push(RuleAttribute::Chain(chain.into()));
+    }
+    let query = NfTablesMessage::GetRule(RuleMessage { attributes });
+
+    let mut rules = Vec::new();
+    for reply in socket.dump(table.family(), &query)? {
+        if let NfTablesMessage::NewRule(rule) = reply {
+            rules.push(rule);
+        }
+    }
+
+    Ok(rules)
+}
+
+/// Whether the tables contain `elements`, and `expected_rules` rules when counted as if the gate
+/// were disarmed.
+pub(super) fn is_intact(
+    socket: &mut NftSocket,
+    expected_rules: usize,
+    elements: &Elements,
+) -> io::Result<bool> {
+    let lease_chains = [LEASE, ACCEPT_IF_LEASED].map(|chain| RuleAttribute::Chain(chain.into()));
+    let is_lease_rule = |rule: &RuleMessage| {
+        lease_chains
+            .iter()
+            .any(|chain| rule.attributes.contains(chain))
+    };
+
+    let mut rule_count = 0;
+    for table in Table::ALL {
+        let has_id = table_info(socket, table)?.is_some_and(|info| info.id.is_some());
+        if !has_id || !is_lease_chain_intact(socket, table)? {
+            return Ok(false);
+        }
+
+        // The lease chains of a disarmed gate have one rule per table.
+        let rules = rules(socket, table, None)?;
+        rule_count += 1 + rules.iter().filter(|rule| !is_lease_rule(rule)).count();
+    }
+    if rule_count != expected_rules {
+        return Ok(false);
+    }
+
+    // The sets exist, because the kernel does not delete a set that a rule refers to.
+    for expected in sets::in_tables(elements) {
+        if members(socket, expected.table, expected.set)? != *expected.members {
+            return Ok(false);
+        }
+    }
+
+    Ok(true)
+}
+
+/// The guarded or the held resources.
+pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Resources> {
+    let mut resources = Resources::default();
+    for family in Family::ALL {
+        let vrids = members(socket, Table::Inet, Set::Vrids(scope, family))?;
+        resources
+            .vrids
+            .extend(vrids.iter().filter_map(|key| Some((family, *key.first()?))));
+
+        let address = |key: &Vec<u8>| match family {
+            Family::V4 => <[u8; 4]>::try_from(&key[..]).ok().map(IpAddr::from),
+            Family::V6 => <[u8; 16]>::try_from(&key[..]).ok().map(IpAddr::from),
+        };
+        let keys = members(socket, Table::Inet, Set::Addresses(scope, family))?;
+        resources.addresses.extend(keys.iter().filter_map(address));
+    }
+
+    let devices = members(socket, Table::Inet, Set::Devices(scope))?;
+    resources.devices = devices.iter().filter_map(|key| device_name(key)).collect();
+
+    Ok(resources)
+}
+
+/// The contents of the [`sets::option_sets`].
+pub(super) fn options(socket: &mut NftSocket) -> io::Result<Elements> {
+    sets::option_sets()
+        .map(|set| Ok((set, members(socket, Table::Inet, set)?)))
+        .collect()
+}
+
+/// The contents of a set, encoded as in [`Elements`].
+fn members(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<BTreeSet<Vec<u8>>> {
+    use {DataAttribute::Value, SetElementAttribute::*};
+    let bytes = |attribute| {
+        if let Key(Value(bytes)) | Data(Value(bytes)) = attribute {
+            bytes
+        } else {
+            Vec::new()
+        }
+    };
+
+    let members = elements(socket, table, set)?
+        .into_iter()
+        .map(|element| element.into_iter().flat_map(bytes).collect());
+    Ok(members.collect())
+}
+
+/// The attributes of each element of a set.
+pub(super) fn elements(
+    socket: &mut NftSocket,
+    table: Table,
+    set: Set,
+) -> io::Result<Vec<Vec<SetElementAttribute>>> {
+    let attributes = vec![
+        SetElementList::Table(TABLE_NAME.into()),
+        SetElementList::Set(set.name().into()),
+    ];
+    let query = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
+
+    let per_message = socket.dump_with(table.family(), &query, parse_elements)?;
+    Ok(per_message.concat())
+}
+
+/// The names of all flowtables in this network namespace. The flows in a flowtable bypass the gate.
+///
+/// # Errors
+/// The ruleset cannot be read.
+pub fn flowtables() -> io::Result<Vec<String>> {
+    let Some(mut socket) = NftSocket::open_if_supported()? else {
+        return Ok(Vec::new());
+    };
+
+    let query = NfTablesMessage::GetFlowTable(Vec::new());
+    let messages = socket.dump(NetfilterProtoFamily::Unspec, &query)?;
+    Ok(messages.into_iter().filter_map(flowtable_name).collect())
+}
+
+fn flowtable_name(message: NfTablesMessage) -> Option<String> {
+    const NFTA_FLOWTABLE_NAME: u16 = 2;
+
+    let NfTablesMessage::NewFlowTable(attributes) = message else {
+        return None;
+    };
+    let attribute = attributes
+        .iter()
+        .find(|attribute| attribute.kind() == NFTA_FLOWTABLE_NAME)?;
+
+    let mut bytes = vec![0; attribute.value_len()];
+    attribute.emit_value(&mut bytes);
+
+    let name = String::from_utf8_lossy(&bytes);
+    Some(name.trim_end_matches('\0').to_owned())
+}
+
+/// Whether source NAT to a VIP has matched a mesh packet, so that the gate exempts the mesh from
+/// connection tracking.
+///
+/// # Errors
+/// The ruleset cannot be read.
+pub fn is_mesh_untracked() -> io::Result<bool> {
+    let Some(mut socket) = NftSocket::open_if_supported()? else {
+        return Ok(false);
+    };
+
+    match elements(&mut socket, Table::Inet, Set::MeshUntracked) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        elements => Ok(!elements?.is_empty()),
+    }
+}
+
+/// Parses the set elements in one message. The parser of netlink-packet-netfilter 0.4.0 takes
+/// quadratic time (seconds for 4,000 VIPs), because it formats the whole list as error context for
+/// each element.
+fn parse_elements(message: &[u8]) -> Option<io::Result<Vec<Vec<SetElementAttribute>>>> {
+    const NFT_MSG_NEWSETELEM: u16 = NFNL_SUBSYS_NFTABLES << 8 | 12;
+
+    match NetlinkBuffer::new_checked(message) {
+        Ok(message) if message.message_type() == NFT_MSG_NEWSETELEM => {
+            Some(parse_element_list(message.payload()).map_err(io::Error::other))
+        }
+        Ok(_) | Err(_) => netlink::parse_message(message).map(|result| result.map(|_| Vec::new())),
+    }
+}
+
+fn parse_element_list(payload: &[u8]) -> Result<Vec<Vec<SetElementAttribute>>, DecodeError> {
+    const NFGENMSG_LENGTH: usize = 4;
+    const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+
+    let attributes = payload.get(NFGENMSG_LENGTH..).unwrap_or_default();
+    let mut elements = Vec::new();
+    for attribute in NlasIterator::new(attributes) {
+        let attribute = attribute?;
+        if attribute.kind() != NFTA_SET_ELEM_LIST_ELEMENTS {
+            continue;
+        }
+
+        for element in NlasIterator::new(attribute.value()) {
+            if let ListAttribute::Element(element) = ListAttribute::parse(&element?)? {
+                elements.push(element);
+            }
+        }
+    }
+
+    Ok(elements)
+}

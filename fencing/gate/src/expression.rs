@@ -1,0 +1,292 @@
+//! The nf_tables expressions that the gate uses. Each function returns a part of a rule, and works
+//! on register 1.
+
+use hamesh_state::command::Family;
+use netlink_packet_core::DefaultNla;
+use netlink_packet_netfilter::nftables::*;
+use std::time::Duration;
+
+type Part = Vec<Expressions>;
+
+// `enum nft_payload_bases`.
+const LINK_HEADER: u32 = 0;
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+
+fn payload(register: Register, base: u32, offset: u32, length: u32) -> Part {
+    vec![Expressions::Payload(vec![
+        Payload::DestinationRegister(register),
+        Payload::Base(base),
+        Payload::Offset(offset),
+        Payload::Len(length),
+    ])]
+}
+
+fn network(offset: u32, length: u32) -> Part {
+    payload(Register::Reg1, NETWORK_HEADER, offset, length)
+}
+
+/// Loads bytes that follow the IP header and its extension headers.
+pub(super) fn transport(offset: u32, length: u32) -> Part {
+    payload(Register::Reg1, TRANSPORT_HEADER, offset, length)
+}
+
+/// Loads the source MAC of a packet that arrived over Ethernet.
+pub(super) fn ethernet_source() -> Part {
+    const ARPHRD_ETHER: u16 = 1;
+    [
+        meta(MetaKey::Iftype),
+        equal(&ARPHRD_ETHER.to_ne_bytes()),
+        payload(Register::Reg1, LINK_HEADER, 6, 6),
+    ]
+    .concat()
+}
+
+pub(super) fn arp_operation() -> Part {
+    network(6, 2)
+}
+
+pub(super) fn arp_sender() -> Part {
+    network(14, 4)
+}
+
+pub(super) fn arp_target() -> Part {
+    network(24, 4)
+}
+
+pub(super) fn ip_source(family: Family) -> Part {
+    match family {
+        Family::V4 => network(12, 4),
+        Family::V6 => network(8, 16),
+    }
+}
+
+pub(super) fn ip_destination(family: Family) -> Part {
+    match family {
+        Family::V4 => network(16, 4),
+        Family::V6 => network(24, 16),
+    }
+}
+
+pub(super) fn meta(key: MetaKey) -> Part {
+    vec![Expressions::Meta(vec![
+        Meta::DestinationRegister(Register::Reg1),
+        Meta::Key(key),
+    ])]
+}
+
+pub(super) fn store_meta(key: MetaKey) -> Part {
+    vec![Expressions::Meta(vec![
+        Meta::SourceRegister(Register::Reg1),
+        Meta::Key(key),
+    ])]
+}
+
+pub(super) fn constant(value: &[u8]) -> Part {
+    vec![Expressions::Immediate(vec![
+        Immediate::DestinationRegister(Register::Reg1),
+        Immediate::Data(DataAttribute::Value(value.to_vec())),
+    ])]
+}
+
+fn register_after_address(family: Family) -> Register {
+    match family {
+        Family::V4 => Register::Reg32_01,
+        Family::V6 => Register::Reg2,
+    }
+}
+
+/// Concatenates the loaded address with a `meta` value of at most four bytes.
+pub(super) fn append_meta(family: Family, key: MetaKey) -> Part {
+    vec![Expressions::Meta(vec![
+        Meta::DestinationRegister(register_after_address(family)),
+        Meta::Key(key),
+    ])]
+}
+
+/// Concatenates the result of [`append_meta`] with the destination port.
+pub(super) fn append_destination_port(family: Family) -> Part {
+    let register = match family {
+        Family::V4 => Register::Reg32_02,
+        Family::V6 => Register::Reg32_05,
+    };
+    payload(register, TRANSPORT_HEADER, 2, 2)
+}
+
+/// Concatenates the loaded address with the source port.
+pub(super) fn append_source_port(family: Family) -> Part {
+    payload(register_after_address(family), TRANSPORT_HEADER, 0, 2)
+}
+
+/// Concatenates the loaded interface name with [`transport`] bytes.
+pub(super) fn append_transport_to_name(offset: u32, length: u32) -> Part {
+    payload(Register::Reg2, TRANSPORT_HEADER, offset, length)
+}
+
+/// Computes `value & mask ^ xor` on 32 bits in host byte order.
+pub(super) fn and_xor(mask: u32, xor: u32) -> Part {
+    let data = |value: u32| DataAttribute::Value(value.to_ne_bytes().into());
+    vec![Expressions::Bitwise(vec![
+        Bitwise::SourceRegister(Register::Reg1),
+        Bitwise::DestinationRegister(Register::Reg1),
+        Bitwise::Length(4),
+        Bitwise::Mask(data(mask)),
+        Bitwise::Xor(data(xor)),
+    ])]
+}
+
+/// Loads the nanoseconds since the Unix epoch in network byte order, which [`less`] and
+/// [`at_least`] need.
+pub(super) fn wall_time() -> Part {
+    const NFTA_BYTEORDER_SREG: u16 = 1;
+    const NFTA_BYTEORDER_DREG: u16 = 2;
+    const NFTA_BYTEORDER_OP: u16 = 3;
+    const NFTA_BYTEORDER_LEN: u16 = 4;
+    const NFTA_BYTEORDER_SIZE: u16 = 5;
+
+    const HTON: u32 = 1;
+
+    let attributes = vec![
+        number(NFTA_BYTEORDER_SREG, Register::Reg1.into()),
+        number(NFTA_BYTEORDER_DREG, Register::Reg1.into()),
+        number(NFTA_BYTEORDER_OP, HTON),
+        number(NFTA_BYTEORDER_LEN, 8),
+        number(NFTA_BYTEORDER_SIZE, 8),
+    ];
+
+    [meta(MetaKey::TimeNs), untyped("byteorder", attributes)].concat()
+}
+
+pub(super) fn has_ethertype(ethertype: u16) -> Part {
+    [
+        meta(MetaKey::EtherTypeProtocol),
+        equal(&ethertype.to_be_bytes()),
+    ]
+    .concat()
+}
+
+pub(super) fn has_protocol(protocol: u8) -> Part {
+    [meta(MetaKey::L4Proto), equal(&[protocol])].concat()
+}
+
+pub(super) fn has_icmpv6_type(kind: u8) -> Part {
+    const ICMPV6: u8 = 58;
+    [has_protocol(ICMPV6), transport(0, 1), equal(&[kind])].concat()
+}
+
+fn compare(operator: Operator, value: &[u8]) -> Part {
+    vec![Expressions::Cmp(vec![
+        Cmp::SourceRegister(Register::Reg1),
+        Cmp::Op(operator),
+        Cmp::Data(DataAttribute::Value(value.to_vec())),
+    ])]
+}
+
+pub(super) fn equal(value: &[u8]) -> Part {
+    compare(Operator::Equal, value)
+}
+
+pub(super) fn not_equal(value: &[u8]) -> Part {
+    compare(Operator::NotEqual, value)
+}
+
+pub(super) fn less(value: &[u8]) -> Part {
+    compare(Operator::LessThan, value)
+}
+
+pub(super) fn at_least(value: &[u8]) -> Part {
+    compare(Operator::GreatherThanEqual, value)
+}
+
+fn lookup(set: &str, option: Lookup) -> Part {
+    vec![Expressions::Lookup(vec![
+        Lookup::Set(set.into()),
+        Lookup::SourceRegister(Register::Reg1),
+        option,
+    ])]
+}
+
+pub(super) fn is_in(set: &str) -> Part {
+    lookup(set, Lookup::Flags(0))
+}
+
+pub(super) fn is_not_in(set: &str) -> Part {
+    const NFT_LOOKUP_F_INV: u32 = 1;
+    lookup(set, Lookup::Flags(NFT_LOOKUP_F_INV))
+}
+
+/// Replaces the loaded key with its value in a map.
+pub(super) fn map(name: &str) -> Part {
+    lookup(name, Lookup::DestinationRegister(Register::Reg1))
+}
+
+/// Adds the loaded key to a dynamic set, or restarts its timeout.
+pub(super) fn update(set: &str, timeout: Option<Duration>) -> Part {
+    const NFTA_DYNSET_SET_NAME: u16 = 1;
+    const NFTA_DYNSET_OP: u16 = 3;
+    const NFTA_DYNSET_SREG_KEY: u16 = 4;
+    const NFTA_DYNSET_TIMEOUT: u16 = 6;
+    const UPDATE: u32 = 1;
+
+    let mut attributes = vec![
+        DefaultNla::new(NFTA_DYNSET_SET_NAME, format!("{set}\0").into_bytes()),
+        number(NFTA_DYNSET_OP, UPDATE),
+        number(NFTA_DYNSET_SREG_KEY, Register::Reg1.into()),
+    ];
+    if let Some(timeout) = timeout {
+        let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        attributes.push(DefaultNla::new(
+            NFTA_DYNSET_TIMEOUT,
+            milliseconds.to_be_bytes().into(),
+        ));
+    }
+
+    untyped("dynset", attributes)
+}
+
+/// Exempts the packet from connection tracking and NAT. Unlike `ct`, this does not turn connection
+/// tracking on.
+pub(super) fn notrack() -> Part {
+    untyped("notrack", Vec::new())
+}
+
+/// An expression that netlink-packet-netfilter has no type for.
+fn untyped(name: &str, attributes: Vec<DefaultNla>) -> Part {
+    vec![Expressions::Other {
+        expression_type: name.into(),
+        attributes,
+    }]
+}
+
+fn number(kind: u16, value: u32) -> DefaultNla {
+    DefaultNla::new(kind, value.to_be_bytes().into())
+}
+
+fn verdict(attributes: Vec<VerdictAttribute>) -> Part {
+    vec![Expressions::Immediate(vec![
+        Immediate::DestinationRegister(Register::Verdict),
+        Immediate::Data(DataAttribute::Verdict(attributes)),
+    ])]
+}
+
+pub(super) fn drop_packet() -> Part {
+    const NF_DROP: u32 = 0;
+    verdict(vec![VerdictAttribute::Code(Verdict::Other(NF_DROP))])
+}
+
+pub(super) fn accept() -> Part {
+    const NF_ACCEPT: u32 = 1;
+    verdict(vec![VerdictAttribute::Code(Verdict::Other(NF_ACCEPT))])
+}
+
+/// nft's `return`.
+pub(super) fn leave_chain() -> Part {
+    verdict(vec![VerdictAttribute::Code(Verdict::Return)])
+}
+
+pub(super) fn jump(chain: &str) -> Part {
+    verdict(vec![
+        VerdictAttribute::Code(Verdict::Jump),
+        VerdictAttribute::Chain(chain.into()),
+    ])
+}

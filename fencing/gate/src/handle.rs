@@ -1,0 +1,874 @@
+//! Installs, adopts, arms and repairs the gate.
+
+use super::advertisements::AdvertisementLog;
+use super::config::GateConfig;
+use super::dump::{self, TableInfo};
+use super::error::GateError;
+use super::lock::Lock;
+use super::netlink::{CommitError, NftSocket, Request};
+use super::requests;
+use super::sets::{self, Elements, Resources, Scope, Set};
+use super::table::{KernelFeatures, Table};
+use super::usage::Usage;
+use super::wall_clock::WallClock;
+use crate::clock::lease_now;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::advertisement::ObservedAdvertisement;
+use hamesh_state::command::{Family, GateId, GroupDefinition};
+use netlink_packet_netfilter::nftables::NfTablesMessageType;
+use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+/// The share of the remaining lease that the gate is armed for. NTP can slow the kernel's timers by
+/// 10.1 %, which leaves 1 % for [`max_arm_latency`].
+const ARMED_PERCENT: u32 = 89;
+/// Subtracted from the armed time. Half covers timer granularity and queued packets, and half the
+/// arming itself.
+const ARM_MARGIN: Duration = Duration::from_millis(20);
+/// The gate closes if the wall clock is this far behind the last renewal. That keeps a saved copy
+/// of the rules closed on a machine that boots with its clock in the past.
+const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
+
+/// The exclusive handle to the gate of this network namespace. Dropping it leaves the rules in
+/// place.
+///
+/// Each [`GroupDefinition`] passed to it describes one VRRP instance, so a sync group takes
+/// several.
+///
+/// Every method that returns a `Result` can fail with [`GateError::Rejected`] or [`GateError::Io`].
+pub struct Gate {
+    pub(super) socket: NftSocket,
+    pub(super) _lock: Lock,
+    pub(super) wall_clock: WallClock,
+    id: GateId,
+    pub(super) features: KernelFeatures,
+    groups: Vec<GroupDefinition>,
+    config: GateConfig,
+    held: Vec<GroupDefinition>,
+    /// The sets written by [`Gate::set_localnode`] and [`Gate::set_no_accept`].
+    options: Elements,
+    /// The usage that the rules in the kernel were written for.
+    usage: Usage,
+    /// The deadline that the gate was last armed for.
+    deadline: Option<LeaseInstant>,
+    /// The gate is known to be intact while the ruleset has this generation.
+    generation: Option<u32>,
+    advertisements: AdvertisementLog,
+    pub(super) template: Option<RepairTemplate>,
+}
+
+/// The requests for an empty gate, encoded in advance so that a repair is fast.
+pub(super) struct RepairTemplate {
+    interfaces: Vec<String>,
+    usage: Usage,
+    pub(super) requests: Vec<Request>,
+}
+
+impl RepairTemplate {
+    /// Returns `None` for a persistent gate, which other processes cannot damage.
+    fn new(
+        id: GateId,
+        features: KernelFeatures,
+        interfaces: Vec<String>,
+        usage: &Usage,
+    ) -> Option<Self> {
+        if features.persistent {
+            return None;
+        }
+
+        let requests = requests::create_gate(id, features, &interfaces, usage);
+        Some(Self {
+            interfaces,
+            usage: usage.clone(),
+            requests,
+        })
+    }
+}
+
+impl Gate {
+    /// Takes the lock of this network namespace and finds the gate of an earlier process. Needs
+    /// `CAP_NET_ADMIN`.
+    ///
+    /// # Errors
+    /// [`GateError::Locked`] or [`GateError::Owned`] if another director runs here. Retry for a
+    /// while, because both also occur while the previous process is exiting or a child of it has
+    /// not yet called `exec`.
+    pub fn acquire() -> Result<LockedRuleset, GateError> {
+        let mut socket = NftSocket::open_if_supported()
+            .map_err(|source| GateError::Io {
+                operation: "open a netlink socket for nftables",
+                source,
+            })?
+            .ok_or(GateError::NoNfTables)?;
+        let lock = Lock::take()?;
+        let existing = find_intact_gate(&mut socket)?;
+
+        Ok(LockedRuleset {
+            socket,
+            lock,
+            existing,
+        })
+    }
+
+    /// Whether the kernel has nf_tables. Needs `CAP_NET_ADMIN`.
+    pub fn is_supported() -> Result<bool, GateError> {
+        let socket = NftSocket::open_if_supported().map_err(read_error)?;
+        Ok(socket.is_some())
+    }
+
+    /// The random identifier that is stored in the gate's tables.
+    pub fn id(&self) -> GateId {
+        self.id
+    }
+
+    /// Whether the tables are protected from other processes and still outlive this one (Linux
+    /// 6.9).
+    pub fn is_persistent(&self) -> bool {
+        self.features.persistent
+    }
+
+    /// Whether frames from packet sockets on the VRRP interfaces are fenced (Linux 5.16).
+    pub fn fences_packet_sockets(&self) -> bool {
+        self.features.egress
+    }
+
+    /// The addresses of all guarded groups.
+    pub fn addresses(&self) -> BTreeSet<IpAddr> {
+        Resources::of(&self.groups, &self.config).addresses
+    }
+
+    /// The held groups. They are open only while the gate is armed.
+    pub fn held(&self) -> &[GroupDefinition] {
+        &self.held
+    }
+
+    /// Opens the held groups until shortly before `deadline`. The cost does not depend on the
+    /// number of VIPs.
+    ///
+    /// # Errors
+    /// [`GateError::Late`] if less than 23 ms remain, in which case nothing changes. Also if arming
+    /// took more than 10 ms plus 1 % of the remaining time, in which case the gate is disarmed.
+    pub fn arm(&mut self, deadline: LeaseInstant) -> Result<(), GateError> {
+        // The tables may have been replaced by a saved copy, which holds other VIPs.
+        if self.is_intact()? {
+            match self.commit_and_arm(deadline, Vec::new()) {
+                Err(GateError::Rejected { .. }) if !self.is_persistent() => {}
+                result => return result,
+            }
+        }
+
+        self.deadline = Some(deadline);
+        self.repair()
+    }
+
+    /// Opens `groups` whenever the gate is armed, until they are released.
+    ///
+    /// # Errors
+    /// [`GateError::Unguarded`] if an address belongs to no configured group.
+    pub fn hold(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
+        let resources = Resources::of(groups, &self.config);
+        let guarded = Resources::of(&self.groups, &self.config);
+        if let Some(address) = resources.addresses.difference(&guarded.addresses).next() {
+            return Err(GateError::Unguarded(*address));
+        }
+
+        let is_already_held = Resources::of(&self.held, &self.config).contains(&resources);
+        let before = self.held.clone();
+        let added = groups.iter().filter(|group| !before.contains(group));
+        self.held.extend(added.cloned());
+
+        let add = sets::add(&resources.elements(Scope::Held));
+        let result = if is_already_held {
+            self.commit(&add)
+        } else {
+            self.commit_change(&add)
+        };
+
+        let result = self.repair_if_rejected(result);
+        // After any other error the groups may be open, so they must still be released.
+        if matches!(result, Err(GateError::Rejected { .. })) {
+            self.held = before;
+        }
+
+        result
+    }
+
+    /// Atomically replaces the held groups `before` with `after`. Addresses in both are not
+    /// interrupted.
+    ///
+    /// # Errors
+    /// As [`Gate::hold`]. If the outcome is unknown, the whole gate is closed.
+    pub fn amend(
+        &mut self,
+        before: &[GroupDefinition],
+        after: &[GroupDefinition],
+    ) -> Result<(), GateError> {
+        let kept = self.held.iter().filter(|group| !before.contains(group));
+        let held: Vec<_> = kept.chain(after).cloned().collect();
+
+        let current = Resources::of(&self.held, &self.config);
+        let wanted = Resources::of(&held, &self.config);
+        let guarded = Resources::of(&self.groups, &self.config);
+        if let Some(address) = wanted.addresses.difference(&guarded.addresses).next() {
+            return Err(GateError::Unguarded(*address));
+        }
+
+        let added = wanted.without(&current);
+        let removed = current.without(&wanted);
+        let mut requests = sets::add(&added.elements(Scope::Held));
+        requests.extend(sets::remove(&removed.elements(Scope::Held)));
+
+        let before = std::mem::replace(&mut self.held, held);
+        if requests.is_empty() {
+            return Ok(());
+        }
+
+        let result = self.commit_change(&requests);
+        match self.repair_if_rejected(result) {
+            // `Late` means that a repair applied the change and left the gate disarmed.
+            Ok(()) | Err(GateError::Late) => Ok(()),
+            Err(error @ GateError::Rejected { .. }) => {
+                self.held = before;
+                Err(error)
+            }
+            Err(error) => self.close().and(Err(error)),
+        }
+    }
+
+    /// Closes the gate for `groups`. After an error they may stay open until the deadline.
+    pub fn release(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
+        let (released, kept): (Vec<_>, Vec<_>) = self
+            .held
+            .iter()
+            .cloned()
+            .partition(|held| groups.iter().any(|group| group.covers(held)));
+
+        // Two groups on two interfaces can have the same VRID.
+        let resources =
+            Resources::of(&released, &self.config).without(&Resources::of(&kept, &self.config));
+        let before = std::mem::replace(&mut self.held, kept);
+
+        let remove = sets::remove(&resources.elements(Scope::Held));
+        let result = self.commit_change(&remove);
+        match self.repair_if_rejected(result) {
+            // `Late` means that a repair applied the change and left the gate disarmed.
+            Ok(()) | Err(GateError::Late) => Ok(()),
+            Err(error) => {
+                self.held = before;
+                Err(error)
+            }
+        }
+    }
+
+    /// Disarms the gate and releases all groups. After an error they may stay open until the
+    /// deadline.
+    pub fn close(&mut self) -> Result<(), GateError> {
+        let held_before = std::mem::take(&mut self.held);
+        let deadline_before = self.deadline.take();
+
+        let mut requests = for_all_tables(requests::disarm);
+        requests.extend(sets::replace(&Resources::default().elements(Scope::Held)));
+
+        let result = self.commit_change(&requests);
+        let result = self.repair_if_rejected(result);
+        if result.is_err() {
+            self.held = held_before;
+            self.deadline = deadline_before;
+        }
+
+        result
+    }
+
+    /// Replaces the guarded groups and the configuration. Held groups that `groups` do not cover
+    /// are released in the same transaction.
+    pub fn reconfigure(
+        &mut self,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<(), GateError> {
+        self.attach_egress(config)?;
+
+        let held: Vec<_> = self
+            .held
+            .iter()
+            .filter(|held| groups.iter().any(|group| group.covers(held)))
+            .cloned()
+            .collect();
+        let groups_before = std::mem::replace(&mut self.groups, groups.to_vec());
+        let held_before = std::mem::replace(&mut self.held, held);
+
+        let elements = sets::group_elements(&self.groups, &self.held, config);
+        let result = self.replace_elements(&elements, requests::rewrite_table);
+        if result.is_err() {
+            self.groups = groups_before;
+            self.held = held_before;
+        }
+
+        result
+    }
+
+    /// Lets this host be a direct-routing real server for `addresses` without holding them. The
+    /// gate passes packets that arrive from `director_macs`, and the replies.
+    pub fn set_localnode(
+        &mut self,
+        addresses: &[IpAddr],
+        director_macs: &[[u8; 6]],
+    ) -> Result<(), GateError> {
+        let mut elements = sets::addresses(Set::Localnode, addresses);
+        elements.insert(
+            Set::DirectorMacs,
+            director_macs.iter().map(Vec::from).collect(),
+        );
+        self.set_options(elements)
+    }
+
+    /// Drops packets to `addresses` even while they are held (VRRP's Accept_Mode false). Forwarded
+    /// traffic passes.
+    pub fn set_no_accept(&mut self, addresses: &[IpAddr]) -> Result<(), GateError> {
+        self.set_options(sets::addresses(Set::NoAccept, addresses))
+    }
+
+    /// Always rewrites the rules. After a failed commit, the kernel's rules may differ from
+    /// `self.usage`.
+    fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
+        let before = self.options.clone();
+        self.options.extend(elements.clone());
+
+        let result = self.replace_elements(&elements, requests::rewrite_rules);
+        if result.is_err() {
+            self.options = before;
+        }
+
+        result
+    }
+
+    /// Replaces the contents of some sets, and adapts the `inet` table to them in the same
+    /// transaction.
+    fn replace_elements(
+        &mut self,
+        elements: &Elements,
+        rewrite: fn(Table, KernelFeatures, &Usage) -> Vec<Request>,
+    ) -> Result<(), GateError> {
+        let before = self.usage.clone();
+        self.usage.guard_mode = self.config.guard_mode;
+        self.usage.update(elements);
+
+        let mut requests = rewrite(Table::Inet, self.features, &self.usage);
+        requests.extend(sets::replace(elements));
+
+        let result = self.commit(&requests);
+        let result = self.repair_if_rejected(result);
+        if result.is_err() {
+            self.usage = before;
+        }
+
+        self.update_template();
+        result
+    }
+
+    /// Encodes the template again if the interfaces or the usage have changed.
+    fn update_template(&mut self) {
+        let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
+        if let Some(old) = &self.template
+            && (old.interfaces != interfaces || old.usage != self.usage)
+        {
+            self.template = RepairTemplate::new(self.id, self.features, interfaces, &self.usage);
+        }
+    }
+
+    /// Stores `config` and recreates the egress chain on its interfaces.
+    fn attach_egress(&mut self, config: &GateConfig) -> Result<(), GateError> {
+        let mut requests = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
+        let interfaces = dump::egress_interfaces(&self.socket, config, self.features);
+        requests.extend(requests::create_egress(self.features, &interfaces));
+        if !requests.is_empty() {
+            self.commit(&requests)?;
+        }
+
+        self.config = config.clone();
+        self.update_template();
+        Ok(())
+    }
+
+    /// Call this when a configured interface appears or disappears. Before Linux 6.16 the kernel
+    /// does not attach the egress chain to new interfaces. Fails if an interface disappears during
+    /// the call.
+    pub fn interfaces_changed(&mut self) -> Result<(), GateError> {
+        if self.features.missing_interfaces {
+            Ok(())
+        } else {
+            self.attach_egress(&self.config.clone())
+        }
+    }
+
+    /// Becomes readable when the wall clock is stepped. Call [`Gate::rearm_wall_clock`] immediately
+    /// then.
+    pub fn wall_clock(&self) -> BorrowedFd<'_> {
+        self.wall_clock.as_fd()
+    }
+
+    /// Arms the gate again for its last deadline if the wall clock was stepped. A forward step
+    /// closes the gate early, and a backward step leaves only the timeout to close it.
+    ///
+    /// # Errors
+    /// As [`Gate::arm`].
+    pub fn rearm_wall_clock(&mut self) -> Result<(), GateError> {
+        let has_stepped = self.wall_clock.has_stepped()?;
+        if has_stepped
+            && let Some(deadline) = self.deadline
+            && !lease_now().reached(deadline)
+        {
+            return self.arm(deadline);
+        }
+
+        Ok(())
+    }
+
+    /// The advertisements that this host sent in the last ten minutes, including dropped ones. They
+    /// are only recorded in [`GateConfig::guard_mode`].
+    pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
+        let now = lease_now();
+        for family in Family::ALL {
+            let elements = dump::elements(&mut self.socket, Table::Inet, Set::Adverts(family))
+                .map_err(read_error)?;
+            self.advertisements.update(now, family, &elements);
+        }
+
+        Ok(self.advertisements.list(now))
+    }
+
+    /// Whether the tables are unchanged by other processes. If not, call [`Gate::repair`].
+    pub fn is_intact(&mut self) -> Result<bool, GateError> {
+        let Some(template) = &self.template else {
+            return Ok(true);
+        };
+
+        let generation = self.socket.generation().map_err(read_error)?;
+        if self.generation == Some(generation) {
+            return Ok(true);
+        }
+
+        // Most changes concern other tables, and a needless repair would interrupt traffic.
+        let rule_count = template
+            .requests
+            .iter()
+            .filter(|request| request.is_rule())
+            .count();
+        let elements = self.expected_elements();
+        match dump::is_intact(&mut self.socket, rule_count, &elements) {
+            Ok(true) => self.generation = Some(generation),
+            Ok(false) => return Ok(false),
+            // Another process is still committing, which causes another check.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(read_error(error)),
+        }
+
+        Ok(true)
+    }
+
+    fn expected_elements(&self) -> Elements {
+        let mut elements = self.options.clone();
+        elements.extend(sets::group_elements(&self.groups, &self.held, &self.config));
+        elements
+    }
+
+    /// Recreates all tables, then arms the gate for its last deadline.
+    ///
+    /// # Errors
+    /// As [`Gate::arm`].
+    pub fn repair(&mut self) -> Result<(), GateError> {
+        self.update_template();
+        let requests = self.repair_requests();
+
+        let generation = self.socket.generation().map_err(read_error)?;
+        // Arming needs its own transaction, because registering hooks takes longer than
+        // `max_arm_latency`.
+        self.socket.commit(&requests)?;
+        self.generation = Some(next_generation(generation));
+
+        match self.deadline {
+            Some(deadline) if arm_timeout(lease_now(), deadline).is_some() => {
+                self.commit_and_arm(deadline, Vec::new())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The transaction that replaces all tables with a disarmed gate.
+    fn repair_requests(&self) -> Vec<Request> {
+        // Deleting a missing table would fail, so each one is created first.
+        let mut requests = for_all_tables(|table| {
+            vec![
+                requests::create_table(table, self.id, self.features),
+                requests::delete_table(table),
+            ]
+        });
+
+        let empty_gate = match &self.template {
+            Some(template) => template.requests.clone(),
+            None => {
+                let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
+                requests::create_gate(self.id, self.features, &interfaces, &self.usage)
+            }
+        };
+        requests.extend(empty_gate);
+        requests.extend(sets::add(&self.expected_elements()));
+
+        requests
+    }
+
+    /// Deletes the gate's tables. Remove all VIPs first, because nothing fences them afterwards.
+    pub fn remove(mut self) -> Result<(), GateError> {
+        let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
+        self.commit(&requests)
+    }
+
+    /// Commits `requests` and arms the gate in one transaction. Disarms it again if that took too
+    /// long.
+    pub(super) fn commit_and_arm(
+        &mut self,
+        deadline: LeaseInstant,
+        mut requests: Vec<Request>,
+    ) -> Result<(), GateError> {
+        let start = lease_now();
+        // The wall clock is read first, so that a pause between the two readings can only shorten
+        // the lease.
+        let wall_time = WallClock::now();
+        let timeout = arm_timeout(lease_now(), deadline).ok_or(GateError::Late)?;
+
+        let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
+        requests.extend(for_all_tables(|table| {
+            requests::arm(table, timeout, valid.clone())
+        }));
+
+        let result = self.commit_change(&requests);
+        if lease_now().reached(start + max_arm_latency(start.until(deadline))) {
+            self.deadline = None;
+            self.commit_change(&for_all_tables(requests::disarm))?;
+            return Err(GateError::Late);
+        }
+
+        result?;
+        self.deadline = Some(deadline);
+        Ok(())
+    }
+
+    /// If the kernel rejects a valid change to unprotected tables, another process has altered
+    /// them.
+    fn repair_if_rejected(&mut self, result: Result<(), GateError>) -> Result<(), GateError> {
+        match result {
+            Err(GateError::Rejected { .. }) if !self.is_persistent() => self.repair(),
+            result => result,
+        }
+    }
+
+    /// Commits requests that may have no effect. The resulting generation is then unknown.
+    pub(super) fn commit(&mut self, requests: &[Request]) -> Result<(), GateError> {
+        self.generation = None;
+        self.socket.commit(requests)
+    }
+
+    /// Commits requests that certainly change the ruleset, and therefore increment its generation.
+    fn commit_change(&mut self, requests: &[Request]) -> Result<(), GateError> {
+        if requests.is_empty() {
+            return Ok(());
+        }
+
+        let before = self.generation;
+        self.commit(requests)?;
+        self.generation = before.map(next_generation);
+        Ok(())
+    }
+}
+
+/// The first table of the existing gate, if all tables are intact and have the same id.
+fn find_intact_gate(socket: &mut NftSocket) -> Result<Option<TableInfo>, GateError> {
+    let mut tables = Vec::new();
+    let mut is_intact = true;
+    for table in Table::ALL {
+        let info = dump::table_info(socket, table).map_err(read_error)?;
+        if let Some(port) = info.and_then(|info| info.owner) {
+            return Err(GateError::Owned(port));
+        }
+
+        is_intact &= dump::is_lease_chain_intact(socket, table).map_err(read_error)?;
+        is_intact &= info.is_some_and(|info| info.id.is_some());
+        tables.extend(info);
+    }
+
+    match tables.first() {
+        Some(first) if is_intact && tables.iter().all(|other| other.id == first.id) => {
+            Ok(Some(*first))
+        }
+        Some(_) | None => Ok(None),
+    }
+}
+
+/// The kernel skips generation zero.
+pub(super) fn next_generation(generation: u32) -> u32 {
+    generation.checked_add(1).unwrap_or(1)
+}
+
+/// The timeout that closes the gate by `deadline`, or `None` if the deadline is too near.
+pub(super) fn arm_timeout(now: LeaseInstant, deadline: LeaseInstant) -> Option<Duration> {
+    let timeout = (now.until(deadline) * ARMED_PERCENT / 100).checked_sub(ARM_MARGIN)?;
+    // A timeout of zero would never expire.
+    (timeout.as_millis() > 0).then_some(timeout)
+}
+
+/// How long arming may take. The timeout starts at the commit, so a longer delay could extend it
+/// past the deadline.
+pub(super) fn max_arm_latency(remaining: Duration) -> Duration {
+    ARM_MARGIN / 2 + remaining / 100
+}
+
+pub(super) fn for_all_tables(requests: impl Fn(Table) -> Vec<Request>) -> Vec<Request> {
+    Table::ALL.into_iter().flat_map(requests).collect()
+}
+
+fn read_error(source: io::Error) -> GateError {
+    GateError::Io {
+        operation: "read the nftables ruleset",
+        source,
+    }
+}
+
+/// Exclusive access to the gate's tables, before the caller has decided to adopt, replace or remove
+/// them.
+pub struct LockedRuleset {
+    socket: NftSocket,
+    lock: Lock,
+    existing: Option<TableInfo>,
+}
+
+/// The state that a gate takes over from an earlier process.
+pub(super) struct Adopted {
+    held: Vec<GroupDefinition>,
+    options: Elements,
+}
+
+impl Default for Adopted {
+    fn default() -> Self {
+        Self {
+            held: Vec::new(),
+            options: sets::option_sets()
+                .map(|set| (set, BTreeSet::new()))
+                .collect(),
+        }
+    }
+}
+
+impl LockedRuleset {
+    /// The gate of an earlier process, if it is intact. Its held groups stay open until its lease
+    /// expires.
+    pub fn existing_gate(&self) -> Option<GateId> {
+        self.existing?.id
+    }
+
+    /// The addresses that the existing gate guards and `groups` lack. Remove them from all
+    /// interfaces before adopting or replacing the gate, because nothing fences them afterwards.
+    pub fn stale_addresses(
+        &mut self,
+        groups: &[GroupDefinition],
+    ) -> Result<Vec<IpAddr>, GateError> {
+        let guarded = self.existing_resources(Scope::Guarded)?;
+        let stale = guarded.without(&Resources::of(groups, &GateConfig::default()));
+        Ok(stale.addresses.into_iter().collect())
+    }
+
+    /// As [`Self::stale_addresses`], for the virtual MAC devices that `config` lacks.
+    pub fn stale_devices(&mut self, config: &GateConfig) -> Result<Vec<String>, GateError> {
+        let guarded = self.existing_resources(Scope::Guarded)?;
+        let is_stale = |name: &String| config.virtual_macs.iter().all(|(_, device)| device != name);
+        Ok(guarded.devices.into_iter().filter(is_stale).collect())
+    }
+
+    /// Whether a gate exists and all its held addresses, VRIDs and devices belong to `groups`.
+    pub fn holds_only(
+        &mut self,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<bool, GateError> {
+        if self.existing.is_none() {
+            return Ok(false);
+        }
+
+        let held = self.existing_resources(Scope::Held)?;
+        Ok(Resources::of(groups, config).contains(&held))
+    }
+
+    fn existing_resources(&mut self, scope: Scope) -> Result<Resources, GateError> {
+        if self.existing.is_none() {
+            return Ok(Resources::default());
+        }
+
+        dump::resources(&mut self.socket, scope).map_err(read_error)
+    }
+
+    /// Takes over the existing gate without interrupting traffic or fencing.
+    ///
+    /// The gate keeps its id, its deadline, and those held groups that are in `groups`.
+    ///
+    /// # Errors
+    /// [`GateError::NotFound`] if there is no intact gate. After any error, acquire again and call
+    /// [`Self::install`].
+    pub fn adopt(
+        mut self,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<Gate, GateError> {
+        let Some(TableInfo {
+            id: Some(id),
+            persistent,
+            ..
+        }) = self.existing
+        else {
+            return Err(GateError::NotFound);
+        };
+
+        let current = self.existing_resources(Scope::Held)?;
+        let is_held = |group: &&GroupDefinition| {
+            current.contains(&Resources::of(std::slice::from_ref(*group), config))
+        };
+        // The kernel does not show whether an exempt group is held, and a later configuration may
+        // end its exemption.
+        let held: Vec<_> = groups
+            .iter()
+            .filter(is_held)
+            .filter(|group| !config.is_exempt(group))
+            .cloned()
+            .collect();
+
+        let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
+
+        // The kernel cannot change a table's owner and its chains in the same transaction.
+        let features = KernelFeatures::all(persistent);
+        let takeover = Table::ALL.map(|table| requests::create_table(table, id, features));
+        self.socket.commit(&takeover)?;
+
+        let adopted = Adopted {
+            held,
+            options: dump::options(&mut self.socket).map_err(read_error)?,
+        };
+        let build = |features, interfaces: &[String], usage: &Usage| {
+            let mut requests = deletion.clone();
+            requests.extend(for_all_tables(|table| {
+                requests::rewrite_table(table, features, usage)
+            }));
+            requests.extend(requests::create_egress(features, interfaces));
+            requests
+        };
+
+        self.into_gate(id, persistent, groups, config, adopted, build)
+    }
+
+    /// Installs a closed gate, atomically replacing any existing one.
+    pub fn install(
+        mut self,
+        id: GateId,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+    ) -> Result<Gate, GateError> {
+        let deletions = dump::table_deletions(&mut self.socket).map_err(read_error)?;
+        let build = |features, interfaces: &[String], usage: &Usage| {
+            let mut requests = deletions.clone();
+            requests.extend(requests::create_gate(id, features, interfaces, usage));
+            requests
+        };
+
+        self.into_gate(id, true, groups, config, Adopted::default(), build)
+    }
+
+    /// Deletes all tables of the gate, even if it is damaged or a restored copy.
+    pub fn remove(mut self) -> Result<(), GateError> {
+        let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
+        self.socket.commit(&requests)
+    }
+
+    /// Commits the requests that `build` returns for the given features and egress interfaces, and
+    /// fills the sets. Retries without each feature that the kernel lacks.
+    pub(super) fn into_gate(
+        mut self,
+        id: GateId,
+        persistent: bool,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+        Adopted { held, options }: Adopted,
+        build: impl Fn(KernelFeatures, &[String], &Usage) -> Vec<Request>,
+    ) -> Result<Gate, GateError> {
+        let mut elements = options.clone();
+        elements.extend(sets::group_elements(groups, &held, config));
+        let usage = Usage::new(config.guard_mode, &elements);
+        let wall_clock = WallClock::watch()?;
+
+        let mut features = KernelFeatures::all(persistent);
+        loop {
+            let generation = self.socket.generation().map_err(read_error)?;
+            let interfaces = dump::egress_interfaces(&self.socket, config, features);
+            let mut requests = build(features, &interfaces, &usage);
+            requests.extend(sets::replace(&elements));
+
+            if let Err(error) = self.socket.try_commit(&requests) {
+                let Some(fallback) = fallback_features(features, &requests, &error) else {
+                    return Err(error.into_gate_error(&requests));
+                };
+                features = fallback;
+                continue;
+            }
+
+            return Ok(Gate {
+                socket: self.socket,
+                _lock: self.lock,
+                wall_clock,
+                id,
+                features,
+                groups: groups.to_vec(),
+                config: config.clone(),
+                held,
+                options,
+                deadline: None,
+                generation: Some(next_generation(generation)),
+                advertisements: AdvertisementLog::default(),
+                template: RepairTemplate::new(id, features, interfaces, &usage),
+                usage,
+            });
+        }
+    }
+}
+
+/// The features to retry with, if `error` shows that the kernel lacks one of `features`.
+pub(super) fn fallback_features(
+    features: KernelFeatures,
+    requests: &[Request],
+    error: &CommitError,
+) -> Option<KernelFeatures> {
+    let CommitError::Rejected(rejected) = error else {
+        return None;
+    };
+
+    let (index, errno) = rejected.iter().min_by_key(|(index, _)| *index)?;
+    let request = requests.get(*index)?;
+    let is_unsupported = matches!(*errno, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOENT);
+
+    let mut fallback = features;
+    match (request.kind, request.table) {
+        (NfTablesMessageType::NewTable, _) if is_unsupported => fallback.persistent = false,
+        (NfTablesMessageType::NewChain, Table::Netdev) if features.egress => match *errno {
+            Errno::NOENT => fallback.missing_interfaces = false,
+            Errno::OPNOTSUPP => fallback.egress = false,
+            _ => {}
+        },
+        (NfTablesMessageType::NewRule, Table::Inet) if is_unsupported => fallback.notrack = false,
+        (NfTablesMessageType::NewRule, Table::Netdev) if is_unsupported => {
+            fallback.route_match = false;
+        }
+        _ => {}
+    }
+
+    // If the feature was already off, the error has another cause.
+    (fallback != features).then_some(fallback)
+}

@@ -1,0 +1,62 @@
+//! The gate: nftables rules that pass a VIP's traffic only while its lease is valid.
+//!
+//! A frozen or killed process cannot remove its VIPs, so the kernel has to enforce the lease. The
+//! gate *guards* all configured VIPs. It is open for one of them while three conditions hold:
+//!
+//! 1. The VIP is *held* ([`Gate::hold`]).
+//! 2. The timeout set by [`Gate::arm`] has not expired.
+//! 3. The wall clock is before the end time set by the same call. This covers a suspend, which
+//!    stops the timeout, and a process that was paused while arming.
+//!
+//! A closed gate drops:
+//!
+//! - packets for a VIP that this host would deliver, balance or translate;
+//! - packets that get a VIP as their source on this host;
+//! - ARP and neighbour discovery for a VIP, and VRRP advertisements with a priority above 0;
+//! - all traffic of a device with a virtual MAC, except incoming advertisements.
+//!
+//! IPVS services that belong to no VIP group need only conditions 2 and 3. The gate matches them by
+//! address, protocol and port, or by firewall mark ([`GateConfig`]).
+//!
+//! A closed gate passes traffic to and from the holder, including routed and bridged traffic, and
+//! the packets that other directors forward to a local real server ([`Gate::set_localnode`]).
+//! `chains.rs` explains the rules.
+//!
+//! Limits: another process can change the tables before Linux 6.9 ([`RulesetMonitor`]), and on any
+//! kernel while no daemon runs. [`flowtables`], XDP and tc programs bypass the gate. So do packet
+//! sockets before Linux 5.16.
+//!
+//! This crate also has the other system calls of the lease protocol: [`lease_now`] and
+//! [`RecordFile`].
+
+mod advertisements;
+mod chains;
+mod clock;
+mod config;
+mod conntrack;
+mod datatype;
+mod dump;
+mod error;
+mod expression;
+mod handle;
+mod lock;
+mod monitor;
+mod netlink;
+mod record_file;
+mod requests;
+mod sets;
+mod table;
+#[cfg(test)]
+mod tests;
+mod usage;
+mod wall_clock;
+
+pub use clock::lease_now;
+pub use config::GateConfig;
+pub use conntrack::delete_nat_mappings;
+pub use dump::{flowtables, is_mesh_untracked};
+pub use error::GateError;
+pub use handle::{Gate, LockedRuleset};
+pub use monitor::RulesetMonitor;
+pub use record_file::RecordFile;
+pub use table::TABLE_NAME;

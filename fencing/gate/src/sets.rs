@@ -1,0 +1,520 @@
+//! The sets of the gate, and the requests that change them.
+
+use super::config::GateConfig;
+use super::datatype::{Datatype, key_layout, set_user_data};
+use super::netlink::Request;
+use super::table::{TABLE_NAME, Table};
+use hamesh_state::command::{Family, GroupDefinition};
+use netlink_packet_core::NLM_F_CREATE;
+use netlink_packet_netfilter::nftables::*;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The upper bits of the values in [`Set::TagMap`].
+pub(super) const DESTINATION_TAG: u32 = 0x7112_0000;
+
+/// Selects one of two related sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scope {
+    /// The elements of all configured groups.
+    Guarded,
+    /// The elements of the groups that this node holds.
+    Held,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Set {
+    Addresses(Scope, Family),
+    /// The IPv6 addresses again, as raw bytes, because nft 1.0.6 has no name for the target of
+    /// neighbour discovery.
+    NdTargets(Scope),
+    Vrids(Scope, Family),
+    /// Devices with a virtual MAC.
+    Devices(Scope),
+    /// Contains one element, which times out with the lease.
+    Session,
+    /// Maps each guarded address to the tag that the chains use to detect address translation.
+    TagMap(Family),
+    /// The same pairs as a set, because a rule cannot compare a map's value with a packet.
+    Tags(Family),
+    /// The VIPs for which this host is a real server of other directors.
+    Localnode(Family),
+    DirectorMacs,
+    /// The VIPs with `accept = false`.
+    NoAccept(Family),
+    /// The firewall marks of IPVS services.
+    ServiceMarks,
+    /// The address, protocol and port of IPVS services that belong to no VIP group.
+    Services(Family),
+    /// The address and protocol of those that match all ports.
+    WildcardServices(Family),
+    /// The address and ports of this node's mesh sockets.
+    Mesh(Family),
+    /// The kernel adds an element when source NAT has matched a mesh packet.
+    MeshUntracked,
+    /// The kernel adds the device, VRID and priority of each advertisement in guard mode.
+    Adverts(Family),
+}
+
+impl Set {
+    /// The sets that `table` has.
+    pub(super) fn all(table: Table) -> Vec<Self> {
+        use Family::{V4, V6};
+
+        let mut sets = vec![Self::Session];
+
+        for scope in [Scope::Guarded, Scope::Held] {
+            sets.extend([Self::Devices(scope), Self::Addresses(scope, V4)]);
+            if table != Table::Arp {
+                sets.extend([Self::Addresses(scope, V6), Self::NdTargets(scope)]);
+
+                sets.extend([Self::Vrids(scope, V4), Self::Vrids(scope, V6)]);
+            }
+        }
+
+        if table != Table::Arp {
+            sets.extend(Family::ALL.map(Self::Localnode));
+        }
+
+        if table == Table::Inet {
+            let per_family = [
+                Self::TagMap,
+                Self::Tags,
+                Self::NoAccept,
+                Self::Mesh,
+                Self::Adverts,
+            ];
+            sets.extend(per_family.into_iter().flat_map(|set| Family::ALL.map(set)));
+            sets.extend(Family::ALL.map(Self::Services));
+            sets.extend(Family::ALL.map(Self::WildcardServices));
+            sets.extend([Self::DirectorMacs, Self::ServiceMarks, Self::MeshUntracked]);
+        }
+
+        sets
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        use {Family::*, Scope::*};
+        match self {
+            Self::Addresses(Guarded, V4) => "vip4",
+            Self::Addresses(Guarded, V6) => "vip6",
+            Self::Addresses(Held, V4) => "held4",
+            Self::Addresses(Held, V6) => "held6",
+            Self::NdTargets(Guarded) => "nd_target",
+            Self::NdTargets(Held) => "nd_target_held",
+            Self::Vrids(Guarded, V4) => "vrid4",
+            Self::Vrids(Guarded, V6) => "vrid6",
+            Self::Vrids(Held, V4) => "vrid4_held",
+            Self::Vrids(Held, V6) => "vrid6_held",
+            Self::Devices(Guarded) => "vmac",
+            Self::Devices(Held) => "vmac_held",
+            Self::Session => "session",
+            Self::TagMap(V4) => "tag_of4",
+            Self::TagMap(V6) => "tag_of6",
+            Self::Tags(V4) => "tags4",
+            Self::Tags(V6) => "tags6",
+            Self::Localnode(V4) => "localnode4",
+            Self::Localnode(V6) => "localnode6",
+            Self::DirectorMacs => "director_macs",
+            Self::NoAccept(V4) => "no_accept4",
+            Self::NoAccept(V6) => "no_accept6",
+            Self::ServiceMarks => "service_marks",
+            Self::Services(V4) => "services4",
+            Self::Services(V6) => "services6",
+            Self::WildcardServices(V4) => "wildcard_services4",
+            Self::WildcardServices(V6) => "wildcard_services6",
+            Self::Mesh(V4) => "mesh4",
+            Self::Mesh(V6) => "mesh6",
+            Self::MeshUntracked => "mesh_untracked",
+            Self::Adverts(V4) => "adverts4",
+            Self::Adverts(V6) => "adverts6",
+        }
+    }
+
+    fn key(self) -> Vec<Datatype> {
+        use Datatype::*;
+        match self {
+            Self::Addresses(_, family)
+            | Self::TagMap(family)
+            | Self::Localnode(family)
+            | Self::NoAccept(family) => {
+                vec![Address(family)]
+            }
+            Self::NdTargets(_) => vec![Raw {
+                offset: 8,
+                length: 16,
+            }],
+            Self::Vrids(..) => vec![Raw {
+                offset: 1,
+                length: 1,
+            }],
+            Self::Devices(_) => vec![InterfaceName],
+            Self::Session | Self::ServiceMarks => vec![Mark],
+            Self::Tags(family) => vec![Address(family), Priority],
+            Self::DirectorMacs => vec![Mac],
+            Self::Services(family) => vec![Address(family), Protocol, Port],
+            Self::WildcardServices(family) => vec![Address(family), Protocol],
+            Self::Mesh(family) => vec![Address(family), Port],
+            Self::MeshUntracked => vec![Protocol],
+            Self::Adverts(_) => vec![
+                InterfaceName,
+                Raw {
+                    offset: 1,
+                    length: 2,
+                },
+            ],
+        }
+    }
+
+    pub(super) fn scope(self) -> Option<Scope> {
+        let (Self::Addresses(scope, _)
+        | Self::NdTargets(scope)
+        | Self::Vrids(scope, _)
+        | Self::Devices(scope)) = self
+        else {
+            return None;
+        };
+
+        Some(scope)
+    }
+
+    fn is_map(self) -> bool {
+        matches!(self, Self::TagMap(_))
+    }
+}
+
+/// The elements of several sets, in the kernel's encoding. The element of a map is its key followed
+/// by its value.
+pub(super) type Elements = BTreeMap<Set, BTreeSet<Vec<u8>>>;
+
+/// Builds one set per family from addresses, each followed by further bytes.
+pub(super) fn per_family<const N: usize>(
+    set: impl Fn(Family) -> Set,
+    entries: impl IntoIterator<Item = (IpAddr, [u8; N])>,
+) -> Elements {
+    let mut elements = Elements::from(Family::ALL.map(|family| (set(family), BTreeSet::new())));
+    for (address, suffix) in entries {
+        let element = [octets(address), suffix.into()].concat();
+        let members = elements.entry(set(Family::of(address))).or_default();
+        members.insert(element);
+    }
+
+    elements
+}
+
+pub(super) fn addresses<'a>(
+    set: impl Fn(Family) -> Set,
+    addresses: impl IntoIterator<Item = &'a IpAddr>,
+) -> Elements {
+    per_family(set, addresses.into_iter().map(|address| (*address, [])))
+}
+
+/// The sets that [`Gate::set_localnode`](super::Gate::set_localnode) and
+/// [`Gate::set_no_accept`](super::Gate::set_no_accept) write.
+pub(super) fn option_sets() -> impl Iterator<Item = Set> {
+    Family::ALL
+        .into_iter()
+        .flat_map(|family| [Set::Localnode(family), Set::NoAccept(family)])
+        .chain([Set::DirectorMacs])
+}
+
+/// The sets that depend only on the groups and on `config`.
+pub(super) fn group_elements(
+    guarded: &[GroupDefinition],
+    held: &[GroupDefinition],
+    config: &GateConfig,
+) -> Elements {
+    let mut elements = config_elements(config);
+    elements.extend(Resources::of(guarded, config).elements(Scope::Guarded));
+    elements.extend(Resources::of(held, config).elements(Scope::Held));
+    elements
+}
+
+fn config_elements(config: &GateConfig) -> Elements {
+    let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
+    let mesh = config
+        .mesh_endpoints
+        .iter()
+        .map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
+    let mut elements = per_family(Set::Mesh, mesh);
+
+    let marks = config
+        .service_marks
+        .iter()
+        .map(|mark| mark.to_ne_bytes().into());
+    elements.insert(Set::ServiceMarks, marks.collect());
+
+    let (wildcards, services): (Vec<_>, Vec<_>) = config
+        .service_endpoints
+        .iter()
+        .copied()
+        .partition(|(_, endpoint)| endpoint.port() == 0);
+    let services = services.into_iter().map(|(protocol, endpoint)| {
+        let [high, low] = endpoint.port().to_be_bytes();
+        (endpoint.ip(), [protocol, 0, 0, 0, high, low, 0, 0])
+    });
+    elements.extend(per_family(Set::Services, services));
+
+    let wildcards = wildcards
+        .into_iter()
+        .map(|(protocol, endpoint)| (endpoint.ip(), [protocol, 0, 0, 0]));
+    elements.extend(per_family(Set::WildcardServices, wildcards));
+
+    elements
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}
+
+/// The addresses, VRIDs and virtual MAC devices of some groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Resources {
+    pub(super) addresses: BTreeSet<IpAddr>,
+    pub(super) vrids: BTreeSet<(Family, u8)>,
+    pub(super) devices: BTreeSet<String>,
+}
+
+impl Resources {
+    pub(super) fn of(groups: &[GroupDefinition], config: &GateConfig) -> Self {
+        let addresses = groups
+            .iter()
+            .flat_map(|group| group.addresses.iter().copied())
+            .filter(|address| !config.exempt_addresses.contains(address))
+            .collect();
+        let vrids = groups
+            .iter()
+            .filter(|group| !config.is_exempt(group))
+            .map(|group| (group.family, group.vrid))
+            .collect();
+        let devices = config
+            .virtual_macs
+            .iter()
+            .filter(|(owner, _)| groups.iter().any(|group| owner.covers(group)))
+            .map(|(_, device)| device.clone())
+            .collect();
+
+        Self {
+            addresses,
+            vrids,
+            devices,
+        }
+    }
+
+    pub(super) fn without(&self, other: &Self) -> Self {
+        Self {
+            addresses: &self.addresses - &other.addresses,
+            vrids: &self.vrids - &other.vrids,
+            devices: &self.devices - &other.devices,
+        }
+    }
+
+    pub(super) fn contains(&self, other: &Self) -> bool {
+        self.addresses.is_superset(&other.addresses)
+            && self.vrids.is_superset(&other.vrids)
+            && self.devices.is_superset(&other.devices)
+    }
+
+    /// Every set of `scope`, including the empty ones.
+    pub(super) fn elements(&self, scope: Scope) -> Elements {
+        let mut elements = addresses(|family| Set::Addresses(scope, family), &self.addresses);
+
+        let ipv6 = self.addresses.iter().copied().filter(IpAddr::is_ipv6);
+        elements.insert(Set::NdTargets(scope), ipv6.map(octets).collect());
+
+        let devices = self.devices.iter().map(|name| device_key(name));
+        elements.insert(Set::Devices(scope), devices.collect());
+
+        for family in Family::ALL {
+            let vrids = self
+                .vrids
+                .iter()
+                .filter(|(of, _)| *of == family)
+                .map(|(_, vrid)| vec![*vrid]);
+            elements.insert(Set::Vrids(scope, family), vrids.collect());
+        }
+
+        if scope == Scope::Guarded {
+            let tags = (1..=0xffff)
+                .cycle()
+                .map(|number: u32| (DESTINATION_TAG | number).to_ne_bytes());
+            let tagged = self.addresses.iter().copied().zip(tags);
+            elements.extend(per_family(Set::TagMap, tagged.clone()));
+            elements.extend(per_family(Set::Tags, tagged));
+        }
+
+        elements
+    }
+}
+
+/// The length of an interface name in a set key, including the NUL padding.
+pub(super) const IFNAMSIZ: usize = 16;
+
+fn device_key(name: &str) -> Vec<u8> {
+    let mut key = name.as_bytes().to_vec();
+    key.resize(IFNAMSIZ, 0);
+    key
+}
+
+/// The inverse of [`device_key`].
+pub(super) fn device_name(key: &[u8]) -> Option<String> {
+    let name = key.split(|byte| *byte == 0).next()?;
+    String::from_utf8(name.to_vec()).ok()
+}
+
+/// Creates a set. `capacity` limits the number of elements, unless it is zero.
+pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) -> Request {
+    let has_timeout = matches!(set, Set::Session | Set::Adverts(_));
+    let is_dynamic = matches!(set, Set::MeshUntracked | Set::Adverts(_));
+    let mut flags = SetFlags::empty();
+    flags.set(SetFlags::Map, set.is_map());
+    flags.set(SetFlags::Timeout, has_timeout);
+    flags.set(SetFlags::Eval, is_dynamic);
+
+    let key = set.key();
+    let value = set.is_map().then_some(Datatype::Priority);
+    let (key_type, key_length) = key_layout(&key);
+    let mut attributes = vec![
+        SetAttribute::Table(TABLE_NAME.into()),
+        SetAttribute::Name(set.name().into()),
+        SetAttribute::Flags(flags),
+        SetAttribute::KeyType(key_type),
+        SetAttribute::KeyLen(key_length),
+        SetAttribute::Id(id),
+        SetAttribute::UserData(set_user_data(&key, value)),
+    ];
+
+    if let Some(value) = value {
+        attributes.extend([
+            SetAttribute::DataType(value.id()),
+            SetAttribute::DataLen(value.length()),
+        ]);
+    }
+    if let Some(size) = capacity {
+        attributes.push(SetAttribute::Description(vec![SetDescription::Size(size)]));
+    }
+
+    Request::new(
+        table,
+        NfTablesMessage::NewSet(SetMessage { attributes }),
+        NLM_F_CREATE,
+    )
+}
+
+/// The kernel rejects this while a rule refers to the set.
+pub(super) fn delete(table: Table, set: Set) -> Request {
+    let attributes = vec![
+        SetAttribute::Table(TABLE_NAME.into()),
+        SetAttribute::Name(set.name().into()),
+    ];
+    Request::new(
+        table,
+        NfTablesMessage::DeleteSet(SetMessage { attributes }),
+        0,
+    )
+}
+
+/// The contents of one set in one table.
+pub(super) struct TableSet<'a> {
+    pub(super) table: Table,
+    pub(super) set: Set,
+    pub(super) members: &'a BTreeSet<Vec<u8>>,
+}
+
+/// Each set of `elements`, once for every table that has it.
+pub(super) fn in_tables(elements: &Elements) -> impl Iterator<Item = TableSet<'_>> {
+    Table::ALL.into_iter().flat_map(move |table| {
+        Set::all(table).into_iter().filter_map(move |set| {
+            let members = elements.get(&set)?;
+            Some(TableSet {
+                table,
+                set,
+                members,
+            })
+        })
+    })
+}
+
+/// Replaces the contents of the sets in `elements`.
+pub(super) fn replace(elements: &Elements) -> Vec<Request> {
+    in_tables(elements)
+        .map(|entry| flush(entry.table, entry.set))
+        .chain(add(elements))
+        .collect()
+}
+
+pub(super) fn flush(table: Table, set: Set) -> Request {
+    let attributes = vec![
+        SetElementList::Table(TABLE_NAME.into()),
+        SetElementList::Set(set.name().into()),
+    ];
+    Request::new(
+        table,
+        NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }),
+        0,
+    )
+}
+
+/// The kernel ignores elements that already exist.
+pub(super) fn add(elements: &Elements) -> Vec<Request> {
+    changes(elements, NfTablesMessage::NewSetElement, NLM_F_CREATE)
+}
+
+/// The kernel rejects the transaction if an element does not exist.
+pub(super) fn remove(elements: &Elements) -> Vec<Request> {
+    changes(elements, NfTablesMessage::DeleteSetElement, 0)
+}
+
+fn changes(
+    all: &Elements,
+    operation: fn(SetElementMessage) -> NfTablesMessage,
+    flags: u16,
+) -> Vec<Request> {
+    /// An attribute holds 64 KiB, and an element takes up to 40 bytes.
+    const PER_MESSAGE: usize = 1024;
+
+    let mut requests = Vec::new();
+    for TableSet {
+        table,
+        set,
+        members,
+    } in in_tables(all)
+    {
+        let members: Vec<_> = members.iter().collect();
+        for chunk in members.chunks(PER_MESSAGE) {
+            let encoded = chunk.iter().map(|element| encode_element(set, element));
+            let message = element_message(set, encoded.collect());
+            requests.push(Request::new(table, operation(message), flags));
+        }
+    }
+
+    requests
+}
+
+fn encode_element(set: Set, element: &[u8]) -> Vec<SetElementAttribute> {
+    let data = |bytes: &[u8]| DataAttribute::Value(bytes.into());
+
+    if set.is_map()
+        && let Some((key, value)) = element.split_last_chunk::<4>()
+    {
+        vec![
+            SetElementAttribute::Key(data(key)),
+            SetElementAttribute::Data(data(value)),
+        ]
+    } else {
+        vec![SetElementAttribute::Key(data(element))]
+    }
+}
+
+pub(super) fn element_message(set: Set, keys: Vec<Vec<SetElementAttribute>>) -> SetElementMessage {
+    SetElementMessage {
+        attributes: vec![
+            SetElementList::Table(TABLE_NAME.into()),
+            SetElementList::Set(set.name().into()),
+            SetElementList::Elements(keys.into_iter().map(ListAttribute::Element).collect()),
+        ],
+    }
+}

@@ -1,0 +1,68 @@
+//! Builds the TOML tables for notification scripts, FIFOs and mail.
+
+use super::table::{Table, array, name_of};
+use crate::schema::{
+    FifoConfig, InstanceNotify, LifecycleScript, MailConfig, NotifyConfig, ScriptCommand,
+};
+use crate::syntax::{FIFO_TOPICS, NOTIFY_TRIGGERS};
+
+/// The `[notify]` section.
+pub(super) fn global(config: &NotifyConfig) -> Table {
+    let lifecycle =
+        |script: &LifecycleScript| command(&script.command).set("timeout", script.timeout);
+
+    Table::default()
+        .set_unless("timeout", config.timeout, NotifyConfig::default().timeout)
+        .optional("fifo", array(&config.fifos, fifo))
+        .optional("fifo_on_reload", config.fifo_on_reload)
+        .set("startup", config.startup.as_ref().map(lifecycle))
+        .set("shutdown", config.shutdown.as_ref().map(lifecycle))
+        .set("mail", config.mail.as_ref().map(mail))
+}
+
+/// The `notify` value of an instance or a sync group.
+pub(super) fn instance(notify: &InstanceNotify) -> Table {
+    let InstanceNotify {
+        scripts,
+        priority_changes,
+        mail,
+    } = notify;
+
+    let mut table = Table::default();
+    for (trigger, script) in scripts {
+        table = table.set(name_of(&NOTIFY_TRIGGERS, *trigger), command(script));
+    }
+
+    table
+        .optional("priority_changes", *priority_changes)
+        .optional("mail", *mail)
+}
+
+pub(super) fn command(ScriptCommand { argv, user, .. }: &ScriptCommand) -> Table {
+    Table::with("command", argv).set("user", user)
+}
+
+fn fifo(config: &FifoConfig) -> Table {
+    let FifoConfig {
+        path,
+        user,
+        topic,
+        script,
+    } = config;
+
+    let topic = topic.map(|topic| name_of(&FIFO_TOPICS, topic));
+    Table::with("path", path)
+        .set("user", user)
+        .set("topic", topic)
+        .set("script", script.as_ref().map(command))
+}
+
+fn mail(mail: &MailConfig) -> Table {
+    Table::with("to", &mail.to)
+        .set("server", &mail.server)
+        .set("name", &mail.name)
+        .set("helo", &mail.helo)
+        .set("from", &mail.from)
+        .set("timeout", mail.timeout)
+        .set("faults", mail.faults)
+}

@@ -1,0 +1,260 @@
+//! Builds the TOML tables for services, real servers, health checks and IPVS.
+//!
+//! Keys that `keepalived.conf` cannot set, such as `slow_start`, are never written.
+
+use super::notify::command;
+use super::table::{Table, ToToml, array, name_of};
+use crate::schema::{
+    Check, HttpProbe, IpvsConfig, Probe, RealServerConfig, ServiceConfig, UdpReply,
+};
+use crate::syntax::{
+    DNS_RECORD_TYPES, FAMILIES, FORWARDING_METHODS, HTTP_VERSIONS, TUNNEL_CHECKSUMS,
+};
+use hamesh_model::ipvs::{Forwarding, Granularity, ServiceKey, Tunnel};
+
+/// A `[service.NAME]` section.
+pub(super) fn service(config: &ServiceConfig) -> Table {
+    let mut addresses = Vec::new();
+    let mut marks = Vec::new();
+    for key in &config.listen {
+        match key {
+            ServiceKey::Address(_, address) => addresses.push(address.to_string()),
+            ServiceKey::Mark(mark, family) => {
+                marks.push(Table::with(name_of(&FAMILIES, *family), mark));
+            }
+        }
+    }
+
+    let flags = scheduler_flag_names(config);
+    let granularity = config.granularity.map(|granularity| match granularity {
+        Granularity::Netmask(mask) => mask.to_string(),
+        Granularity::Prefix(length) => length.to_string(),
+    });
+
+    // In TOML the sorry server uses the service's forwarding method, while real servers can
+    // override it.
+    let (sorry_server, sorry_forwarding) = config.sorry_server.unzip();
+    let first = config.servers.first();
+    let forwarding = sorry_forwarding
+        .or(first.map(|server| server.forwarding))
+        .unwrap_or(Forwarding::Nat);
+    let shared_checks = shared_checks(&config.servers);
+    let servers = config
+        .servers
+        .iter()
+        .map(|server| real_server(server, forwarding, shared_checks, config.mail));
+
+    Table::with("vip", &config.vip)
+        .one_or_many("listen", addresses)
+        .one_or_many("mark", marks)
+        .set("protocol", config.protocol.to_string().to_lowercase())
+        .set("scheduler", config.scheduler)
+        .set("forwarding", forwarding)
+        .set("persistence", config.persistence)
+        .optional("scheduler_flags", flags)
+        .optional("one_packet", config.one_packet)
+        .set("persistence_granularity", granularity)
+        .set("persistence_engine", config.engine)
+        .set("quorum_up", config.quorum_up.as_ref().map(command))
+        .set("quorum_down", config.quorum_down.as_ref().map(command))
+        .set("sorry_server", sorry_server)
+        .optional("sorry_server_inhibit", config.sorry_server_inhibit)
+        .optional("omega", config.omega)
+        .optional("ha_suspend", config.ha_suspend)
+        .optional("mail", config.mail)
+        .set_unless("quorum", config.quorum, 1)
+        .optional("hysteresis", config.hysteresis)
+        .one_or_many("check", array(shared_checks, check))
+        .rows("server", servers)
+}
+
+fn scheduler_flag_names(config: &ServiceConfig) -> Vec<&'static str> {
+    let flags = [
+        ("flag-1", config.flags.first),
+        ("flag-2", config.flags.second),
+        ("flag-3", config.flags.third),
+    ];
+
+    flags
+        .into_iter()
+        .filter_map(|(name, set)| set.then_some(name))
+        .collect()
+}
+
+/// Returns the checks of the servers if they all have the same ones, and otherwise none.
+fn shared_checks(servers: &[RealServerConfig]) -> &[Check] {
+    match servers.first() {
+        Some(first) if servers.iter().all(|server| server.checks == first.checks) => &first.checks,
+        Some(_) | None => &[],
+    }
+}
+
+/// Omits the settings that equal the service's `forwarding`, `checks` and `mail`.
+fn real_server(
+    server: &RealServerConfig,
+    forwarding: Forwarding,
+    checks: &[Check],
+    mail: bool,
+) -> Table {
+    let own_checks = if *server.checks == *checks {
+        Vec::new()
+    } else {
+        array(server.checks.iter(), check)
+    };
+
+    Table::with("address", server.address)
+        .set("weight", server.weight)
+        .set_unless("forwarding", server.forwarding, forwarding)
+        .one_or_many("check", own_checks)
+        .optional("inhibit_on_failure", server.inhibit_on_failure)
+        .optional("upper_threshold", server.upper_threshold)
+        .optional("lower_threshold", server.lower_threshold)
+        .optional("alpha", server.alpha)
+        .set_unless("mail", server.mail, mail)
+        .set("notify_up", server.notify_up.as_deref().map(command))
+        .set("notify_down", server.notify_down.as_deref().map(command))
+}
+
+impl ToToml for Forwarding {
+    fn to_toml(&self) -> Option<String> {
+        let (kind, port, checksum) = match *self {
+            Self::Tunnel(Tunnel::Gue { port, checksum }) => ("gue", Some(port), checksum),
+            Self::Tunnel(Tunnel::Gre { checksum }) => ("gre", None, checksum),
+            Self::Nat | Self::Direct | Self::Tunnel(Tunnel::Ipip) | Self::Other(_) => {
+                return name_of(&FORWARDING_METHODS, *self).to_toml();
+            }
+        };
+
+        let options =
+            Table::with("port", port).set("checksum", name_of(&TUNNEL_CHECKSUMS, checksum));
+        Table::with(kind, options).to_toml()
+    }
+}
+
+fn check(check: &Check) -> Table {
+    let connect = &check.connect;
+    probe(&check.probe)
+        .set("address", connect.address)
+        .set("port", connect.port)
+        .set("source", connect.source)
+        .optional("source_port", connect.source_port)
+        .set("interface", &connect.interface)
+        .set("mark", connect.mark)
+        .set("connect_timeout", connect.timeout)
+        .set("interval", check.interval)
+        .set("retry_interval", check.retry_interval)
+        .set("timeout", check.timeout)
+        .set("warmup", check.warmup)
+        .set("fall", check.fall)
+        .set("rise", check.rise)
+}
+
+fn probe(probe: &Probe) -> Table {
+    let (kind, options) = match probe {
+        Probe::Tcp => ("tcp", Table::default()),
+        Probe::Ping => ("ping", Table::default()),
+        Probe::Udp { payload, reply } => ("udp", udp_probe(payload.as_deref(), reply.as_ref())),
+        Probe::Dns { name, record } => (
+            "dns",
+            Table::with("name", name).set("type", name_of(&DNS_RECORD_TYPES, *record)),
+        ),
+        Probe::Smtp { helo } => ("smtp", Table::with("helo", helo)),
+        Probe::Http(http) if http.tls.is_some() => ("https", http_probe(http)),
+        Probe::Http(http) => ("http", http_probe(http)),
+        Probe::Script {
+            command: script,
+            dynamic,
+        } => ("script", command(script).set("dynamic", dynamic)),
+        Probe::File {
+            path,
+            weight,
+            reverse,
+        } => (
+            "file",
+            Table::with("path", path)
+                .set("weight", weight)
+                .optional("reverse", *reverse),
+        ),
+        Probe::Process(name) => ("process", Table::with("name", name)),
+        Probe::Bfd(name) => return Table::with("bfd", name),
+    };
+
+    Table::with(kind, options)
+}
+
+fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
+    let table = Table::with("payload", payload.map_or_else(|| "random".to_owned(), hex));
+    let Some(UdpReply { prefix, length }) = reply else {
+        return table;
+    };
+
+    let table = if prefix.is_empty() {
+        table.set("reply", true)
+    } else {
+        table.set("reply", prefix)
+    };
+    table
+        .set("min_reply_length", length.start())
+        .set("max_reply_length", length.end())
+}
+
+fn http_probe(probe: &HttpProbe) -> Table {
+    let HttpProbe {
+        path,
+        host,
+        version,
+        status,
+        digest,
+        regex,
+        no_regex,
+        tls,
+    } = probe;
+
+    let status = array(status, |range| format!("{}-{}", range.start(), range.end()));
+    let table = Table::with("path", path)
+        .set("status", status.join(", "))
+        .set("host", host)
+        .set("version", name_of(&HTTP_VERSIONS, *version))
+        .set("digest", digest.map(|digest| hex(&digest)))
+        .set("regex", regex.as_ref().map(|regex| regex.as_str()))
+        .set("no_regex", no_regex.as_ref().map(|regex| regex.as_str()));
+
+    let Some(tls) = tls else { return table };
+    let (certificate, key) = tls.files.client.clone().unzip();
+    // An empty name disables SNI.
+    table
+        .set("sni", tls.server_name.as_deref().unwrap_or_default())
+        .set("certificate", certificate)
+        .set("key", key)
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The `[ipvs]` section.
+pub(super) fn ipvs(config: &IpvsConfig) -> Table {
+    let IpvsConfig {
+        sync,
+        timeouts,
+        flush,
+    } = config;
+
+    let sync = sync.as_ref().map(|sync| {
+        Table::with("interface", &sync.interface)
+            .set("id", sync.id)
+            .set("vip", &sync.vip)
+            .set("maxlen", sync.maxlen)
+            .set("group", sync.group)
+            .set("port", sync.port)
+            .set("ttl", sync.ttl)
+    });
+    let timeouts = Table::default()
+        .optional("tcp", timeouts.tcp)
+        .optional("tcp_fin", timeouts.tcp_fin)
+        .optional("udp", timeouts.udp);
+
+    Table::with("sync", sync)
+        .optional("timeouts", timeouts)
+        .optional("flush", *flush)
+}

@@ -1,0 +1,257 @@
+//! Builds the TOML tables for instances, sync groups, tracked objects and static entries.
+
+use super::notify;
+use super::table::{Table, array, name_of};
+use crate::schema::{
+    AddressOptions, BfdConfig, InstanceConfig, StaticConfig, SyncGroup, Track, TrackScript,
+    TrackTarget,
+};
+use crate::syntax::{ARGUMENT_MATCHES, HMAC_MODES};
+use hamesh_model::route::Routing;
+use hamesh_vrrp::checksum::ChecksumMode;
+use hamesh_vrrp::timing::{Garp, Timing};
+use hamesh_vrrp::unicast::{Peer, Unicast};
+use hamesh_vrrp::{Auth, LegacyPeers};
+use ipnet::IpNet;
+use std::net::IpAddr;
+
+/// A `[vip.NAME]` section. Per-node values are written for `node`.
+pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table {
+    let address = |address: &IpNet| {
+        let options = config
+            .address_options
+            .get(&address.addr())
+            .cloned()
+            .unwrap_or_default();
+        format_address(*address, options.attributes.peer, &format_options(&options))
+    };
+    let legacy_peers = if let LegacyPeers::Only(peers) = &config.legacy_peers {
+        Some(peers)
+    } else {
+        None
+    };
+    let checksum = (config.checksum == ChecksumMode::Plain).then_some("plain");
+
+    Table::with("interface", &config.interface)
+        .set("vrid", config.vrid)
+        .set("version", config.version.number())
+        .set("advertisement_interval", config.interval)
+        .set("addresses", array(&config.addresses, address))
+        .optional("excluded_addresses", array(&config.excluded, address))
+        .optional("priority", Table::with(node, config.priority))
+        .set_unless("accept", config.accept, true)
+        .optional("nopreempt", config.nopreempt)
+        .set("checksum", checksum)
+        .set("virtual_mac", &config.virtual_mac)
+        .optional("vmac_xmit_base", config.vmac_xmit_base)
+        .set_unless("track_primary", config.track_primary, true)
+        .optional("notify", notify::instance(&config.notify))
+        .set("legacy_peers", legacy_peers)
+        .optional("source", Table::with(node, config.source))
+        .set_unless("track_src_ip", config.track_src_ip, true)
+        .set("unicast", config.unicast.as_ref().map(unicast))
+        .set("multicast", config.multicast)
+        .append(timing(&config.timing))
+        .set("garp_group", &config.garp_group)
+        .append(routing(&config.routing))
+        .optional("track", array(&config.track, track))
+        .append(authentication(name, config))
+}
+
+/// Formats an address as ip-address(8) does. If there is a peer, the prefix length follows the peer
+/// in `options`.
+fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String {
+    let Some(peer) = peer else {
+        return format!("{address}{options}");
+    };
+
+    let options = options.replacen(
+        &format!(" peer {peer}"),
+        &format!(" peer {peer}/{}", address.prefix_len()),
+        1,
+    );
+    format!("{}{options}", address.addr())
+}
+
+fn format_options(options: &AddressOptions) -> String {
+    let AddressOptions {
+        device,
+        parent,
+        untracked,
+        attributes,
+    } = options;
+
+    let device = device
+        .as_ref()
+        .map(|device| format!(" dev {device}"))
+        .unwrap_or_default();
+    let parent = parent
+        .as_ref()
+        .map(|parent| format!("@{parent}"))
+        .unwrap_or_default();
+    let no_track = if *untracked { " no_track" } else { "" };
+
+    format!("{device}{parent}{attributes}{no_track}")
+}
+
+/// Refers to secrets by file name, so that the output contains none.
+fn authentication(name: &str, config: &InstanceConfig) -> Table {
+    let (secret, value) = match (&config.hmac, &config.auth) {
+        (Some(hmac), _) => {
+            let mut files = Table::default();
+            for id in hmac.keys.keys() {
+                files = files.set(&id.to_string(), format!("{name}.{id}.key"));
+            }
+
+            let value = Table::with("hmac_files", files)
+                .set("active_key", hmac.active)
+                .set("mode", name_of(&HMAC_MODES, hmac.mode))
+                .set("window", hmac.window.unwrap_or_default());
+            ("each key", value)
+        }
+        (None, Auth::Pass(_)) => (
+            "auth_pass",
+            Table::with("pass_file", format!("{name}.pass")),
+        ),
+        (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", format!("{name}.pass"))),
+        (None, Auth::None) => return Table::default(),
+    };
+
+    let instruction = format!("Write {secret} to the file named below, with mode 0600.");
+    Table::default()
+        .comment(&instruction)
+        .set("authentication", value)
+}
+
+fn unicast(config: &Unicast) -> Table {
+    let Unicast {
+        peers,
+        check_source,
+        ttl,
+    } = config;
+
+    let peer = |peer: &Peer| {
+        Table::with("address", peer.address)
+            .set("min_ttl", peer.min_ttl)
+            .set("max_ttl", peer.max_ttl)
+    };
+
+    Table::with("peers", array(peers, peer))
+        .set("check_source", check_source)
+        .set("ttl", ttl)
+}
+
+fn timing(timing: &Timing) -> Table {
+    let default = Timing::default();
+    Table::default()
+        .set_unless(
+            "down_timer_adverts",
+            timing.down_timer_adverts,
+            default.down_timer_adverts,
+        )
+        .optional("startup_delay", timing.startup_delay)
+        .optional("delay_after_boot", timing.delay_after_boot)
+        .optional("preempt_delay", timing.preempt_delay)
+        .optional("higher_prio_send_advert", timing.higher_prio_send_advert)
+        .optional("lower_prio_no_advert", timing.lower_prio_no_advert)
+        .set_unless("garp", garp(timing.garp), garp(default.garp))
+}
+
+fn garp(garp: Garp) -> Table {
+    Table::with("repeat", garp.repeat)
+        .set("delay", garp.delay)
+        .set("refresh", garp.refresh)
+        .set("refresh_repeat", garp.refresh_repeat)
+        .set("lower_prio_repeat", garp.lower_prio_repeat)
+        .set("lower_prio_delay", garp.lower_prio_delay)
+        .set("interval", garp.interval)
+}
+
+fn routing(Routing { routes, rules }: &Routing) -> Table {
+    Table::default()
+        .optional("routes", array(routes, ToString::to_string))
+        .optional("rules", array(rules, ToString::to_string))
+}
+
+fn track(entry: &Track) -> Table {
+    let Track {
+        target,
+        weight,
+        reverse,
+    } = entry;
+
+    let target = match target {
+        TrackTarget::Interface(name) => Table::with("interface", name),
+        TrackTarget::Script(name) => Table::with("script", name),
+        TrackTarget::File(path) => Table::with("file", path),
+        TrackTarget::Bfd(name) => Table::with("bfd", name),
+        TrackTarget::Check(_) => unreachable!("keepalived.conf has no tracked checks"),
+        TrackTarget::Process(process) => Table::with("process", &process.command)
+            .set("arguments", name_of(&ARGUMENT_MATCHES, process.arguments))
+            .set("min_count", process.min_count)
+            .set("max_count", process.max_count)
+            .set("down_delay", process.delays.down)
+            .set("up_delay", process.delays.up),
+    };
+
+    target.set("weight", weight).set("reverse", reverse)
+}
+
+/// A `[sync.NAME]` section. Validation has already copied the group's tracked objects into its
+/// instances.
+pub(super) fn sync_group(group: &SyncGroup) -> Table {
+    Table::with("vips", &group.instances).optional("notify", notify::instance(&group.notify))
+}
+
+/// A `[track_script.NAME]` section.
+pub(super) fn track_script(script: &TrackScript) -> Table {
+    notify::command(&script.command)
+        .set("interval", script.interval)
+        .set("timeout", script.timeout)
+        .set("rise", script.rise)
+        .set("fall", script.fall)
+        .set("init_fail", script.init_fail)
+}
+
+/// A `[bfd.NAME]` section.
+pub(super) fn bfd(session: &BfdConfig, node: &str) -> Table {
+    let zone = session
+        .interface
+        .as_ref()
+        .map(|interface| format!("%{interface}"))
+        .unwrap_or_default();
+
+    Table::with("neighbour", format!("{}{zone}", session.neighbour))
+        .optional("source", Table::with(node, session.source))
+        .set("min_tx", session.min_tx)
+        .set("min_rx", session.min_rx)
+        .set("idle_tx", session.idle_tx)
+        .set("multiplier", session.multiplier)
+        .set("passive", session.passive)
+        .set("ttl", session.ttl)
+        .set("max_hops", session.max_hops)
+        .set("multihop", session.multihop)
+}
+
+/// A `[static.NODE]` section.
+pub(super) fn statics(config: &StaticConfig) -> Table {
+    let mut addresses = Vec::new();
+    for (interface, vips) in &config.addresses {
+        for vip in vips {
+            let address = IpNet::new_assert(vip.address, vip.prefix_len);
+            let options = format!(" dev {interface}{}", vip.attributes);
+            addresses.push(format_address(address, vip.attributes.peer, &options));
+        }
+    }
+
+    let files = array(&config.files, |(path, init)| {
+        Table::with("path", path)
+            .set("initial_value", init.initial_value)
+            .set("overwrite", init.overwrite)
+    });
+
+    Table::default()
+        .optional("addresses", addresses)
+        .append(routing(&config.routing))
+        .optional("files", files)
+}

@@ -1,0 +1,268 @@
+//! Compares the running configuration with a newly loaded one.
+
+use super::diagnostic::Diagnostic;
+use super::schema::Config;
+use super::source::SourceFile;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// A summary lists at most this many names of one kind. Beyond that it gives a count.
+const MAX_LISTED_NAMES: usize = 8;
+
+/// Changed settings that a reload cannot apply, and the procedure that applies them.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DisruptiveChange {
+    #[error(
+        "{} cannot change after a node has joined. Undo the change, or stop the node, run `hamesh \
+         node remove`, erase its data directory and join it again",
+        .0.join(", ")
+    )]
+    Rejoin(Vec<&'static str>),
+    /// After an exec, the new process could not take over the lease or the watchdog.
+    #[error("{} cannot change while hamesh runs. Stop hamesh and start it again", .0.join(", "))]
+    Stop(Vec<&'static str>),
+    /// A restart in place applies this change only on a node that holds no VIP.
+    #[error(
+        "the lease duration (lease.ttl or lease.profile) cannot be reloaded. \
+         Use `systemctl restart hamesh`"
+    )]
+    LeaseTtl,
+    #[error(
+        "{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place",
+        .0.join(", ")
+    )]
+    Restart(Vec<&'static str>),
+}
+
+/// Returns the most disruptive kind of change, or `None` if a reload can apply all changes.
+pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange> {
+    // Another data directory can contain an identity that matches the new name and role.
+    let same_identity = old.node.data_dir == new.node.data_dir;
+    let rejoin = changed_names([
+        ("node.name", same_identity && old.node.name != new.node.name),
+        ("node.role", same_identity && old.node.role != new.node.role),
+    ]);
+
+    let stop = changed_names([
+        ("node.data_dir", !same_identity),
+        ("node.guard", old.node.guard != new.node.guard),
+        ("node.watchdog", old.node.watchdog != new.node.watchdog),
+        ("net_namespace", old.net_namespace != new.net_namespace),
+        (
+            "the directory of admin.socket",
+            old.admin.socket.parent() != new.admin.socket.parent(),
+        ),
+    ]);
+
+    let same_listen = old.node.address.listen().eq(new.node.address.listen());
+    let restart = changed_names([
+        ("node.rack", old.node.rack != new.node.rack),
+        ("node.listen", !same_listen),
+        (
+            "node.advertise",
+            same_listen && old.node.address != new.node.address,
+        ),
+        ("admin.socket", old.admin.socket != new.admin.socket),
+        ("admin.metrics", old.admin.metrics != new.admin.metrics),
+        ("[lease]", old.lease != new.lease),
+        ("ipvs.flush", old.ipvs.flush != new.ipvs.flush),
+    ]);
+
+    if !rejoin.is_empty() {
+        Some(DisruptiveChange::Rejoin(rejoin))
+    } else if !stop.is_empty() {
+        Some(DisruptiveChange::Stop(stop))
+    } else if old.lease.ttl != new.lease.ttl {
+        Some(DisruptiveChange::LeaseTtl)
+    } else if !restart.is_empty() {
+        Some(DisruptiveChange::Restart(restart))
+    } else {
+        None
+    }
+}
+
+/// Finds a file that had content and is now empty or missing.
+pub fn emptied_file<'a>(old: &Config, new: &'a Config) -> Option<&'a Path> {
+    let is_empty = |config: &Config| {
+        let text = config.cluster_file.as_ref()?.text.as_ref()?;
+        Some(text.trim().is_empty())
+    };
+    if is_empty(old) == Some(false) && is_empty(new) == Some(true) {
+        return new.cluster_file.as_ref().map(|file| file.path.as_path());
+    }
+
+    let empty_includes = new
+        .included
+        .iter()
+        .filter(|(_, has_content)| !**has_content);
+    empty_includes
+        .map(|(path, _)| path.as_path())
+        .find(|path| old.included.get(*path) == Some(&true))
+}
+
+/// Finds a warning which suggests that a file was only partly written. A file that already had such
+/// a warning may still be edited, as long as it does not become shorter.
+pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
+    let is_shorter = |new: &str, old: &str| {
+        let new = new.trim_end();
+        let old = old.trim_end();
+        new.lines().count() < old.lines().count() || (new != old && old.starts_with(new))
+    };
+
+    let was_accepted = |file: &SourceFile| {
+        let earlier = old
+            .warnings
+            .iter()
+            .filter(|warning| warning.suggests_truncation());
+        earlier
+            .map(|warning| &warning.span.file)
+            .any(|old| old.path == file.path && !is_shorter(&file.text, &old.text))
+    };
+
+    // A truncated TOML file has syntax errors instead.
+    let is_toml = |file: &SourceFile| {
+        new.cluster_file
+            .as_ref()
+            .is_some_and(|cluster| cluster.path == file.path)
+    };
+
+    let mut suspects = new
+        .warnings
+        .iter()
+        .filter(|warning| warning.suggests_truncation());
+    suspects.find(|Diagnostic { span, .. }| !is_toml(&span.file) && !was_accepted(&span.file))
+}
+
+/// Whether `instance` joins or leaves a sync group, or its sync group gains or loses a member.
+pub fn sync_group_changed(old: &Config, new: &Config, instance: &str) -> bool {
+    let sync_group = |config: &Config| {
+        let name = config.instances.get(instance)?.sync_group.clone()?;
+        Some((config.instances_of(&name), name))
+    };
+    sync_group(old) != sync_group(new)
+}
+
+/// Describes the reloadable changes, for example as `vip.web added, [notify] changed`.
+pub fn summary(old: &Config, new: &Config) -> String {
+    let sections = changed_names([
+        ("[admin]", old.admin != new.admin),
+        ("[power_fencing]", old.power_fencing != new.power_fencing),
+        ("[ipvs]", old.ipvs != new.ipvs),
+        ("[notify]", old.notify != new.notify),
+        ("[health]", old.health != new.health),
+        ("[static]", old.statics != new.statics),
+    ]);
+
+    let changes = [
+        table_changes("vip", &old.instances, &new.instances),
+        table_changes("sync", &old.sync_groups, &new.sync_groups),
+        table_changes("service", &old.services, &new.services),
+        table_changes("track_script", &old.scripts, &new.scripts),
+        table_changes("bfd", &old.bfd, &new.bfd),
+        table_changes("interface", &old.interface_delays, &new.interface_delays),
+        sections
+            .iter()
+            .map(|name| format!("{name} changed"))
+            .collect(),
+    ]
+    .concat();
+
+    if changes.is_empty() {
+        "no changes".to_owned()
+    } else {
+        changes.join(", ")
+    }
+}
+
+fn table_changes<T: PartialEq>(
+    table: &str,
+    old: &BTreeMap<String, T>,
+    new: &BTreeMap<String, T>,
+) -> Vec<String> {
+    let added = new.keys().filter(|name| !old.contains_key(*name)).collect();
+    let changed = new
+        .keys()
+        .filter(|name| old.get(*name).is_some_and(|entry| *entry != new[*name]))
+        .collect();
+    let removed = old.keys().filter(|name| !new.contains_key(*name)).collect();
+
+    let describe = |names: Vec<&String>, verb| match names.len() {
+        0..=MAX_LISTED_NAMES => names
+            .iter()
+            .map(|name| format!("{table}.{name} {verb}"))
+            .collect(),
+        count => vec![format!("{count} [{table}] entries {verb}")],
+    };
+    [
+        describe(added, "added"),
+        describe(changed, "changed"),
+        describe(removed, "removed"),
+    ]
+    .concat()
+}
+
+fn changed_names<const N: usize>(settings: [(&'static str, bool); N]) -> Vec<&'static str> {
+    settings
+        .into_iter()
+        .filter_map(|(name, changed)| changed.then_some(name))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ClusterConfig, NodeConfig};
+
+    fn config(name: &str, port: u16, extra: &str) -> Config {
+        let text = format!(
+            "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['203.0.113.10/24']\n{extra}"
+        );
+        ClusterConfig::from_toml(&text)
+            .unwrap()
+            .resolve(&NodeConfig::new(name, ([10, 0, 0, 1], port).into()))
+            .unwrap()
+    }
+
+    #[test]
+    fn renamed_node_needs_a_rejoin_instead_of_a_restart() {
+        let change = |name| disruptive_change(&config("lb1", 7112, ""), &config(name, 7200, ""));
+        assert_eq!(
+            change("lb1"),
+            Some(DisruptiveChange::Restart(vec!["node.listen"]))
+        );
+        assert_eq!(
+            change("lb2"),
+            Some(DisruptiveChange::Rejoin(vec!["node.name"]))
+        );
+    }
+
+    #[test]
+    fn changed_lease_ttl_needs_a_full_restart() {
+        let change =
+            |extra| disruptive_change(&config("lb1", 7112, ""), &config("lb1", 7112, extra));
+        assert_eq!(
+            change("[lease]\nttl = '2s'"),
+            Some(DisruptiveChange::LeaseTtl)
+        );
+        assert_eq!(
+            change("[lease]\ndamping = '0s'"),
+            Some(DisruptiveChange::Restart(vec!["[lease]"]))
+        );
+    }
+
+    #[test]
+    fn sync_groups_and_interface_delays_are_reloadable() {
+        let old = config("lb1", 7112, "");
+        let new = config(
+            "lb1",
+            7112,
+            "[sync.all]\nvips = ['web']\n[interface.eth0]\ndown_delay = '1s'",
+        );
+        assert_eq!(disruptive_change(&old, &new), None);
+        assert_eq!(
+            summary(&old, &new),
+            "vip.web changed, sync.all added, interface.eth0 added"
+        );
+        assert!(sync_group_changed(&old, &new, "web") && !sync_group_changed(&new, &new, "web"));
+    }
+}

@@ -1,0 +1,431 @@
+//! Script command lines: how keepalived splits them, which user runs them, and which ones it
+//! ignores.
+
+use super::lexer::{Statement, Word, decode_escape, with_keyword};
+use crate::diagnostic::{Diagnostic, ParseContext, Span};
+use crate::program::ProgramError;
+use crate::schema::{ScriptCommand, ScriptRules};
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+
+/// The default user of scripts, if it exists.
+const DEFAULT_USER: &str = "keepalived_script";
+const SHELL_METACHARACTERS: [char; 9] = ['|', '&', ';', '<', '>', '$', '`', '*', '('];
+/// The kernel reads this many bytes of a `#!` line (execve(2)).
+const INTERPRETER_LINE_LEN: usize = 256;
+
+/// Parses the script lines of one file.
+#[derive(Default)]
+pub(super) struct Scripts {
+    /// `enable_script_security`.
+    security: bool,
+    /// The default user at the end of the file.
+    user: Option<String>,
+    /// The lines that precede a change of the default user, with the default that applies to them.
+    earlier_users: Vec<(Span, Option<String>)>,
+    accepted: RefCell<Vec<(Statement, Vec<String>)>>,
+}
+
+impl Scripts {
+    /// Reads `script_user` and `enable_script_security`.
+    pub fn new(statements: &[Statement], cx: &ParseContext) -> Self {
+        let mut settings = with_keyword(statements, "global_defs").flat_map(Statement::children);
+        let security = settings.any(|line| line.keyword() == "enable_script_security");
+        let user = cx
+            .files
+            .user_exists(DEFAULT_USER)
+            .then(|| DEFAULT_USER.to_owned());
+        let mut scripts = Self {
+            security,
+            user,
+            ..Self::default()
+        };
+
+        scripts.record_default_users(statements, &mut false, cx);
+        scripts
+            .earlier_users
+            .retain(|(_, user)| *user != scripts.user);
+        scripts
+    }
+
+    /// keepalived assigns users while it reads the file, so both settings affect only the lines
+    /// below them.
+    fn record_default_users(
+        &mut self,
+        statements: &[Statement],
+        is_decided: &mut bool,
+        cx: &ParseContext,
+    ) {
+        for line in statements {
+            match line.keyword() {
+                "script_user" => self.user = parse_user(line, cx).or(self.user.take()),
+                // There is no fallback to root, unless an earlier script has already caused it.
+                "enable_script_security" if !*is_decided => {
+                    self.user.get_or_insert(DEFAULT_USER.to_owned());
+                }
+                keyword if takes_user(keyword) => {
+                    self.earlier_users
+                        .push((line.span().clone(), self.user.clone()));
+
+                    let names_user = line.arguments.len() > 1
+                        || statements.iter().any(|line| line.keyword() == "user");
+                    *is_decided |= !names_user && !keyword.ends_with("_fifo");
+                }
+                _ => self.record_default_users(line.children(), is_decided, cx),
+            }
+        }
+    }
+
+    /// The user of a script or FIFO on `line` that names none. `None` is the daemon's user.
+    pub fn default_user(&self, line: &Statement) -> Option<String> {
+        let earlier = self
+            .earlier_users
+            .iter()
+            .find(|(span, _)| span == line.span());
+        earlier.map_or(&self.user, |(_, user)| user).clone()
+    }
+
+    /// The lines that were accepted so far, with their arguments.
+    pub fn accepted(&self) -> Vec<(Statement, Vec<String>)> {
+        self.accepted.borrow().clone()
+    }
+
+    /// Parses `"COMMAND [ARGUMENT ...]" [USER [GROUP]]`, the syntax of notify scripts.
+    ///
+    /// Returns `None`, after a warning, if keepalived ignores the script.
+    pub fn parse_notify(&self, line: &Statement, cx: &ParseContext) -> Option<ScriptCommand> {
+        let user = user_spec(line.arguments.get(1..).unwrap_or_default());
+        self.parse(line, user, cx)
+    }
+
+    /// Parses the `keyword` and `user` lines of a `vrrp_script` or `MISC_CHECK` block.
+    ///
+    /// Returns `None`, after a warning, if keepalived ignores the block.
+    pub fn parse_check(
+        &self,
+        block: &Statement,
+        keyword: &'static str,
+        cx: &ParseContext,
+    ) -> Option<ScriptCommand> {
+        let Some(line) = with_keyword(block.children(), keyword).last() else {
+            cx.warn(
+                block.span(),
+                format!(
+                    "`{}` has no `{keyword}` and is ignored, as in keepalived",
+                    block.keyword()
+                ),
+            );
+            return None;
+        };
+
+        if let Some(extra) = line.arguments.get(1) {
+            let message = format!(
+                "`{}` is not passed to the script, as in keepalived",
+                extra.value
+            );
+            cx.report(
+                Diagnostic::warning(&extra.span, message)
+                    .help("quote the command together with its arguments"),
+            );
+        }
+
+        let user = with_keyword(block.children(), "user")
+            .filter_map(|line| parse_user(line, cx))
+            .last();
+        self.parse(line, user, cx)
+    }
+
+    fn parse(
+        &self,
+        line: &Statement,
+        user: Option<String>,
+        cx: &ParseContext,
+    ) -> Option<ScriptCommand> {
+        let word = line.arguments.first().unwrap_or(&line.head);
+        let argv = line.arguments.first().and_then(|word| split(&word.value));
+        let Some(argv) = argv.filter(|argv| !argv.is_empty()) else {
+            let message = format!(
+                "`{}` has no complete command and is ignored, as in keepalived",
+                line.keyword()
+            );
+            return cx.reject(Diagnostic::warning(&word.span, message).help("check the quotes"));
+        };
+
+        let user = user.or_else(|| self.default_user(line));
+        let rules = ScriptRules::Keepalived {
+            script_security: self.security,
+        };
+        let command = ScriptCommand {
+            user,
+            rules,
+            ..ScriptCommand::new(interpret(argv, word, cx))
+        };
+        let command = check_on_host(command, line, cx)?;
+
+        if command.user.is_none() {
+            let help = match &self.user {
+                Some(_) => "`script_user` applies only to the scripts below it, as in keepalived",
+                None => "the user keepalived_script does not exist; set `script_user`",
+            };
+            let message = format!("`{}` runs as root", line.keyword());
+            cx.report(Diagnostic::warning(line.span(), message).help(help));
+        }
+
+        self.accepted
+            .borrow_mut()
+            .push((line.clone(), command.argv.clone()));
+        Some(command)
+    }
+}
+
+/// Whether `keyword` configures a script or a FIFO.
+fn takes_user(keyword: &str) -> bool {
+    let is_notify = keyword.starts_with("notify") && keyword != "notify_priority_changes";
+    is_notify
+        || keyword.ends_with("_fifo")
+        || keyword.ends_with("_fifo_script")
+        || matches!(
+            keyword,
+            "script"
+                | "misc_path"
+                | "quorum_up"
+                | "quorum_down"
+                | "startup_script"
+                | "shutdown_script"
+        )
+}
+
+/// Parses a `script_user` or `user` line.
+fn parse_user(line: &Statement, cx: &ParseContext) -> Option<String> {
+    let warning = || {
+        Diagnostic::warning(
+            line.span(),
+            format!("`{}` has no user name and is ignored", line.keyword()),
+        )
+    };
+    user_spec(&line.arguments).or_else(|| cx.reject(warning()))
+}
+
+/// Converts `USER [GROUP]` to `USER[:GROUP]`.
+pub(super) fn user_spec(words: &[Word]) -> Option<String> {
+    match words {
+        [] => None,
+        [user] => Some(user.value.clone()),
+        [user, group, ..] => Some(format!("{}:{}", user.value, group.value)),
+    }
+}
+
+/// Splits a command into arguments. As in keepalived, escapes are decoded a second time, after the
+/// lexer's pass.
+///
+/// Returns `None` if a quote is not closed.
+fn split(command: &str) -> Option<Vec<String>> {
+    let mut argv = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
+
+    let text: Vec<char> = command.chars().collect();
+    let mut index = 0;
+    while let Some(&c) = text.get(index) {
+        index += 1;
+        match (quote, c) {
+            (_, '\\') => {
+                let (decoded, length) = decode_escape(|offset| text.get(index + offset).copied());
+                word.get_or_insert_default().extend(decoded);
+                index += length;
+            }
+            (Some(open), c) if c == open => quote = None,
+            (None, '\'' | '"') => {
+                quote = Some(c);
+                word.get_or_insert_default();
+            }
+            (None, c) if c.is_whitespace() => argv.extend(word.take()),
+            (_, c) => word.get_or_insert_default().push(c),
+        }
+    }
+    argv.extend(word);
+
+    quote.is_none().then_some(argv)
+}
+
+/// Returns the command that has the effect of `argv` under keepalived, which uses a shell only for
+/// `</PATH`.
+fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<String> {
+    let is_redirection = argv[0]
+        .strip_prefix('<')
+        .is_some_and(|path| path.trim_start().starts_with('/'));
+    if is_redirection {
+        return wrap_in_shell(&argv, word, cx);
+    }
+
+    // The search is by unquoted word, so that `sh -c 'a | b'` and URLs cause no warning.
+    let is_operator = |argument: &&String| {
+        let without_descriptor = argument.trim_start_matches(['1', '2']);
+        let mut unquoted_words = word.value.split_whitespace();
+        without_descriptor.starts_with(SHELL_METACHARACTERS)
+            && unquoted_words.any(|unquoted| unquoted == *argument)
+    };
+    if let Some(operator) = argv[1..].iter().find(is_operator) {
+        let message = format!(
+            "`{operator}` is passed as an argument, as in keepalived: no shell reads the command"
+        );
+        let help = "move the command into a script file, or use /bin/sh -c '...'";
+        cx.report(Diagnostic::warning(&word.span, message).help(help));
+    }
+
+    // keepalived runs in the root directory.
+    if argv[0].contains('/') && !argv[0].starts_with('/') {
+        argv[0].insert(0, '/');
+    }
+    argv
+}
+
+/// Returns the shell command that runs the redirection `</PATH` in `argv`.
+fn wrap_in_shell(argv: &[String], word: &Word, cx: &ParseContext) -> Vec<String> {
+    let needs_bash = argv[0].contains("/dev/tcp/") || argv[0].contains("/dev/udp/");
+    if needs_bash && !cx.files.canonical(Path::new("/bin/sh")).ends_with("bash") {
+        let message =
+            "hamesh runs this check with bash; keepalived uses /bin/sh, where it always fails";
+        cx.warn(&word.span, message);
+    }
+
+    let shell = if needs_bash { "/bin/bash" } else { "/bin/sh" };
+    let arguments: String = argv[1..]
+        .iter()
+        .map(|argument| format!(" '{argument}'"))
+        .collect();
+    vec![
+        shell.to_owned(),
+        "-c".to_owned(),
+        format!("{}{arguments}", argv[0]),
+    ]
+}
+
+/// Applies the checks that keepalived makes when it loads the file. Returns `None` if it ignores
+/// the script.
+fn check_on_host(
+    mut command: ScriptCommand,
+    line: &Statement,
+    cx: &ParseContext,
+) -> Option<ScriptCommand> {
+    let span = &line.arguments[0].span;
+    let interpreter = find_program(&command, span, cx).map(|path| read_interpreter(&path, cx));
+    let (problem, is_dropped) = match interpreter {
+        Err(error @ (ProgramError::UnknownUser(_) | ProgramError::UnknownGroup(_))) => (
+            format!("{error}{}", explain_unknown_user(&command, line)),
+            true,
+        ),
+        Err(error) => (error.to_string(), true),
+        Ok(Interpreter::Missing(path)) => {
+            (format!("its interpreter {path:?} does not exist"), false)
+        }
+        Ok(Interpreter::Unnamed) => {
+            let message =
+                "the script has no `#!` line: hamesh runs it with /bin/sh and acts on a failure";
+            let help = "Debian's keepalived never runs such a script and counts it as \
+                        successful; add `#!/bin/sh`";
+            cx.report(Diagnostic::warning(span, message).help(help));
+            return Some(command);
+        }
+        Ok(Interpreter::Usable) => return Some(command),
+    };
+
+    if cx.is_converting {
+        // The output may be meant for another host, so it keeps the script.
+        cx.warn(
+            span,
+            format!("keepalived ignores this script here, but in cluster.toml it fails: {problem}"),
+        );
+    } else if is_dropped {
+        cx.warn(
+            span,
+            format!("the script is ignored, as in keepalived: {problem}"),
+        );
+        return None;
+    } else {
+        // Unlike an ignored script, it still adds a positive weight.
+        cx.warn(
+            span,
+            format!(
+                "the script does not run and counts as successful, as in keepalived: {problem}"
+            ),
+        );
+        command.argv = vec!["/bin/true".to_owned()];
+    }
+
+    Some(command)
+}
+
+/// Locates the program. Warns if other users can change it and the rules allow that.
+fn find_program(
+    command: &ScriptCommand,
+    span: &Span,
+    cx: &ParseContext,
+) -> Result<PathBuf, ProgramError> {
+    let find = |protect_root| {
+        cx.files
+            .find_program(&command.argv[0], command.user.as_deref(), protect_root)
+    };
+    let insecure_part = match find(true) {
+        Err(ProgramError::InsecurePath(part)) if !command.rules.protects_root() => part,
+        result => return result,
+    };
+    let path = find(false)?;
+
+    let part = insecure_part.display();
+    let message = if cx.is_converting {
+        format!(
+            "cluster.toml refuses to run this script as root while other users can change {part}"
+        )
+    } else {
+        format!("this script runs as root, although other users can change {part}")
+    };
+    let help = "make it owned and writable only by root, and set `enable_script_security`";
+    cx.report(Diagnostic::warning(span, message).help(help));
+
+    Ok(path)
+}
+
+fn explain_unknown_user(command: &ScriptCommand, line: &Statement) -> &'static str {
+    if command.user.as_deref() == Some(DEFAULT_USER) {
+        "; with `enable_script_security`, create it or set `script_user`"
+    } else if command.user == user_spec(&line.arguments[1..]) {
+        "; if this is an argument, quote it together with the command"
+    } else {
+        ""
+    }
+}
+
+/// The result of reading the `#!` line of a program.
+enum Interpreter {
+    /// The interpreter exists, or the program is a binary or unreadable.
+    Usable,
+    /// The program is a text file without a `#!` line.
+    Unnamed,
+    /// The named interpreter does not exist. DOS line endings are the usual cause.
+    Missing(String),
+}
+
+fn read_interpreter(program: &Path, cx: &ParseContext) -> Interpreter {
+    let Some(file) = cx.read_script(program, INTERPRETER_LINE_LEN) else {
+        return Interpreter::Usable;
+    };
+    let Some(line) = file.text.strip_prefix("#!") else {
+        return Interpreter::Unnamed;
+    };
+
+    let path = line
+        .trim_start_matches([' ', '\t'])
+        .split([' ', '\t', '\n'])
+        .next()
+        .unwrap_or_default();
+    let absolute = Path::new("/").join(path);
+
+    match cx
+        .files
+        .find_program(&absolute.to_string_lossy(), None, false)
+    {
+        Ok(_) => Interpreter::Usable,
+        Err(_) => Interpreter::Missing(path.to_owned()),
+    }
+}

@@ -1,0 +1,96 @@
+//! Reduces `keepalived.conf` to the statements that guard mode needs.
+//!
+//! In guard mode keepalived runs the whole configuration, and hamesh only fences and announces the
+//! VIPs. Other statements are dropped before they are interpreted, so they may use features that
+//! hamesh lacks.
+
+use super::keywords::KeywordSet;
+use super::lexer::{Statement, Word, with_keyword};
+use super::{timing, vrrp};
+use crate::diagnostic::{Diagnostic, ParseContext};
+use crate::raw::RawInstance;
+
+const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
+    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 \
+     vrrp_check_unicast_src vmac_prefix",
+);
+const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
+    "strict_mode dont_track_primary use_vmac use_vmac_addr state interface \
+     virtual_router_id priority advert_int
+     version vrrp_version authentication virtual_ipaddress virtual_ipaddress_excluded \
+     preempt nopreempt
+     v3_checksum_as_v2 no_virtual_ipaddress use_ipvlan",
+);
+
+/// Removes the statements and address options that affect neither leases nor announcements.
+pub(super) fn retain_relevant(statements: &mut Vec<Statement>) {
+    statements.retain_mut(|statement| {
+        let relevant: &[KeywordSet] = match statement.keyword() {
+            "global_defs" => &[GLOBAL_KEYWORDS, timing::GLOBAL_KEYWORDS],
+            "vrrp_instance" => &[
+                INSTANCE_KEYWORDS,
+                timing::INSTANCE_KEYWORDS,
+                vrrp::TRANSPORT_KEYWORDS,
+            ],
+            "vrrp_sync_group" => &[KeywordSet("group")],
+            keyword => return matches!(keyword, "garp_group" | "net_namespace"),
+        };
+
+        if let Some(block) = &mut statement.block {
+            block.retain(|line| relevant.iter().any(|set| set.contains(line.keyword())));
+
+            let lists = block
+                .iter_mut()
+                .filter(|line| line.keyword().starts_with("virtual_ipaddress"));
+            for address in lists.filter_map(|list| list.block.as_mut()).flatten() {
+                retain_interface_options(&mut address.arguments);
+            }
+        }
+
+        true
+    });
+}
+
+/// Keeps `dev NAME`, `no_track` and `use_vmac`.
+fn retain_interface_options(options: &mut Vec<Word>) {
+    let mut follows_dev = false;
+    options.retain(|word| {
+        let keep = follows_dev || matches!(word.value.as_str(), "dev" | "no_track" | "use_vmac");
+        follows_dev = !follows_dev && word.value == "dev";
+        keep
+    });
+}
+
+/// Rejects the interfaces that keepalived creates and hamesh would replace. The guard would fence
+/// the wrong interface, or announce the wrong MAC address.
+pub(super) fn reject_hidden_vips(statements: &[Statement], cx: &ParseContext) {
+    for line in with_keyword(statements, "vrrp_instance").flat_map(Statement::children) {
+        let feature = match line.keyword() {
+            "use_ipvlan" => "`use_ipvlan`",
+            "use_vmac" if line.arguments.iter().any(|word| word.value.contains(':')) => {
+                "a custom virtual MAC address"
+            }
+            _ => continue,
+        };
+
+        let message = format!("guard mode does not support {feature}");
+        cx.report(Diagnostic::error(line.span(), message).help("remove it"));
+    }
+}
+
+/// Rejects addresses with their own virtual MAC interface, which the guard does not monitor.
+pub(super) fn reject_address_vmacs(instances: &[RawInstance], cx: &ParseContext) {
+    for instance in instances {
+        for address in instance.all_addresses() {
+            let ip = address.value.addr();
+            let options = instance.address_options.get(&ip);
+            if options.is_some_and(|options| options.parent.is_some()) {
+                let message =
+                    format!("guard mode does not support a separate virtual MAC for `{ip}`");
+                let help =
+                    "remove `use_vmac` from the address, or `use_vmac_addr` from its instance";
+                cx.report(Diagnostic::error(&address.span, message).help(help));
+            }
+        }
+    }
+}

@@ -1,0 +1,608 @@
+//! The preprocessor: comments, `@id` conditions, `$NAME` parameters, `~SEQ` and `~LST` repetitions,
+//! and includes.
+//!
+//! As in keepalived, substitution is textual, and a parameter is expanded where it is used. Each
+//! output character keeps its source position for diagnostics. Substituted text has the position of
+//! the reference.
+
+use super::include::{self, IncludeChecks};
+use super::repetition::{Repetition, is_parameter_name, parse_repetition};
+use crate::diagnostic::{Diagnostic, ParseContext, Span};
+use crate::source::SourceFile;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Total lines from repetitions, parameters and included files. keepalived's largest example
+/// generates 400,000.
+const MAX_GENERATED_LINES: usize = 500_000;
+/// A file counts each time that it is included.
+const MAX_INCLUDED_FILES: usize = 10_000;
+/// Substitutions per line. This limit and the next stop recursive parameters.
+const MAX_SUBSTITUTIONS: usize = 1_000;
+const MAX_LINE_CHARS: usize = 65_536;
+/// The nesting depth of includes and multi-line parameters.
+const MAX_NESTING: usize = 32;
+
+/// A character and its byte range in the source file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SourceChar {
+    pub c: char,
+    from: u32,
+    to: u32,
+}
+
+/// A line without its comment.
+#[derive(Clone, Debug)]
+pub(super) struct Line {
+    pub text: Vec<SourceChar>,
+    pub file: Arc<SourceFile>,
+    /// The number of enclosing includes and multi-line parameters.
+    depth: usize,
+}
+
+impl Line {
+    /// The source range that covers `chars`.
+    pub fn span(&self, chars: &[SourceChar]) -> Span {
+        let from = chars.iter().map(|ch| ch.from).min().unwrap_or(0);
+        let to = chars.iter().map(|ch| ch.to).max().unwrap_or(0);
+        Span::at(&self.file, from as usize..to as usize)
+    }
+}
+
+/// An entry in the stack of unread input.
+enum Input {
+    /// A file, unread from byte `offset`.
+    File {
+        file: Arc<SourceFile>,
+        offset: usize,
+        depth: usize,
+    },
+    Line(Line),
+    /// A line that is emitted once per iteration.
+    Repeat {
+        repetition: Repetition,
+        rest: Line,
+    },
+}
+
+/// An iterator over the expanded lines of a file and its includes.
+pub(super) struct Preprocessor<'a> {
+    config_id: &'a str,
+    cx: &'a ParseContext,
+    inputs: Vec<Input>,
+    definitions: BTreeMap<String, String>,
+    include_checks: IncludeChecks,
+    generated_lines: usize,
+    included_files: usize,
+    /// Undefined parameters that already have a diagnostic.
+    reported_names: BTreeSet<String>,
+}
+
+impl<'a> Preprocessor<'a> {
+    pub fn new(file: &Arc<SourceFile>, config_id: &'a str, cx: &'a ParseContext) -> Self {
+        let inputs = vec![Input::File {
+            file: file.clone(),
+            offset: 0,
+            depth: 0,
+        }];
+        Self {
+            config_id,
+            cx,
+            inputs,
+            definitions: BTreeMap::new(),
+            include_checks: IncludeChecks::default(),
+            generated_lines: 0,
+            included_files: 0,
+            reported_names: BTreeSet::new(),
+        }
+    }
+
+    /// Counts a generated line. Above the limit, discards all input and returns false.
+    fn count_line(&mut self, span: &Span) -> bool {
+        self.generated_lines += 1;
+        if self.generated_lines > MAX_GENERATED_LINES {
+            self.cx.error(
+                span,
+                format!("the configuration expands to more than {MAX_GENERATED_LINES} lines"),
+            );
+            self.inputs.clear();
+        }
+
+        self.generated_lines <= MAX_GENERATED_LINES
+    }
+
+    /// Expands a line. Returns `None` if it produces no output, or if its expansion was pushed as
+    /// new input.
+    fn expand(&mut self, mut line: Line) -> Option<Line> {
+        loop {
+            trim(&mut line.text);
+            if line.text.first()?.c == '@' {
+                self.apply_condition(&mut line)?;
+            } else if starts_with(&line.text, "~SEQ") || starts_with(&line.text, "~LST") {
+                self.push_repetition(line);
+                return None;
+            } else if let Some((name, value)) = parse_definition(&line.text) {
+                self.definitions.insert(name, value);
+                return None;
+            } else {
+                let is_changed = self.substitute(&mut line)?;
+                if !is_changed {
+                    return Some(line);
+                }
+            }
+        }
+    }
+
+    /// Strips a leading `@id` or `@^id`. Returns `None` if the condition excludes this node.
+    fn apply_condition(&self, line: &mut Line) -> Option<()> {
+        let end = first_word_len(&line.text);
+        let word: String = line.text.drain(..end).skip(1).map(|ch| ch.c).collect();
+        let matches = match word.strip_prefix('^') {
+            Some(excluded) => excluded != self.config_id,
+            None => word == self.config_id,
+        };
+        matches.then_some(())
+    }
+
+    /// Substitutes all parameters, and returns whether there were any. Returns `None` after an
+    /// error, or if the result has several lines, which are then pushed as new input.
+    fn substitute(&mut self, line: &mut Line) -> Option<bool> {
+        let mut offset = 0;
+        let mut replaced = 0;
+        while let Some((range, name)) = find_reference(&line.text, offset) {
+            let span = line.span(&line.text[range.clone()]);
+            let Some(value) = self.value(&name, &line.file, &span) else {
+                offset = range.end;
+                continue;
+            };
+
+            offset = range.start;
+            // These expand to literal characters, which are not scanned again.
+            if ["_HASH", "_BANG"].contains(&name.as_str()) {
+                offset += value.chars().count();
+            }
+
+            let first = line.text[range.start];
+            let last = line.text[range.end - 1];
+            let from = first.from.min(last.from);
+            let to = first.to.max(last.to);
+            line.text
+                .splice(range, value.chars().map(|c| SourceChar { c, from, to }));
+            replaced += 1;
+
+            if replaced > MAX_SUBSTITUTIONS
+                || line.text.len() > MAX_LINE_CHARS
+                || line.depth > MAX_NESTING
+            {
+                self.cx.error(
+                    &span,
+                    format!("the expansion of `{name}` is recursive or too large"),
+                );
+                // Avoid repeating the costly expansion in every iteration of a sequence.
+                self.definitions.insert(name, String::new());
+                return None;
+            }
+
+            if value.contains('\n') {
+                self.push_lines(line, &span);
+                return None;
+            }
+        }
+
+        Some(replaced > 0)
+    }
+
+    /// Pushes the non-empty lines of a multi-line expansion as new input.
+    fn push_lines(&mut self, expansion: &Line, span: &Span) {
+        // The input is a stack, so the last line is pushed first.
+        for text in expansion.text.rsplit(|ch| ch.c == '\n') {
+            if text.is_empty() {
+                continue;
+            }
+            if !self.count_line(span) {
+                break;
+            }
+
+            self.inputs.push(Input::Line(Line {
+                text: text.to_vec(),
+                file: expansion.file.clone(),
+                depth: expansion.depth + 1,
+            }));
+        }
+    }
+
+    /// Returns the current value of a user-defined or built-in parameter.
+    fn value(&mut self, name: &str, file: &SourceFile, span: &Span) -> Option<String> {
+        let mut words = name.split_whitespace();
+        let head = words.next()?;
+        let argument = words.next();
+
+        let value = match (head, argument) {
+            ("_PWD", None) => {
+                let directory = file.path.parent().unwrap_or(Path::new(""));
+                let directory = std::path::absolute(directory).unwrap_or(directory.into());
+                Some(directory.to_string_lossy().into_owned())
+            }
+            ("_INSTANCE", None) => Some(self.config_id.to_owned()),
+            ("_HASH", None) => Some("#".to_owned()),
+            ("_BANG", None) => Some("!".to_owned()),
+            ("_ENV", Some(variable)) => self.cx.files.env_var(variable),
+            ("_RANDOM", minimum) => {
+                let value = minimum.unwrap_or("0");
+                let message = format!(
+                    "`_RANDOM` would change on every reload; its minimum, {value}, is used"
+                );
+                self.cx
+                    .report(Diagnostic::warning(span, message).help("use a fixed value"));
+                Some(value.to_owned())
+            }
+            (name, None) => self.definitions.get(name).cloned(),
+            (_, Some(_)) => None,
+        };
+
+        if value.is_none() && !self.reported_names.contains(name) {
+            self.reported_names.insert(name.to_owned());
+            self.cx.warn(
+                span,
+                format!("undefined parameter `{name}` is left unexpanded, as in keepalived"),
+            );
+        }
+
+        value
+    }
+
+    /// Parses a leading `~SEQ(...)` or `~LST(...)`, which repeats the rest of the line.
+    fn push_repetition(&mut self, mut line: Line) {
+        let span = line.span(&line.text);
+        let Some(close) = find_closing_parenthesis(&line.text) else {
+            return self
+                .cx
+                .warn(&span, "unclosed parenthesis; the line is ignored");
+        };
+
+        let rest = Line {
+            text: line.text.split_off(close + 1),
+            ..line.clone()
+        };
+        line.text.pop();
+        let span = line.span(&line.text);
+
+        if self.substitute(&mut line).is_none() {
+            return self.cx.error(
+                &span,
+                "the arguments of a sequence or list must expand to a single line",
+            );
+        }
+
+        let text: String = line.text.iter().map(|ch| ch.c).collect();
+        let Some(repetition) = parse_repetition(&text) else {
+            let message = "invalid sequence or list; the line is ignored";
+            let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or \
+                        ~LST({NAME, ...}, {VALUE, ...}, ...)";
+            return self
+                .cx
+                .report(Diagnostic::warning(&span, message).help(help));
+        };
+
+        self.inputs.push(Input::Repeat { repetition, rest });
+    }
+
+    /// Whether `path` is in the chain of includes that leads to the current line.
+    fn is_open(&self, path: &Path) -> bool {
+        let files = self.cx.files.as_ref();
+        // A file at offset 0 has only been queued by a pattern with several matches.
+        self.inputs.iter().any(|input| {
+            let Input::File {
+                file, offset: 1.., ..
+            } = input
+            else {
+                return false;
+            };
+            files.canonical(&file.path) == files.canonical(path)
+        })
+    }
+
+    /// Handles `include`, its variants and `include_check`. Returns false for any other line.
+    fn handle_directive(&mut self, line: &Line) -> bool {
+        let text: String = line.text.iter().map(|ch| ch.c).collect();
+        let (keyword, argument) = text.split_once(is_space).unwrap_or((&text, ""));
+        if keyword == "include_check" {
+            self.include_checks
+                .update(argument, &line.span(&line.text), self.cx);
+            return true;
+        }
+
+        let Some(checks) = self.include_checks.for_directive(keyword) else {
+            return false;
+        };
+
+        let pattern = argument.trim();
+        let span = line.span(&line.text);
+        if pattern.starts_with(['"', '\'']) {
+            let message = format!(
+                "the quotes are part of the path {pattern}; the include is skipped, \
+                 as in keepalived"
+            );
+            self.cx
+                .report(Diagnostic::warning(&span, message).help("remove the quotes"));
+            // Lets a reload detect that a previously included file is now skipped.
+            self.cx
+                .record_include(&span.file.resolve(pattern.trim_matches(['"', '\''])), false);
+        } else if pattern.is_empty() {
+            self.cx.warn(
+                &span,
+                format!("`{keyword}` needs a path; the line is ignored"),
+            );
+        } else if line.depth >= MAX_NESTING {
+            self.cx.error(&span, "includes are nested too deeply");
+        } else {
+            let files = include::read_matching(pattern, checks, &span, self.cx);
+            self.push_files(files, line.depth + 1, &span);
+        }
+
+        true
+    }
+
+    fn push_files(&mut self, files: Vec<Arc<SourceFile>>, depth: usize, span: &Span) {
+        for file in files.into_iter().rev() {
+            if self.is_open(&file.path) {
+                self.cx.error(
+                    span,
+                    format!("{} is included recursively", file.path.display()),
+                );
+                continue;
+            }
+
+            self.included_files += 1;
+            if self.included_files > MAX_INCLUDED_FILES {
+                self.cx.error(
+                    span,
+                    format!("the configuration includes more than {MAX_INCLUDED_FILES} files"),
+                );
+                self.inputs.clear();
+                break;
+            }
+
+            self.inputs.push(Input::File {
+                file,
+                offset: 0,
+                depth,
+            });
+        }
+    }
+}
+
+impl Iterator for Preprocessor<'_> {
+    type Item = Line;
+
+    fn next(&mut self) -> Option<Line> {
+        loop {
+            let line = match self.inputs.pop()? {
+                Input::Line(line) => line,
+                Input::File {
+                    file,
+                    mut offset,
+                    depth,
+                } => {
+                    let Some(text) = read_logical_line(&file, &mut offset) else {
+                        continue;
+                    };
+                    self.inputs.push(Input::File {
+                        file: file.clone(),
+                        offset,
+                        depth,
+                    });
+
+                    let line = Line { text, file, depth };
+                    // Included lines count, because a file can be included many times.
+                    if depth > 0 && !self.count_line(&line.span(&line.text)) {
+                        continue;
+                    }
+                    line
+                }
+                Input::Repeat {
+                    mut repetition,
+                    rest,
+                } => {
+                    let Some(values) = repetition.next() else {
+                        continue;
+                    };
+
+                    self.definitions.extend(values);
+                    if !self.count_line(&rest.span(&rest.text)) {
+                        continue;
+                    }
+
+                    self.inputs.push(Input::Repeat {
+                        repetition,
+                        rest: rest.clone(),
+                    });
+                    rest
+                }
+            };
+
+            let Some(line) = self.expand(line) else {
+                continue;
+            };
+            let is_directive = self.handle_directive(&line);
+            if !is_directive {
+                return Some(line);
+            }
+        }
+    }
+}
+
+/// Reads one line, or a parameter definition with its continuation lines. Returns `None` at the end
+/// of the file.
+fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<SourceChar>> {
+    let mut text = read_physical_line(file, offset)?;
+    if !is_definition(&text) {
+        return Some(text);
+    }
+
+    let mut continues = strip_continuation(&mut text);
+    while continues {
+        let begin = *offset;
+        let Some(mut more) = read_physical_line(file, offset) else {
+            break;
+        };
+
+        if more.is_empty() {
+            // An empty line ends the definition, but a comment line does not.
+            let source = &file.text[begin..*offset];
+            if source.trim_end_matches(['\r', '\n']).is_empty() {
+                break;
+            }
+            continue;
+        }
+
+        continues = strip_continuation(&mut more);
+        let end = more.first().map_or(0, |ch| ch.from);
+        text.push(SourceChar {
+            c: '\n',
+            from: end,
+            to: end,
+        });
+        text.extend(more);
+    }
+
+    Some(text)
+}
+
+/// Whether `text` defines a parameter, after any `@id` conditions.
+fn is_definition(text: &[SourceChar]) -> bool {
+    let mut body = text.to_vec();
+    while starts_with(&body, "@") {
+        body.drain(..first_word_len(&body));
+        trim(&mut body);
+    }
+
+    parse_definition(&body).is_some()
+}
+
+/// Removes a trailing `\` and the white space before it. Returns whether there was a `\`.
+fn strip_continuation(text: &mut Vec<SourceChar>) -> bool {
+    let backslash = text.pop_if(|ch| ch.c == '\\');
+    trim(text);
+    backslash.is_some()
+}
+
+/// Reads one line and strips white space and the comment. `#` and `!` are literal in double quotes
+/// or after `\`.
+fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<SourceChar>> {
+    let rest = file.text.get(*offset..).filter(|rest| !rest.is_empty())?;
+    let line = rest.split_inclusive('\n').next()?;
+    let begin = *offset;
+    *offset += line.len();
+
+    let mut text: Vec<SourceChar> = Vec::new();
+    let mut quoted = false;
+    let mut escaped = false;
+    for (index, c) in line.trim_end_matches(is_space).char_indices() {
+        match c {
+            '#' | '!' if !quoted && !escaped => break,
+            '#' | '!' if !quoted => {
+                text.pop();
+            }
+            '"' if !escaped => quoted = !quoted,
+            _ => {}
+        }
+        escaped = c == '\\' && !escaped;
+
+        // `FileSource` limits files to far less than 4 GiB.
+        let from = u32::try_from(begin + index).unwrap_or(u32::MAX);
+        let to = u32::try_from(begin + index + c.len_utf8()).unwrap_or(u32::MAX);
+        text.push(SourceChar { c, from, to });
+    }
+
+    trim(&mut text);
+    Some(text)
+}
+
+/// keepalived treats other white space, such as a no-break space, as part of a word.
+pub(super) fn is_space(c: char) -> bool {
+    c.is_ascii() && c.is_whitespace()
+}
+
+fn trim(text: &mut Vec<SourceChar>) {
+    while text.pop_if(|ch| is_space(ch.c)).is_some() {}
+
+    let begin = text
+        .iter()
+        .position(|ch| !is_space(ch.c))
+        .unwrap_or(text.len());
+    text.drain(..begin);
+}
+
+fn first_word_len(text: &[SourceChar]) -> usize {
+    text.iter()
+        .position(|ch| is_space(ch.c))
+        .unwrap_or(text.len())
+}
+
+fn starts_with(text: &[SourceChar], prefix: &str) -> bool {
+    text.len() >= prefix.len() && text.iter().zip(prefix.chars()).all(|(ch, c)| ch.c == c)
+}
+
+/// Parses `$NAME=VALUE` into name and value. A multi-line value starts on the next line.
+fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
+    let equals = text.iter().position(|ch| ch.c == '=')?;
+    let name: String = text.get(1..equals)?.iter().map(|ch| ch.c).collect();
+    if text.first()?.c != '$' || !is_parameter_name(&name) {
+        return None;
+    }
+
+    let value: String = text[equals + 1..].iter().map(|ch| ch.c).collect();
+    let value = value.trim_start_matches([' ', '\t']);
+    Some((name, value.strip_prefix('\n').unwrap_or(value).to_owned()))
+}
+
+/// Finds the next `${NAME}`, `${_ENV NAME}` or `$NAME`. The last form ends at white space, `,` or
+/// `)`.
+fn find_reference(text: &[SourceChar], from: usize) -> Option<(Range<usize>, String)> {
+    (from..text.len())
+        .filter(|offset| text[*offset].c == '$')
+        .find_map(|offset| parse_reference(text, offset))
+}
+
+/// Returns the range and the name of the reference whose `$` is at `offset`.
+fn parse_reference(text: &[SourceChar], offset: usize) -> Option<(Range<usize>, String)> {
+    let braced = text.get(offset + 1)?.c == '{';
+    let begin = offset + if braced { 2 } else { 1 };
+    let ends = |ch: &SourceChar| {
+        if braced {
+            ch.c == '}'
+        } else {
+            is_space(ch.c) || [',', ')'].contains(&ch.c)
+        }
+    };
+    let end = match text[begin..].iter().position(ends) {
+        Some(length) => begin + length,
+        None if braced => return None,
+        None => text.len(),
+    };
+
+    let name: String = text[begin..end].iter().map(|ch| ch.c).collect();
+    if !is_parameter_name(name.split_whitespace().next()?) {
+        return None;
+    }
+
+    Some((offset..end + usize::from(braced), name))
+}
+
+/// Returns the index of the parenthesis that closes the first opening one.
+fn find_closing_parenthesis(text: &[SourceChar]) -> Option<usize> {
+    let mut depth = 0;
+    for (offset, ch) in text.iter().enumerate() {
+        match ch.c {
+            '(' => depth += 1,
+            ')' if depth == 1 => return Some(offset),
+            ')' => depth -= 1,
+            _ => {}
+        }
+    }
+
+    None
+}

@@ -1,0 +1,321 @@
+//! Resolves the conflicts between blocks that keepalived tolerates and validation would reject.
+
+use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::raw::{RawConfig, RawInstance, RawService};
+use crate::syntax::{MAX_GROUP_NAME_LEN, is_group_name_char};
+use hamesh_model::ipvs::{Forwarding, ServiceKey};
+use hamesh_state::command::Family;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+/// Adjusts the instances, sync groups and static addresses.
+pub(super) fn vrrp(config: &mut RawConfig, cx: &ParseContext) {
+    prune_sync_groups(config, cx);
+    encode_names(config, cx);
+    assign_shared_addresses(&mut config.instances, cx);
+    remove_static_vips(config, cx);
+    for instance in &mut config.instances {
+        remove_vips_from_routers(instance, cx);
+    }
+}
+
+/// Removes undefined members, members of an earlier group, and groups that are then empty.
+fn prune_sync_groups(config: &mut RawConfig, cx: &ParseContext) {
+    let defined: BTreeSet<_> = config
+        .instances
+        .iter()
+        .map(|instance| instance.name.value.as_str())
+        .collect();
+
+    let mut grouped: BTreeSet<String> = BTreeSet::new();
+    for group in &mut config.sync_groups {
+        group.instances.retain(|Spanned { value: name, span }| {
+            let problem = if !defined.contains(name.as_str()) {
+                format!("`vrrp_instance {name}` is not defined")
+            } else if grouped.contains(name) {
+                format!("`{name}` is already in a sync group")
+            } else {
+                grouped.insert(name.clone());
+                return true;
+            };
+
+            let message = format!("{problem}; the member is ignored, as in keepalived");
+            cx.warn(span, message);
+            false
+        });
+
+        if group.instances.is_empty() {
+            let Spanned { value: name, span } = &group.name;
+            let message = format!(
+                "`vrrp_sync_group {name}` has no members; the block is ignored, as in keepalived"
+            );
+            cx.warn(span, message);
+        }
+    }
+
+    config
+        .sync_groups
+        .retain(|group| !group.instances.is_empty());
+}
+
+/// Turns the names of instances and sync groups into valid, distinct lease names.
+fn encode_names(config: &mut RawConfig, cx: &ParseContext) {
+    let rename = |name: &mut Spanned<String>, new: String, problem: &str| {
+        if new != name.value {
+            let message = format!(
+                "`{}` {problem}; commands and notify scripts use `{new}`",
+                name.value
+            );
+            cx.report(Diagnostic::warning(&name.span, message).help("rename it on every node"));
+            name.value = new;
+        }
+    };
+
+    let instance_names = config
+        .instances
+        .iter_mut()
+        .map(|instance| &mut instance.name);
+    let group_names = config.sync_groups.iter_mut().map(|group| &mut group.name);
+    for name in instance_names.chain(group_names) {
+        rename(name, encode_name(&name.value), "is not a valid group name");
+    }
+
+    if let Some(name) = config.ipvs.sync.as_mut().and_then(|sync| sync.vip.as_mut()) {
+        *name = encode_name(name);
+    }
+
+    for group in &mut config.sync_groups {
+        for member in &mut group.instances {
+            member.value = encode_name(&member.value);
+        }
+
+        let name = &group.name.value;
+        let names_instance = config
+            .instances
+            .iter()
+            .any(|instance| instance.name.value == *name);
+        let names_member = group.instances.iter().any(|member| member.value == *name);
+        if names_instance && !names_member {
+            let new = format!("{name}.group");
+            rename(&mut group.name, new, "is also the name of an instance");
+        }
+    }
+}
+
+/// Replaces each invalid character with `_` and its hexadecimal code, and limits the length.
+fn encode_name(name: &str) -> String {
+    let encode_char = |c| {
+        if is_group_name_char(c) {
+            String::from(c)
+        } else {
+            format!("_{:x}", u32::from(c))
+        }
+    };
+
+    let mut encoded: String = name.chars().map(encode_char).collect();
+    encoded.truncate(MAX_GROUP_NAME_LEN);
+    encoded
+}
+
+/// Only one lease can cover an address, so the instance whose name sorts first gets it. The others
+/// still advertise it. An address on two different interfaces is left for validation to reject,
+/// because one LAN would lose it.
+fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
+    let mut by_name: Vec<_> = instances.iter_mut().collect();
+    by_name.sort_by(|a, b| a.name.value.cmp(&b.name.value));
+
+    let mut owners = BTreeMap::new();
+    for instance in by_name {
+        let addresses: Vec<_> = instance.all_addresses().cloned().collect();
+        for Spanned {
+            value: address,
+            span,
+        } in addresses
+        {
+            let ip = address.addr();
+            let primary = instance
+                .interface
+                .as_ref()
+                .map(|interface| &interface.value);
+            let interface = instance.secondary_interface(ip).or(primary).cloned();
+            let name = &instance.name.value;
+            let (owner, first) = owners
+                .entry((ip, interface))
+                .or_insert_with(|| (name.clone(), span.clone()));
+            if owner == name {
+                continue;
+            }
+
+            let message = format!("`{ip}` is in two instances; it fails over only with `{owner}`");
+            let help = "only one lease can cover an address: \
+                        remove it from one instance on every router";
+            let warning = Diagnostic::warning(&span, message).related(first, "also listed here");
+            cx.report(warning.help(help));
+
+            if instance.addresses.iter().any(|own| own.value == address) {
+                instance.advertised_only.push(ip);
+            }
+            instance.addresses.retain(|own| own.value != address);
+            instance.excluded.retain(|own| own.value != address);
+            instance.address_options.remove(&ip);
+        }
+    }
+}
+
+fn remove_static_vips(config: &mut RawConfig, cx: &ParseContext) {
+    config.statics.addresses.retain(|_, entries| {
+        entries.retain(|entry| {
+            let ip = entry.address;
+            let vip = config
+                .instances
+                .iter()
+                .find_map(|instance| instance.find_address(ip));
+            if let Some(vip) = vip {
+                cx.warn(
+                    &vip.span,
+                    format!("`{ip}` is also in `static_ipaddress`; only the MASTER has it"),
+                );
+            }
+            vip.is_none()
+        });
+        !entries.is_empty()
+    });
+}
+
+/// A BACKUP does not have the VIPs, so it can neither send nor receive advertisements with them.
+fn remove_vips_from_routers(instance: &mut RawInstance, cx: &ParseContext) {
+    let vips: BTreeSet<IpAddr> = instance
+        .all_addresses()
+        .map(|address| address.value.addr())
+        .collect();
+
+    let vip_source = instance
+        .source
+        .take_if(|source| vips.contains(&source.value));
+    if let Some(Spanned { value: ip, span }) = vip_source {
+        cx.warn(
+            &span,
+            format!("`{ip}` is a VIP of this instance; advertisements use the interface's address"),
+        );
+        instance.track_src_ip = true;
+    }
+
+    if let Some(Spanned {
+        value: unicast,
+        span,
+    }) = &mut instance.unicast
+    {
+        let vip_peers = unicast
+            .peers
+            .extract_if(.., |peer| vips.contains(&peer.address));
+        for peer in vip_peers {
+            cx.warn(
+                span,
+                format!(
+                    "`{}` is a VIP of this instance; the peer is ignored",
+                    peer.address
+                ),
+            );
+        }
+    }
+}
+
+/// Removes the virtual servers and real servers that keepalived cannot add to IPVS, and merges
+/// duplicates.
+pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawService> {
+    let mut services: Vec<RawService> = Vec::new();
+    let mut first_uses = BTreeMap::new();
+    for mut service in parsed {
+        if service.servers.is_empty() {
+            cx.warn(
+                &service.name.span,
+                "this virtual server has no `real_server`; it is ignored, as in keepalived",
+            );
+            continue;
+        }
+
+        let keys: BTreeSet<_> = service.keys().into_iter().map(|key| key.value).collect();
+        if mixes_families(&service, &keys) {
+            let message = "only tunnels can serve both address families; \
+                the virtual server is ignored, as in keepalived";
+            cx.warn(&service.name.span, message);
+            continue;
+        }
+
+        let used: BTreeMap<_, usize> = keys
+            .iter()
+            .filter_map(|key| Some((*key, *first_uses.get(key)?)))
+            .collect();
+        let earlier_services: BTreeSet<_> = used.values().copied().collect();
+        for index in earlier_services {
+            merge_servers(&mut services[index], &service, &keys, cx);
+        }
+
+        service.retain_keys(|key| !used.contains_key(&key));
+        if service.listen.is_empty() && service.mark.is_empty() {
+            continue;
+        }
+
+        // One mark can have a separate service for each family.
+        let is_name_taken = services
+            .iter()
+            .any(|other| other.name.value == service.name.value);
+        if is_name_taken {
+            let is_ipv6 = keys.iter().all(|key| key.family() == Family::V6);
+            service.name.value += if is_ipv6 { " inet6" } else { " inet" };
+        }
+
+        for key in service.keys() {
+            first_uses.insert(key.value, services.len());
+        }
+        services.push(service);
+    }
+
+    services
+}
+
+/// Whether a server without a tunnel has a different address family than one of `keys`.
+fn mixes_families(service: &RawService, keys: &BTreeSet<ServiceKey>) -> bool {
+    let is_other_family = |server: SocketAddr| {
+        keys.iter()
+            .any(|key| key.family() != Family::of(server.ip()))
+    };
+    service.destinations().any(|(server, method, _)| {
+        !matches!(method, Forwarding::Tunnel(_)) && is_other_family(server)
+    })
+}
+
+/// IPVS keeps the options of the `first` definition, and accepts the real servers of both. This is
+/// possible only if the `second` has all addresses of the first.
+fn merge_servers(
+    first: &mut RawService,
+    second: &RawService,
+    second_keys: &BTreeSet<ServiceKey>,
+    cx: &ParseContext,
+) {
+    let covers_first = first
+        .keys()
+        .iter()
+        .all(|key| second_keys.contains(&key.value));
+    let effect = if covers_first {
+        let known: BTreeSet<SocketAddr> = first
+            .servers
+            .iter()
+            .map(|server| server.value.address)
+            .collect();
+        for server in &second.servers {
+            if !known.contains(&server.value.address) {
+                first.servers.push(server.clone());
+            }
+        }
+        "its real servers are added to the first, as in keepalived"
+    } else {
+        "the shared addresses use only the real servers of the first"
+    };
+
+    let warning = Diagnostic::warning(
+        &second.name.span,
+        format!("duplicate virtual server; {effect}"),
+    );
+    cx.report(warning.related(&first.name.span, "first defined here"));
+}

@@ -1,0 +1,250 @@
+//! The `virtual_ipaddress` and `virtual_ipaddress_excluded` blocks of an instance.
+
+use super::family::InstanceFamily;
+use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::keepalived::lexer::{Statement, Word};
+use crate::keepalived::value;
+use crate::schema::AddressOptions;
+use crate::syntax::{check_interface_name, parse_address};
+use hamesh_model::address::Label;
+use hamesh_state::command::Family;
+use hamesh_vrrp::advert::MAX_ADDRESSES;
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// The number of IPv6 addresses that keepalived advertises with an MTU of 1500.
+const MAX_IPV6_ADDRESSES: usize = 89;
+
+const VALUE_OPTIONS: KeywordSet = KeywordSet("dev peer scope label brd broadcast preferred_lft");
+const FLAG_OPTIONS: KeywordSet =
+    KeywordSet("use_vmac no_track home mngtmpaddr noprefixroute autojoin");
+
+/// Reduces the words of a virtual or static address to those that keepalived uses. Returns `None`
+/// if it skips the line.
+pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Word>> {
+    let (first, options) = words.split_first()?;
+    let address = parse_prefix(first, cx)?;
+
+    let mut used = vec![first.clone().map(|_| address.to_string())];
+    let mut options = options.iter();
+    while let Some(option) = options.next() {
+        let name = option.value.as_str();
+        if VALUE_OPTIONS.contains(name) {
+            let value = options
+                .next()
+                .or_else(|| cx.fail(&option.span, format!("`{name}` needs a value")))?;
+            check_option_value(name, value, address, cx)?;
+            used.extend([option.clone(), value.clone()]);
+        } else if FLAG_OPTIONS.contains(name) {
+            used.push(option.clone());
+        } else {
+            cx.recover("the word is ignored", || {
+                report_unexpected(option, &[VALUE_OPTIONS, FLAG_OPTIONS], cx);
+            });
+        }
+    }
+
+    Some(used)
+}
+
+/// Checks the value of the option `name`. Returns `None` if keepalived skips the line.
+fn check_option_value(name: &str, value: &Word, address: IpNet, cx: &ParseContext) -> Option<()> {
+    let text = value.value.as_str();
+    let is_broadcast =
+        address.addr().is_ipv4() && (matches!(text, "+" | "-") || text.parse::<Ipv4Addr>().is_ok());
+
+    match name {
+        "dev" => cx.without_recovery(|| check_interface_name(text, &value.span, cx)),
+        "brd" | "broadcast" if !is_broadcast => {
+            return cx.fail(
+                &value.span,
+                format!("`{text}` is not a valid broadcast address for `{address}`"),
+            );
+        }
+        "label" if Label::new(text).is_none() => {
+            return cx.fail(
+                &value.span,
+                format!("label `{text}` is longer than 15 bytes"),
+            );
+        }
+        _ => {}
+    }
+
+    Some(())
+}
+
+/// Parses `IP[/LENGTH]`. An invalid length gives a host prefix.
+fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
+    let (ip, length) = match word.value.split_once('/') {
+        Some((ip, length)) => (ip, Some(length)),
+        None => (word.value.as_str(), None),
+    };
+    let ip = word.clone().map(|_| ip.to_owned());
+    let host = IpNet::from(value::parse_word::<IpAddr>(&ip, "an IP address", cx)?);
+
+    let max = host.max_prefix_len();
+    let length = length.and_then(|length| {
+        let length = word.clone().map(|_| length.to_owned());
+        cx.recover(format!("{max} is used"), || {
+            value::leading_number(&length, "the prefix length", 1..=max, cx)
+        })
+    });
+
+    IpNet::new(host.addr(), length.unwrap_or(max)).ok()
+}
+
+#[derive(Default)]
+pub(super) struct VirtualAddresses {
+    pub advertised: Vec<Spanned<IpNet>>,
+    pub excluded: Vec<Spanned<IpNet>>,
+    /// The lines of `virtual_ipaddress` that keepalived advertises and hamesh does not assign.
+    pub advertised_only: Vec<IpAddr>,
+    pub options: BTreeMap<IpAddr, AddressOptions>,
+    /// The addresses with the option `use_vmac`.
+    use_vmac: BTreeSet<IpAddr>,
+}
+
+impl VirtualAddresses {
+    pub fn parse_list(&mut self, list: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
+        let is_advertised = list.keyword() == "virtual_ipaddress";
+        for line in list.children() {
+            let Some(words) = address_words(&line.words(), cx) else {
+                continue;
+            };
+            let Ok(ip) = words[0].value.parse().map(|address: IpNet| address.addr()) else {
+                continue;
+            };
+            if is_advertised && !family.admit(ip, line.span(), cx) {
+                continue;
+            }
+
+            match self.parse_new_address(ip, &words, cx) {
+                Some(address) if is_advertised => self.advertised.push(address),
+                Some(address) => self.excluded.push(address),
+                None if is_advertised => self.advertised_only.push(ip),
+                None => {}
+            }
+        }
+    }
+
+    /// Parses the result of [`address_words`]. Returns `None` if the address is a duplicate or
+    /// cannot be assigned.
+    fn parse_new_address(
+        &mut self,
+        ip: IpAddr,
+        words: &[Word],
+        cx: &ParseContext,
+    ) -> Option<Spanned<IpNet>> {
+        let span = &words[0].span;
+        if ip.is_multicast() && words.iter().any(|word| word.value == "autojoin") {
+            return cx.refuse(Diagnostic::error(
+                span,
+                format!("the multicast group `{ip}` cannot be a VIP"),
+            ));
+        }
+
+        let is_vmac = |word: &Word| word.value == "use_vmac";
+        let (address, mut options) =
+            cx.recover("it is ignored", || parse_address(words, is_vmac, cx))?;
+
+        if let Some(first) = self.options.get(&ip) {
+            let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
+            if let (Some(first), Some(second)) = (&first.device, &options.device)
+                && first != second
+            {
+                return cx.refuse(error.help("hamesh cannot add one address to two interfaces"));
+            }
+
+            let help =
+                "remove the duplicate on every router, because routers compare their address lists";
+            return cx.recover("the first is used", || cx.reject(error.help(help)));
+        }
+
+        // keepalived deprecates only /128 addresses, so others may be chosen as source addresses.
+        if ip.is_ipv6() && address.value.prefix_len() < 128 {
+            options.attributes.preferred.get_or_insert(true);
+        }
+
+        if let Some(option) = words.iter().find(|word| is_vmac(word)) {
+            if options.device.is_some() {
+                self.use_vmac.insert(address.value.addr());
+            } else {
+                cx.warn(
+                    &option.span,
+                    "`use_vmac` has no effect on an address without `dev`, as in keepalived",
+                );
+            }
+        }
+
+        self.options.insert(address.value.addr(), options);
+        Some(address)
+    }
+
+    /// The first advertised address.
+    pub fn first(&self) -> Option<IpAddr> {
+        self.advertised.first().map(|first| first.value.addr())
+    }
+
+    /// Whether there is no address to advertise.
+    pub fn is_omitted(&self) -> bool {
+        self.advertised.is_empty() && self.advertised_only.is_empty()
+    }
+
+    /// Whether any address is on an interface other than `primary`, or has its own virtual MAC
+    /// interface.
+    pub fn uses_other_interface(&self, primary: &str) -> bool {
+        let mut options = self.options.values();
+        options.any(|options| {
+            options.parent.is_some() || options.device.as_ref().is_some_and(|dev| dev != primary)
+        })
+    }
+
+    /// Sets `parent` for each address that needs a separate virtual MAC interface. The interfaces
+    /// are named later.
+    ///
+    /// `use_vmac_addr` selects all addresses whose interface or family differs from that of the
+    /// instance.
+    pub fn assign_vmacs(
+        &mut self,
+        primary: &str,
+        family: Family,
+        instance_has_vmac: bool,
+        use_vmac_addr: bool,
+    ) {
+        for (address, options) in &mut self.options {
+            let interface = options.device.as_deref().unwrap_or(primary);
+            let requested = self.use_vmac.contains(address);
+            let matches_instance = interface == primary && Family::of(*address) == family;
+            let separate = if matches_instance {
+                requested && !instance_has_vmac
+            } else {
+                requested || use_vmac_addr
+            };
+
+            if separate {
+                options.parent = Some(interface.to_owned());
+                options.device = None;
+            }
+        }
+    }
+
+    /// Excludes the addresses that do not fit in an advertisement. The limit must equal that of
+    /// keepalived peers, because they compare the address count.
+    pub fn limit_advertised(&mut self, family: Family, cx: &ParseContext) {
+        let max = if family == Family::V6 {
+            MAX_IPV6_ADDRESSES
+        } else {
+            MAX_ADDRESSES
+        };
+
+        if let Some(surplus) = self.advertised.get(max) {
+            cx.warn(
+                &surplus.span,
+                format!("only the first {max} addresses are advertised, as in keepalived"),
+            );
+            self.excluded.extend(self.advertised.split_off(max));
+        }
+    }
+}

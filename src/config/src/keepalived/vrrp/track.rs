@@ -1,0 +1,198 @@
+//! The `track_*` lists of instances and sync groups, and `interface_up_down_delays`.
+
+use crate::diagnostic::{Diagnostic, ParseContext, Span};
+use crate::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::keepalived::lexer::{Statement, Word};
+use crate::keepalived::trackers::{BfdUsers, MAX_PRIORITY_WEIGHT, Trackers, Weight};
+use crate::keepalived::value;
+use crate::schema::{MAX_INTERFACE_DELAY, Track, TrackTarget, UpDownDelays};
+use std::collections::BTreeMap;
+
+pub(super) const KEYWORDS: KeywordSet =
+    KeywordSet("track_interface track_script track_file track_process track_bfd");
+
+/// Parses a block with one of [`KEYWORDS`]. Its lines have the form
+/// `NAME [weight N [reverse|noreverse]]`.
+pub(super) fn parse_list(
+    list: &Statement,
+    trackers: &Trackers,
+    tracks: &mut Vec<Track>,
+    cx: &ParseContext,
+) {
+    for line in list.children() {
+        let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else {
+            continue;
+        };
+        let weight = parse_weight(&line.arguments, inherited, cx);
+
+        if tracks.iter().any(|track| track.target == target) {
+            value::warn_duplicate(line, line.keyword(), cx);
+        } else if let Some(Weight { value, reverse }) = weight {
+            // 253 already spans all priorities. Only for a file does 254 differ, because it can
+            // cause FAULT.
+            let max = if matches!(target, TrackTarget::File(_)) {
+                MAX_PRIORITY_WEIGHT
+            } else {
+                253
+            };
+            let weight = i16::try_from(value.clamp(-max, max)).expect("the weight was clamped");
+            tracks.push(Track {
+                target,
+                weight,
+                reverse,
+            });
+        }
+    }
+}
+
+/// Parses the arguments after a name. Returns `None` if keepalived ignores the line.
+fn parse_weight(arguments: &[Word], inherited: Weight, cx: &ParseContext) -> Option<Weight> {
+    match arguments {
+        [] => Some(inherited),
+        [word] if word.value == "weight" => cx.fail(&word.span, "`weight` needs a value"),
+        [word, rest @ ..] if word.value == "weight" => {
+            let fallback = format!("{} is used, as in keepalived", inherited.value);
+            let parse = || inherited.overridden(word, rest, MAX_PRIORITY_WEIGHT, cx);
+            Some(cx.recover(fallback, parse).unwrap_or(inherited))
+        }
+        [word, ..] => {
+            report_unexpected(word, &[KeywordSet("weight")], cx);
+            None
+        }
+    }
+}
+
+/// Returns the object that `name` refers to in the block `list`, and its default weight.
+fn resolve(
+    list: &str,
+    name: &Word,
+    trackers: &Trackers,
+    cx: &ParseContext,
+) -> Option<(TrackTarget, Weight)> {
+    Some(match list {
+        "track_interface" => (
+            TrackTarget::Interface(name.value.clone()),
+            Weight::default(),
+        ),
+        "track_script" => {
+            // The definition of an ignored script has its own warning.
+            let script = value::lookup("vrrp_script", name, &trackers.scripts, cx)?.as_ref()?;
+            (TrackTarget::Script(name.value.clone()), script.weight)
+        }
+        "track_process" => {
+            let process = value::lookup("vrrp_track_process", name, &trackers.processes, cx)?;
+            (TrackTarget::Process(process.object.clone()), process.weight)
+        }
+        "track_bfd" => {
+            let session = value::lookup("bfd_instance", name, &trackers.bfd, cx)?;
+            if session.object == BfdUsers::Checker {
+                let message = format!("`bfd_instance {}` is for checkers only", name.value);
+                return cx.reject(
+                    Diagnostic::error(&name.span, message)
+                        .help("add `vrrp` to it, or remove `checker`"),
+                );
+            }
+
+            (TrackTarget::Bfd(name.value.clone()), session.weight)
+        }
+        _ => {
+            let file = value::lookup("track_file", name, &trackers.files, cx)?;
+            if file.weight.value.abs() > MAX_PRIORITY_WEIGHT {
+                let message = format!(
+                    "the `weight` of `track_file {}` must be between -254 and 254",
+                    name.value
+                );
+                return cx.fail(&name.span, message);
+            }
+
+            (TrackTarget::File(file.object.clone()), file.weight)
+        }
+    })
+}
+
+/// Removes the references to objects that are defined further down. keepalived resolves them while
+/// it reads the file.
+pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext) {
+    let definitions = find_definitions(statements);
+
+    for (index, block) in statements.iter_mut().enumerate() {
+        if !matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group") {
+            continue;
+        }
+
+        for list in block.block.iter_mut().flatten() {
+            let Some(references) = &mut list.block else {
+                continue;
+            };
+
+            references.retain(|reference| {
+                let name = reference.keyword();
+                let definition = definitions.get(&(list.head.value.clone(), name.to_owned()));
+                let Some((_, span)) = definition.filter(|(position, _)| *position > index) else {
+                    return true;
+                };
+
+                let message = format!(
+                    "`{name}` is defined after its use and is not tracked, as in keepalived"
+                );
+                let warning =
+                    Diagnostic::warning(reference.span(), message).related(span, "defined here");
+                cx.report(warning.help("to track it, move the definition above this block"));
+                false
+            });
+        }
+    }
+}
+
+/// Maps the keyword of a `track_*` list and a name to the index and position of the first block
+/// that defines the name.
+fn find_definitions(statements: &[Statement]) -> BTreeMap<(String, String), (usize, Span)> {
+    let mut definitions = BTreeMap::new();
+    for (index, block) in statements.iter().enumerate() {
+        let list = match block.keyword() {
+            "vrrp_script" => "track_script",
+            "vrrp_track_process" => "track_process",
+            "bfd_instance" => "track_bfd",
+            "track_file" | "vrrp_track_file" => "track_file",
+            _ => continue,
+        };
+        let Some(name) = block.arguments.first() else {
+            continue;
+        };
+
+        definitions
+            .entry((list.to_owned(), name.value.clone()))
+            .or_insert((index, block.span().clone()));
+    }
+
+    definitions
+}
+
+/// Parses `interface_up_down_delays { INTERFACE DOWN [UP] ... }`. `UP` defaults to `DOWN`.
+pub(super) fn parse_interface_delays(
+    block: &Statement,
+    cx: &ParseContext,
+) -> Vec<(String, UpDownDelays)> {
+    let parse_delay = |word: &Word| {
+        let delay =
+            value::decimal_seconds(&word.value).filter(|delay| *delay <= MAX_INTERFACE_DELAY);
+        delay.or_else(|| {
+            cx.fail(
+                &word.span,
+                "an interface delay must be between 0 and 255 seconds",
+            )
+        })
+    };
+
+    let parse_line = |line: &Statement| {
+        value::ignore_surplus(line, 2, cx);
+        let ([down @ up] | [down, up, ..]) = line.arguments.as_slice() else {
+            return cx.fail(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
+        };
+
+        let (down, up) = parse_delay(down).zip(parse_delay(up))?;
+        Some((line.keyword().to_owned(), UpDownDelays { down, up }))
+    };
+
+    block.children().iter().filter_map(parse_line).collect()
+}

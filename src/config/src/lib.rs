@@ -1,0 +1,51 @@
+//! Parses and validates the configuration.
+//!
+//! `hamesh.toml` describes one node. It refers to a `cluster.toml` that is identical on all nodes,
+//! to an unmodified `keepalived.conf`, or to both:
+//!
+//! ```text
+//! cluster.toml    -> toml       -+
+//!                                +-> RawConfig -> select_node -> validate -> Config
+//! keepalived.conf -> keepalived -+
+//! ```
+//!
+//! Every stage continues after an error, so all errors are reported at once, each with its file,
+//! line and column. Files are read through a [`FileSource`].
+
+mod convert;
+mod diagnostic;
+pub mod diff;
+mod format;
+mod host;
+mod interfaces;
+mod keepalived;
+mod load;
+pub mod program;
+mod raw;
+mod redact;
+mod schema;
+pub mod sections;
+mod select_node;
+mod snapshot;
+mod source;
+mod syntax;
+mod toml;
+mod validate;
+
+pub use convert::convert;
+pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
+pub use host::missing_interfaces;
+pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
+pub use load::{
+    ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings,
+    witness_copy,
+};
+pub use program::ProgramError;
+pub use redact::redact_lines;
+pub use schema::*;
+pub use snapshot::ConfigSnapshot;
+pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};
+pub use syntax::parse_duration;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,298 @@
+//! Entry points that turn configuration files into a [`Config`].
+
+use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
+use super::format::FileFormat;
+use super::keepalived;
+use super::raw::{RawConfig, RawNode};
+use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
+use super::select_node::select_node;
+use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
+use super::toml;
+use super::validate::{validate, validate_node, validate_power_fencing};
+use hamesh_model::digest::digest_of;
+use hamesh_state::command::Role;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The parsed configuration of all nodes, including the contents of the key and certificate files
+/// that it refers to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterConfig {
+    raw: RawConfig,
+    file: Option<ClusterFile>,
+    /// Warnings from the parser. Validation warnings depend on the node.
+    warnings: Vec<Diagnostic>,
+}
+
+impl ClusterConfig {
+    /// Parses the `cluster.toml` at `path`. Fails on errors that do not depend on the node.
+    pub fn parse(files: impl FileSource + 'static, path: &Path) -> Result<Self, ConfigErrors> {
+        let cx = ParseContext::new(files);
+        let mut cluster = cx
+            .open(path)
+            .map(|file| Self::from_file(&file, &cx))
+            .unwrap_or_default();
+        cluster.warnings = cx.diagnostics();
+
+        validate(select_node(cluster.raw.clone(), None, &cx), &[], &cx);
+        cx.finish(|_| Some(cluster))
+    }
+
+    /// Parses the text of a `cluster.toml` that refers to no other files. Performs no I/O.
+    pub fn from_toml(text: &str) -> Result<Self, ConfigErrors> {
+        let path = Path::new("cluster.toml");
+        Self::parse(MemoryFiles::from_iter([(path, text)]), path)
+    }
+
+    /// Returns the configuration of `node`, with default `[admin]` settings. Performs no I/O.
+    ///
+    /// Fails on errors that are specific to the node, such as a rack weight that moves its priority
+    /// out of range.
+    pub fn resolve(&self, node: &NodeConfig) -> Result<Config, ConfigErrors> {
+        let cx = ParseContext::new(MemoryFiles::default());
+        // The node was not read from a file, so diagnostics have no line to point to.
+        let span = Span::whole_file(&Arc::new(SourceFile::decode(Path::new("hamesh.toml"), &[])));
+        let with_span = |value| Spanned {
+            value,
+            span: span.clone(),
+        };
+        let listen: Vec<_> = node.address.listen().map(with_span).collect();
+
+        self.clone()
+            .into_config(Some(node.clone()), AdminConfig::default(), &listen, cx)
+    }
+
+    fn from_file(file: &Arc<SourceFile>, cx: &ParseContext) -> Self {
+        let cluster_file = ClusterFile {
+            path: file.path.clone(),
+            text: Some(file.text.clone()),
+        };
+        Self {
+            raw: toml::parse_cluster(file, cx),
+            file: Some(cluster_file),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// `node` is `None` if `[node]` is incomplete. Validation still runs, to report the remaining
+    /// errors.
+    fn into_config(
+        self,
+        node: Option<NodeConfig>,
+        admin: AdminConfig,
+        listen: &[Spanned<SocketAddr>],
+        cx: ParseContext,
+    ) -> Result<Config, ConfigErrors> {
+        for warning in self.warnings {
+            cx.report(warning);
+        }
+
+        let net_namespace = self.raw.net_namespace.clone();
+        let validated = validate(select_node(self.raw, node.as_ref(), &cx), listen, &cx);
+        let included = cx.included();
+
+        cx.finish(|warnings| {
+            Some(Config {
+                node: node?,
+                admin,
+                power_fencing: None,
+                lease: validated.lease,
+                instances: validated.instances,
+                sync_groups: validated.sync_groups,
+                services: validated.services,
+                scripts: validated.scripts,
+                bfd: validated.bfd,
+                interface_delays: validated.interface_delays,
+                statics: validated.statics,
+                notify: validated.notify,
+                health: validated.health,
+                ipvs: validated.ipvs,
+                net_namespace,
+                cluster_file: self.file,
+                uses_keepalived_conf: false,
+                included,
+                warnings,
+            })
+        })
+    }
+}
+
+/// Loads the `hamesh.toml` at `path` and the files that it refers to.
+pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
+    load_from(Disk, path)
+}
+
+/// Like [`load`], but reads from `files`.
+pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config, ConfigErrors> {
+    let cx = ParseContext::new(files);
+    load_node(cx.open(path), ClusterSource::File, cx)
+}
+
+/// Like [`load`], but accepts a missing `cluster.toml`, which a joining node is about to receive.
+pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
+    let cx = ParseContext::new(Disk);
+    load_node(cx.open(path), ClusterSource::OptionalFile, cx)
+}
+
+/// Like [`load_for_join`], for a `hamesh.toml` that has not been written to `path` yet.
+pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
+    let file = Arc::new(SourceFile::decode(path, text.as_bytes()));
+    let cx = ParseContext::new(Disk);
+    load_node(Some(file), ClusterSource::OptionalFile, cx)
+}
+
+/// Like [`load_from`], but takes the text of `cluster.toml` from `source`.
+pub(super) fn load_with_source(
+    files: impl FileSource + 'static,
+    path: &Path,
+    source: ClusterSource<'_>,
+) -> Result<Config, ConfigErrors> {
+    let cx = ParseContext::new(files);
+    load_node(cx.open(path), source, cx)
+}
+
+/// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files
+/// are invalid.
+///
+/// The token and the certificate of the API are not read.
+pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), ConfigErrors> {
+    let cx = ParseContext::new(Disk);
+    let node = cx.open(path).and_then(|file| toml::parse_node(&file, &cx));
+    cx.finish(|_| node.and_then(|node| Some((node.config?, node.admin.config))))
+}
+
+/// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings.
+///
+/// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. Default: the
+/// short host name.
+pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, ConfigErrors> {
+    let cx = ParseContext::new(Disk);
+    if let Some(file) = cx.open(path) {
+        let raw = match FileFormat::detect(&file.text) {
+            FileFormat::Node => return load(path).map(|config| config.warnings),
+            FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
+            FileFormat::Keepalived => keepalived::parse(&file, config_id, false, &cx),
+        };
+        validate(raw, &[], &cx);
+    }
+
+    cx.finish(Some)
+}
+
+/// Returns the file that a witness loads, if it exists, instead of a `cluster.toml` with the text
+/// `replaced`.
+///
+/// A witness may write only to its data directory. The digest in the name lets a later edit take
+/// precedence.
+pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
+    let digest = digest_of(replaced).abbreviated();
+    node.data_dir.join(format!("cluster-{digest}.toml"))
+}
+
+/// The origin of the text of `cluster.toml`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClusterSource<'a> {
+    File,
+    OptionalFile,
+    Text(&'a str),
+    /// On a director, the text if there is one. On a witness, always the file itself and never a
+    /// revision.
+    Trusted(Option<&'a str>),
+}
+
+/// Relative paths in the result refer to the directory of `path`, wherever the text comes from.
+fn read_cluster(
+    path: &Path,
+    node: Option<&NodeConfig>,
+    source: ClusterSource<'_>,
+    cx: &ParseContext,
+) -> io::Result<Arc<SourceFile>> {
+    let witness = node.filter(|node| node.role == Role::Witness);
+    let file = match source {
+        ClusterSource::Trusted(_) if witness.is_some() => return cx.read(path),
+        ClusterSource::Text(text) | ClusterSource::Trusted(Some(text)) => {
+            return Ok(Arc::new(SourceFile::decode(path, text.as_bytes())));
+        }
+        ClusterSource::File | ClusterSource::OptionalFile | ClusterSource::Trusted(None) => {
+            cx.read(path)?
+        }
+    };
+
+    let copy = witness.and_then(|node| cx.files.read(&witness_copy(node, &file.text)).ok());
+    Ok(copy.map_or(file, |bytes| Arc::new(SourceFile::decode(path, &bytes))))
+}
+
+fn load_node(
+    file: Option<Arc<SourceFile>>,
+    source: ClusterSource<'_>,
+    cx: ParseContext,
+) -> Result<Config, ConfigErrors> {
+    let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else {
+        return cx.finish(|_| None);
+    };
+
+    validate_node(&node, &cx);
+    let cluster = load_cluster(&node, source, &cx);
+
+    validate_power_fencing(&node, &cx);
+    let power_fencing = node
+        .power_fencing
+        .map(|raw| toml::load_power_fencing(raw, &cx));
+    let admin = toml::load_credentials(node.admin, &cx);
+
+    let config = cluster.into_config(node.config, admin, &node.listen, cx)?;
+    Ok(Config {
+        power_fencing,
+        uses_keepalived_conf: node.keepalived_config.is_some(),
+        ..config
+    })
+}
+
+/// Parses and merges the `cluster.toml` and the `keepalived.conf` that `node` refers to.
+fn load_cluster(node: &RawNode, source: ClusterSource<'_>, cx: &ParseContext) -> ClusterConfig {
+    let report_unreadable = |path: &Spanned<PathBuf>, error: io::Error| {
+        let message = format!("cannot read {}: {error}", path.value.display());
+        cx.error(&path.span, message);
+    };
+
+    let mut cluster = ClusterConfig::default();
+    if let Some(path) = &node.cluster {
+        match read_cluster(&path.value, node.config.as_ref(), source, cx) {
+            Ok(file) => cluster = ClusterConfig::from_file(&file, cx),
+            Err(error)
+                if source == ClusterSource::OptionalFile && error.kind() == ErrorKind::NotFound =>
+            {
+                cluster.file = Some(ClusterFile {
+                    path: path.value.clone(),
+                    text: None,
+                });
+            }
+            Err(error) => report_unreadable(path, error),
+        }
+    }
+
+    if node.guard
+        && let Some(instance) = cluster.raw.instances.first()
+    {
+        let error = Diagnostic::error(
+            &instance.name.span,
+            "guard mode does not support VIP groups in cluster.toml",
+        );
+        cx.report(error.help("keep only `[lease]` in cluster.toml"));
+    }
+
+    if let Some(path) = &node.keepalived_config {
+        let config_id = node.keepalived_id.as_deref();
+        match cx.read(&path.value) {
+            Ok(file) => {
+                let raw = keepalived::parse(&file, config_id, node.guard, cx);
+                cluster.raw.merge(raw, &path.span, cx);
+            }
+            Err(error) => report_unreadable(path, error),
+        }
+    }
+
+    cluster
+}

@@ -1,0 +1,171 @@
+//! Resolves the program and the user of a script on this host.
+
+use hamesh_model::serial_error;
+use nix::unistd::{Gid, Group, Uid, User};
+use serde::{Deserialize, Serialize};
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The reason why a program cannot be started.
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ProgramError {
+    #[error("{0} not found in PATH")]
+    NotInPath(String),
+    #[error("unknown user {0}")]
+    UnknownUser(String),
+    #[error("unknown group {0}")]
+    UnknownGroup(String),
+    #[error("cannot look up user or group {0}: {1}")]
+    Lookup(String, #[serde(with = "serial_error")] io::Error),
+    #[error(
+        "not run as root: {0} can be changed by other users; make it owned and writable only by \
+         root, or set `user`"
+    )]
+    InsecurePath(PathBuf),
+    #[error("cannot run {0}: {1}")]
+    NotRunnable(PathBuf, #[serde(with = "serial_error")] io::Error),
+}
+
+/// A program and the account that runs it.
+#[derive(Debug)]
+pub struct Program {
+    /// The path as configured, or as found in `PATH`.
+    pub name: PathBuf,
+    /// The path to execute. If its owners were checked, its directory contains no symbolic link
+    /// that could change.
+    pub path: PathBuf,
+    /// The user that runs the program.
+    pub uid: Uid,
+    /// Its group.
+    pub gid: Gid,
+}
+
+impl Program {
+    /// Looks up `name` and `user`, which defaults to the user of this process. Can block on LDAP or
+    /// NFS.
+    ///
+    /// With `protect_root`, a program that another user could replace is refused if it would run as
+    /// root.
+    pub fn resolve(
+        name: &str,
+        user: Option<&str>,
+        protect_root: bool,
+    ) -> Result<Self, ProgramError> {
+        let (uid, gid) = match user {
+            Some(user) => find_user(user)?,
+            None => (Uid::effective(), Gid::effective()),
+        };
+
+        let name = find_program(name)?;
+        let path = if protect_root && uid.is_root() {
+            check_root_only(&name)?
+        } else {
+            name.clone()
+        };
+
+        Ok(Self {
+            name,
+            path,
+            uid,
+            gid,
+        })
+    }
+
+    /// Checks that the permission bits let the account reach and execute the file. ACLs are not
+    /// considered.
+    pub fn check_executable(&self) -> Result<(), ProgramError> {
+        let failed = |error| ProgramError::NotRunnable(self.name.clone(), error);
+        let path = self.path.canonicalize().map_err(failed)?;
+
+        for part in path.ancestors() {
+            let metadata = part.metadata().map_err(failed)?;
+            if !self.may_execute(&metadata) || !path.is_file() {
+                return Err(failed(io::Error::from_raw_os_error(libc::EACCES)));
+            }
+        }
+
+        Ok(())
+    }
+
+    fn may_execute(&self, metadata: &Metadata) -> bool {
+        let bits = match (self.uid.as_raw(), self.gid.as_raw()) {
+            (0, _) if metadata.is_dir() => return true,
+            (0, _) => 0o111,
+            (uid, _) if uid == metadata.uid() => 0o100,
+            (_, gid) if gid == metadata.gid() => 0o010,
+            _ => 0o001,
+        };
+        metadata.mode() & bits != 0
+    }
+}
+
+/// Searches `PATH` if `name` has no slash, as keepalived does.
+pub fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
+    if name.contains('/') {
+        return Ok(PathBuf::from(name));
+    }
+
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
+    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
+    let is_program = |path: &PathBuf| {
+        path.metadata()
+            .is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
+    };
+    candidates
+        .find(is_program)
+        .ok_or_else(|| ProgramError::NotInPath(name.to_owned()))
+}
+
+/// Resolves `USER` or `USER:GROUP`. The default is the user's primary group.
+pub fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
+    let (name, group) = match text.split_once(':') {
+        Some((name, group)) => (name, Some(group)),
+        None => (text, None),
+    };
+    let failed = |error: nix::Error| ProgramError::Lookup(text.to_owned(), error.into());
+
+    let user = User::from_name(name)
+        .map_err(failed)?
+        .ok_or_else(|| ProgramError::UnknownUser(name.to_owned()))?;
+    let Some(name) = group else {
+        return Ok((user.uid, user.gid));
+    };
+
+    let group = Group::from_name(name)
+        .map_err(failed)?
+        .ok_or_else(|| ProgramError::UnknownGroup(name.to_owned()))?;
+    Ok((user.uid, group.gid))
+}
+
+/// Checks that only root can modify any component of the path, like keepalived's
+/// `enable_script_security`.
+///
+/// Returns the path with its directory resolved. The file name is kept, because a script may depend
+/// on `$0`.
+fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
+    let failed = |error| ProgramError::NotRunnable(program.into(), error);
+    let resolve = |path: &Path| path.canonicalize().map_err(failed);
+
+    let (directory, name) = program
+        .parent()
+        .zip(program.file_name())
+        .ok_or_else(|| failed(io::ErrorKind::IsADirectory.into()))?;
+    let resolved = resolve(program)?;
+    let path = resolve(directory)?.join(name);
+
+    for part in resolved.ancestors().chain(path.ancestors()) {
+        let metadata = part.metadata().map_err(failed)?;
+        let mode = metadata.mode();
+        let group_writes = mode & 0o020 != 0 && metadata.gid() != 0;
+        // Other users cannot replace root's files in a sticky directory.
+        let others_write = mode & 0o002 != 0 && !(metadata.is_dir() && mode & 0o1000 != 0);
+        if metadata.uid() != 0 || group_writes || others_write {
+            return Err(ProgramError::InsecurePath(part.into()));
+        }
+    }
+
+    Ok(path)
+}

@@ -1,0 +1,342 @@
+//! VRRP instances and sync groups.
+
+use super::notify::InstanceNotify;
+use super::track::Track;
+use derive_more::Display;
+use hamesh_model::InstanceName;
+use hamesh_model::address::{AddressAttributes, Vip};
+use hamesh_model::route::Routing;
+use hamesh_state::command::{Family, GroupDefinition, GroupName};
+use hamesh_vrrp::advert::AdvertCodec;
+use hamesh_vrrp::checksum::ChecksumMode;
+use hamesh_vrrp::hmac;
+use hamesh_vrrp::router::Parameters;
+use hamesh_vrrp::timing::Timing;
+use hamesh_vrrp::unicast::Unicast;
+use hamesh_vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+pub(crate) const DEFAULT_ADVERT_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const DEFAULT_PRIORITY: u8 = 100;
+
+/// How clients find the director that serves a VIP.
+#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum VipMode {
+    /// One director answers ARP or NDP on a shared LAN.
+    #[default]
+    Vrrp,
+    /// One director announces host routes through its routing daemon.
+    Routed,
+    /// Every healthy director announces the host routes, and routers spread the flows.
+    Anycast,
+}
+
+/// One virtual router (`[vip.NAME]`, keepalived's `vrrp_instance`).
+///
+/// An instance outside a sync group has its own lease, so the manual and the diagnostics call it a
+/// VIP group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InstanceConfig {
+    /// How the VIPs are announced. The VRRP settings below have no effect except with
+    /// [`VipMode::Vrrp`].
+    pub mode: VipMode,
+    /// How long a director keeps serving after a planned withdrawal of its host routes. Zero with
+    /// VRRP.
+    pub withdrawal_delay: Duration,
+    /// This director's own lease group, if the mode is anycast.
+    pub anycast_group: Option<GroupName>,
+    /// The primary interface, which carries the advertisements.
+    pub interface: String,
+    /// The family of the advertised addresses.
+    pub family: Family,
+    /// The virtual router ID, 1 to 255. Unique per interface and family. 0 in the modes without
+    /// VRRP.
+    pub vrid: u8,
+    /// The name of the macvlan that carries the VIPs and the virtual MAC. By default the VIPs are
+    /// on `interface`.
+    pub virtual_mac: Option<String>,
+    /// Whether to send advertisements from `interface` instead of the macvlan.
+    pub vmac_xmit_base: bool,
+    /// Whether to enter FAULT while `interface` is down.
+    pub track_primary: bool,
+    /// The VRRP version.
+    pub version: Version,
+    /// The advertisement interval. Version 2: 1 to 255 whole seconds. Version 3: 10 ms to 40.95 s
+    /// in steps of 10 ms.
+    pub interval: Duration,
+    /// Up to 255 VIPs, in advertisement order. May be empty if the instance only triggers scripts.
+    pub addresses: Vec<IpNet>,
+    /// VIPs of either family that are not advertised.
+    pub excluded: Vec<IpNet>,
+    /// Addresses that are advertised after `addresses` but not assigned, such as duplicates in a
+    /// `keepalived.conf`. keepalived discards an advertisement whose list differs from its own.
+    pub advertised_only: Vec<IpAddr>,
+    /// The options of the addresses that have any.
+    pub address_options: BTreeMap<IpAddr, AddressOptions>,
+    /// This node's priority, 1 to 255. A node without one never becomes MASTER.
+    pub priority: Option<u8>,
+    /// `Accept_Mode` (RFC 9568 section 6.1). See [`Self::accepts_packets`].
+    pub accept: bool,
+    /// Whether to stay BACKUP while a MASTER with a lower priority is alive.
+    pub nopreempt: bool,
+    /// Version 2 authentication.
+    pub auth: Auth,
+    /// HMAC authentication, for either version.
+    pub hmac: Option<hmac::Settings>,
+    /// The checksum of outgoing version 3 advertisements.
+    pub checksum: ChecksumMode,
+    /// The routers outside the cluster that may take part in the election.
+    pub legacy_peers: LegacyPeers,
+    /// Whether BACKUP directors also act as real servers, through direct routing.
+    pub localnode: bool,
+    /// The source address of advertisements. Defaults to the interface's first address.
+    pub source: Option<IpAddr>,
+    /// Whether to enter FAULT while `source` is not assigned to `interface`.
+    pub track_src_ip: bool,
+    /// The peers to advertise to instead of the multicast group.
+    pub unicast: Option<Unicast>,
+    /// Replaces the standard multicast group.
+    pub multicast: Option<IpAddr>,
+    /// Delays and gratuitous ARP settings.
+    pub timing: Timing,
+    /// Instances with the same value share one gratuitous ARP rate limit, even across interfaces.
+    pub garp_group: Option<String>,
+    /// The conditions that change the priority or cause FAULT.
+    pub track: Vec<Track>,
+    /// Notifications about state changes.
+    pub notify: InstanceNotify,
+    /// Routes and rules that are installed on the MASTER.
+    pub routing: Routing,
+    /// The sync group whose lease covers this instance.
+    pub sync_group: Option<GroupName>,
+    /// Whether a healthy director serves this anycast instance even without a lease. The gate
+    /// ignores its addresses.
+    pub serves_without_quorum: bool,
+}
+
+impl InstanceConfig {
+    /// Whether `host` is link-local, or in the subnet of a VIP on the primary interface.
+    pub fn is_beside_vips(&self, host: IpAddr) -> bool {
+        let is_link_local = matches!(host, IpAddr::V6(host) if host.is_unicast_link_local());
+        is_link_local
+            || self
+                .addresses_on(&self.interface)
+                .any(|vip| vip.network().contains(&host))
+    }
+
+    /// Returns the name of the lease: that of the sync group or anycast group, or else the
+    /// instance's own `name`.
+    pub fn group_name<'a>(&'a self, name: &'a str) -> &'a str {
+        self.sync_group
+            .as_deref()
+            .or(self.anycast_group.as_deref())
+            .unwrap_or(name)
+    }
+
+    /// Returns true if the instance sends and receives VRRP, ARP and NDP packets.
+    pub fn uses_vrrp(&self) -> bool {
+        self.mode == VipMode::Vrrp
+    }
+
+    /// Returns the advertised addresses, followed by the excluded ones.
+    pub fn all_addresses(&self) -> impl Iterator<Item = IpNet> {
+        self.addresses.iter().chain(&self.excluded).copied()
+    }
+
+    /// Returns the `dev` of an address, or else the primary interface.
+    pub fn interface_of(&self, address: IpAddr) -> &str {
+        self.address_options
+            .get(&address)
+            .and_then(|options| options.device.as_deref())
+            .unwrap_or(&self.interface)
+    }
+
+    /// Returns the VIPs on `interface`. Those on the instance's macvlan count as being on the
+    /// primary interface.
+    pub fn addresses_on<'a>(&'a self, interface: &'a str) -> impl Iterator<Item = Vip> + 'a {
+        self.all_addresses()
+            .filter(move |net| self.interface_of(net.addr()) == interface)
+            .map(|net| {
+                let attributes = self
+                    .address_options
+                    .get(&net.addr())
+                    .map(|options| options.attributes);
+                Vip {
+                    attributes: attributes.unwrap_or_default(),
+                    ..net.into()
+                }
+            })
+    }
+
+    /// Returns the interfaces other than the primary one that carry VIPs.
+    pub fn secondary_interfaces(&self) -> BTreeSet<&str> {
+        self.address_options
+            .values()
+            .filter_map(|options| options.device.as_deref())
+            .collect()
+    }
+
+    /// Returns true if the MASTER accepts packets sent to the VIPs. The address owner always does.
+    pub fn accepts_packets(&self) -> bool {
+        self.accept || self.priority == Some(OWNER_PRIORITY)
+    }
+
+    /// Returns the destination of multicast advertisements.
+    pub fn multicast_group(&self) -> IpAddr {
+        self.multicast
+            .unwrap_or(hamesh_vrrp::multicast_group(self.family))
+    }
+
+    /// Returns true if all VIPs on a secondary interface have `no_track`, so that its failure does
+    /// not cause FAULT.
+    pub fn is_untracked_interface(&self, interface: &str) -> bool {
+        let untracked = |vip: Vip| {
+            self.address_options
+                .get(&vip.address)
+                .is_some_and(|options| options.untracked)
+        };
+        self.addresses_on(interface).all(untracked)
+    }
+
+    /// Returns a copy with only the addresses that `lease` covers.
+    #[must_use]
+    pub fn restricted_to(&self, lease: &GroupDefinition) -> Self {
+        let is_covered = |address: &IpNet| lease.addresses.contains(&address.addr());
+
+        let mut instance = self.clone();
+        instance.addresses.retain(is_covered);
+        instance.excluded.retain(is_covered);
+        instance
+    }
+
+    /// Returns the properties on which all nodes must agree.
+    pub fn definition(&self) -> GroupDefinition {
+        let mut addresses: Vec<IpAddr> =
+            self.all_addresses().map(|address| address.addr()).collect();
+        addresses.sort_unstable();
+
+        GroupDefinition {
+            family: self.family,
+            vrid: self.vrid,
+            addresses,
+        }
+    }
+
+    /// Returns the name and MAC address of the macvlan on the primary interface.
+    pub fn virtual_mac(&self) -> Option<(&str, [u8; 6])> {
+        self.virtual_mac
+            .as_deref()
+            .map(|device| (device, virtual_mac(self.family, self.vrid)))
+    }
+
+    /// Returns all macvlans that hamesh creates for this instance.
+    pub fn macvlans(&self) -> BTreeSet<Macvlan<'_>> {
+        let primary = self.virtual_mac().map(|(name, mac)| Macvlan {
+            name,
+            parent: &self.interface,
+            mac,
+        });
+        let secondary = self
+            .address_options
+            .iter()
+            .filter_map(|(address, options)| {
+                Some(Macvlan {
+                    name: options.device.as_deref()?,
+                    parent: options.parent.as_deref()?,
+                    mac: virtual_mac(Family::of(*address), self.vrid),
+                })
+            });
+
+        secondary.chain(primary).collect()
+    }
+
+    /// Returns the interfaces that the instance uses and that hamesh does not create.
+    pub fn required_interfaces(&self) -> BTreeSet<&str> {
+        let secondary = self
+            .address_options
+            .values()
+            .filter_map(|options| options.parent.as_deref().or(options.device.as_deref()));
+        secondary.chain([self.interface.as_str()]).collect()
+    }
+
+    /// Returns the codec for this instance's advertisements.
+    pub fn advert_format(&self) -> AdvertCodec {
+        let addresses = self
+            .addresses
+            .iter()
+            .map(IpNet::addr)
+            .chain(self.advertised_only.iter().copied())
+            .collect();
+
+        AdvertCodec {
+            family: self.family,
+            version: self.version,
+            vrid: self.vrid,
+            interval: self.interval,
+            auth: self.auth,
+            checksum: self.checksum,
+            addresses,
+            unicast: self.unicast.clone(),
+        }
+    }
+
+    /// Returns the parameters of the VRRP state machine, or `None` if this node has no priority.
+    pub fn router_parameters(&self, source: IpAddr) -> Option<Parameters> {
+        Some(Parameters {
+            advertises: self.uses_vrrp(),
+            version: self.version,
+            priority: self.priority?,
+            interval: self.interval,
+            preempt: !self.nopreempt,
+            legacy_peers: self.legacy_peers.clone(),
+            source,
+            timing: self.timing,
+        })
+    }
+}
+
+/// 00-00-5e-00-01-VRID, or 00-00-5e-00-02-VRID for IPv6 (RFC 9568 section 7.3).
+fn virtual_mac(family: Family, vrid: u8) -> [u8; 6] {
+    let family_octet = if family == Family::V4 { 1 } else { 2 };
+    [0, 0, 0x5e, 0, family_octet, vrid]
+}
+
+/// The options that follow an address, as in `203.0.113.10/24 dev eth1 label eth1:1`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AddressOptions {
+    /// The interface, if it is not the instance's primary interface.
+    pub device: Option<String>,
+    /// If set, hamesh creates `device` as a macvlan on this interface.
+    pub parent: Option<String>,
+    /// `no_track`: the instance does not enter FAULT while `device` is down.
+    pub untracked: bool,
+    /// The attributes passed to the kernel.
+    pub attributes: AddressAttributes,
+}
+
+/// An interface that hamesh creates for a virtual MAC address.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Macvlan<'a> {
+    /// The interface name.
+    pub name: &'a str,
+    /// The underlying interface.
+    pub parent: &'a str,
+    /// 00-00-5e-00-01-VRID, or 00-00-5e-00-02-VRID for IPv6.
+    pub mac: [u8; 6],
+}
+
+/// Instances that fail over together under one lease (`[sync.NAME]`, keepalived's
+/// `vrrp_sync_group`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SyncGroup {
+    /// The sorted member names. The first member's family and VRID identify the lease.
+    pub instances: Vec<InstanceName>,
+    /// Notifications about the state of the whole group.
+    pub notify: InstanceNotify,
+}

@@ -1,0 +1,206 @@
+//! The top-level [`Config`] type.
+
+use super::admin::AdminConfig;
+use super::bfd::BfdConfig;
+use super::instance::{InstanceConfig, SyncGroup};
+use super::lease::LeaseProfile;
+use super::node::{NodeConfig, StaticConfig};
+use super::notify::NotifyConfig;
+use super::power_fencing::PowerFencingConfig;
+use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
+use super::track::{TrackScript, UpDownDelays};
+use crate::diagnostic::Diagnostic;
+use hamesh_fencing::clock::MAX_CLOSE_DELAY;
+use hamesh_fencing::holder;
+use hamesh_model::InstanceName;
+use hamesh_state::command::{GroupDefinition, GroupName, split_anycast_group};
+use hamesh_state::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The validated configuration of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Config {
+    /// The node's identity and local settings.
+    pub node: NodeConfig,
+    /// The admin and metrics endpoints.
+    pub admin: AdminConfig,
+    /// The fence agent that controls the power of the other director.
+    pub power_fencing: Option<PowerFencingConfig>,
+    /// Lease and Raft timing.
+    pub lease: LeaseProfile,
+    /// All VRRP instances, including those for which this node has no priority.
+    pub instances: BTreeMap<InstanceName, InstanceConfig>,
+    /// Sets of instances that share a lease.
+    pub sync_groups: BTreeMap<GroupName, SyncGroup>,
+    /// IPVS virtual services.
+    pub services: BTreeMap<String, ServiceConfig>,
+    /// Scripts that instances can track.
+    pub scripts: BTreeMap<String, TrackScript>,
+    /// BFD sessions that instances and health checks can refer to.
+    pub bfd: BTreeMap<String, BfdConfig>,
+    /// Link state debouncing, by interface name.
+    pub interface_delays: BTreeMap<String, UpDownDelays>,
+    /// Addresses, routes and rules that do not fail over.
+    pub statics: StaticConfig,
+    /// Global notification settings.
+    pub notify: NotifyConfig,
+    /// How directors share health checks.
+    pub health: HealthConfig,
+    /// Global IPVS settings.
+    pub ipvs: IpvsConfig,
+    /// The network namespace that the whole daemon runs in, by its name in `/run/netns`. From
+    /// `keepalived.conf`.
+    pub net_namespace: Option<String>,
+    /// The `cluster.toml`, if the node uses one.
+    pub cluster_file: Option<ClusterFile>,
+    /// Whether `node.keepalived_config` is set.
+    pub uses_keepalived_conf: bool,
+    /// The files and patterns that `keepalived.conf` includes. The value is false if they are
+    /// missing or empty.
+    pub included: BTreeMap<PathBuf, bool>,
+    /// Warnings from parsing and validation.
+    pub warnings: Vec<Diagnostic>,
+}
+
+impl Config {
+    /// Returns the text of `cluster.toml`, if the node uses one.
+    pub fn cluster_text(&self) -> Option<&str> {
+        self.cluster_file.as_ref()?.text.as_deref()
+    }
+
+    /// Returns how long a node must wait until every lease has ended, even one that its `state`
+    /// does not show.
+    pub fn longest_promise(&self, state: &State) -> Duration {
+        holder::longest_promise(
+            state,
+            self.lease.ttl,
+            self.power_fencing.is_some(),
+            MAX_CLOSE_DELAY,
+        )
+    }
+
+    /// Returns the definitions of all instances.
+    pub fn definitions(&self) -> Vec<GroupDefinition> {
+        self.instances
+            .values()
+            .map(InstanceConfig::definition)
+            .collect()
+    }
+
+    /// Returns the addresses of all instances.
+    pub fn vips(&self) -> BTreeSet<IpAddr> {
+        self.instances
+            .values()
+            .flat_map(InstanceConfig::all_addresses)
+            .map(|address| address.addr())
+            .collect()
+    }
+
+    /// Returns an instance if this node has a priority for it.
+    pub fn local_instance(&self, name: &str) -> Option<&InstanceConfig> {
+        self.instances
+            .get(name)
+            .filter(|instance| instance.priority.is_some())
+    }
+
+    /// Returns the name of the group whose lease covers `instance`. An unknown name is returned
+    /// unchanged.
+    pub fn group_of<'a>(&'a self, instance: &'a str) -> &'a str {
+        self.instances
+            .get(instance)
+            .map_or(instance, |config| config.group_name(instance))
+    }
+
+    /// Returns the sorted names of the instances that the lease of `group` covers.
+    pub fn instances_of(&self, group: &str) -> Vec<InstanceName> {
+        let name = split_anycast_group(group).map_or(group, |(vip, _)| vip);
+        match (self.sync_groups.get(group), self.instances.get(name)) {
+            (Some(sync_group), _) => sync_group.instances.clone(),
+            (None, Some(instance)) if instance.group_name(name) == group => vec![name.to_owned()],
+            (None, _) => Vec::new(),
+        }
+    }
+
+    /// Returns `interface_delays`, extended to the macvlans on those interfaces.
+    ///
+    /// A macvlan goes down with its parent, so it inherits the down delay. It needs no up delay
+    /// beyond the parent's.
+    pub fn link_delays(&self) -> BTreeMap<String, UpDownDelays> {
+        let inherited = self
+            .instances
+            .values()
+            .flat_map(InstanceConfig::macvlans)
+            .filter_map(|macvlan| {
+                let delays = UpDownDelays {
+                    up: Duration::ZERO,
+                    ..*self.interface_delays.get(macvlan.parent)?
+                };
+                Some((macvlan.name.to_owned(), delays))
+            });
+
+        inherited.chain(self.interface_delays.clone()).collect()
+    }
+
+    /// Lists the interfaces without which an instance is in FAULT on this node, as pairs of
+    /// instance and interface.
+    pub fn required_interfaces(&self) -> Vec<(&str, &str)> {
+        let mut pairs = Vec::new();
+        for (name, instance) in &self.instances {
+            if instance.priority.is_none() {
+                continue;
+            }
+
+            // hamesh creates the macvlan devices, so only their parents must exist.
+            let macvlans = instance.macvlans();
+            let underlying = |name| {
+                macvlans
+                    .iter()
+                    .find(|device| device.name == name)
+                    .map_or(name, |device| device.parent)
+            };
+            let tracked = instance
+                .secondary_interfaces()
+                .into_iter()
+                .filter(|name| !instance.is_untracked_interface(name));
+            let required: BTreeSet<&str> = tracked
+                .map(underlying)
+                .chain([instance.interface.as_str()])
+                .collect();
+
+            for interface in required {
+                pairs.push((name.as_str(), interface));
+            }
+        }
+
+        pairs
+    }
+
+    /// Returns true if `instance` has virtual services or controls the IPVS sync daemon.
+    pub fn uses_ipvs(&self, instance: &str) -> bool {
+        let sync_instance = self.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_deref());
+        sync_instance == Some(instance)
+            || self
+                .services
+                .values()
+                .any(|service| service.vip.as_deref() == Some(instance))
+    }
+
+    /// Iterates over the services that belong to no instance.
+    pub fn standalone_services(&self) -> impl Iterator<Item = &ServiceConfig> {
+        self.services
+            .values()
+            .filter(|service| service.vip.is_none())
+    }
+}
+
+/// The location and contents of `cluster.toml`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterFile {
+    /// The value of `node.cluster`.
+    pub path: PathBuf,
+    /// `None` if a joining node has not received the file yet.
+    pub text: Option<String>,
+}

@@ -1,0 +1,218 @@
+//! Virtual services, real servers and global load-balancing settings.
+
+use super::check::Check;
+use super::notify::ScriptCommand;
+use hamesh_model::ipvs::{
+    Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey,
+};
+use hamesh_state::command::Family;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A virtual service (`[service.NAME]`, keepalived's `virtual_server`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceConfig {
+    /// The instance that the service fails over with. `None` for a standalone service, which runs
+    /// on every director.
+    pub vip: Option<String>,
+    /// Whether `vip` is an anycast group. All its directors then select the same real server for a
+    /// client.
+    pub anycast: bool,
+    /// One or more address and port pairs or firewall marks.
+    pub listen: Vec<ServiceKey>,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The name of the IPVS scheduler.
+    pub scheduler: &'static str,
+    /// Scheduler-specific flags.
+    pub flags: SchedulerFlags,
+    /// Whether to schedule each datagram separately. UDP only.
+    pub one_packet: bool,
+    /// The real servers.
+    pub servers: Vec<RealServerConfig>,
+    /// A client stays on its server until it has been idle for this long. Whole seconds,
+    /// at least 1.
+    pub persistence: Option<Duration>,
+    /// Applies persistence per client network instead of per address.
+    pub granularity: Option<Granularity>,
+    /// The persistence engine (`sip`), which identifies clients instead of their address.
+    pub engine: Option<&'static str>,
+    /// How long a drained server keeps its connections. Unlimited by default.
+    pub drain: Option<Duration>,
+    /// The time over which a recovered server ramps up to its full weight.
+    pub slow_start: Duration,
+    /// Runs when the service reaches its quorum.
+    pub quorum_up: Option<ScriptCommand>,
+    /// Runs when the service loses its quorum.
+    pub quorum_down: Option<ScriptCommand>,
+    /// Whether to send mail on quorum changes.
+    pub mail: bool,
+    /// The fallback that replaces all real servers while the quorum is lost.
+    pub sorry_server: Option<(SocketAddr, Forwarding)>,
+    /// Whether the sorry server stays at weight 0, keeping its connections, when the quorum
+    /// returns.
+    pub sorry_server_inhibit: bool,
+    /// Whether to run `notify_down` and `quorum_down` at shutdown.
+    pub omega: bool,
+    /// Whether only the VIP's holder runs the health checks.
+    pub ha_suspend: bool,
+    /// The minimum total weight of healthy servers.
+    pub quorum: u32,
+    /// The quorum is lost below `quorum - hysteresis` and regained at `quorum + hysteresis`.
+    pub hysteresis: u32,
+    /// With fewer healthy servers than this, the check is assumed to be broken and all servers stay
+    /// in the pool.
+    pub min_up: usize,
+}
+
+impl ServiceConfig {
+    /// Whether a real server of this address family is reached by NAT, which needs IP forwarding.
+    pub fn uses_nat(&self, family: Family) -> bool {
+        self.servers.iter().any(|server| {
+            server.forwarding == Forwarding::Nat && Family::of(server.address.ip()) == family
+        })
+    }
+
+    /// Returns the group that the service is programmed with.
+    pub fn group(&self) -> ServiceGroup {
+        self.vip
+            .clone()
+            .map_or(ServiceGroup::Standalone, ServiceGroup::Instance)
+    }
+
+    /// Returns the name that keepalived would use for this service in notifications.
+    pub fn keepalived_name(&self, name: &str) -> String {
+        match self.listen.as_slice() {
+            [ServiceKey::Address(protocol, endpoint)] => {
+                keepalived_endpoint(*protocol, endpoint.ip, endpoint.port)
+            }
+            [ServiceKey::Mark(mark, _)] => format!("FWM {mark}"),
+            _ => format!("[{}]:0", name.split('/').next().unwrap_or(name)),
+        }
+    }
+}
+
+/// Formats an endpoint as keepalived does, for example `[203.0.113.10]:tcp:80`.
+pub fn keepalived_endpoint(protocol: Protocol, ip: IpAddr, port: u16) -> String {
+    format!("[{ip}]:{}:{port}", protocol.to_string().to_lowercase())
+}
+
+/// A backend of a virtual service. A configuration can have tens of thousands, so large fields are
+/// behind an [`Arc`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RealServerConfig {
+    /// The server's address and port.
+    pub address: SocketAddr,
+    /// The relative share of new connections. A server with weight 0 receives none.
+    pub weight: u32,
+    /// The IPVS forwarding method.
+    pub forwarding: Forwarding,
+    /// The server is up while all of these pass. Servers with equal checks usually share one list.
+    pub checks: Arc<[Check]>,
+    /// Whether a failed server stays at weight 0, keeping its connections, instead of being
+    /// removed.
+    pub inhibit_on_failure: bool,
+    /// The connection count at which new connections stop. 0 means unlimited.
+    pub upper_threshold: u32,
+    /// The connection count below which new connections resume. 0 means three quarters of
+    /// `upper_threshold`.
+    pub lower_threshold: u32,
+    /// Whether the server starts as down until its checks pass.
+    pub alpha: bool,
+    /// Runs when the server comes up.
+    pub notify_up: Option<Arc<ScriptCommand>>,
+    /// Runs when the server goes down.
+    pub notify_down: Option<Arc<ScriptCommand>>,
+    /// Whether to send mail on state changes.
+    pub mail: bool,
+}
+
+impl RealServerConfig {
+    /// Iterates over `notify_up` and `notify_down`.
+    pub fn notify_scripts(&self) -> impl Iterator<Item = &ScriptCommand> {
+        self.notify_up
+            .as_deref()
+            .into_iter()
+            .chain(self.notify_down.as_deref())
+    }
+}
+
+impl Default for RealServerConfig {
+    fn default() -> Self {
+        Self {
+            address: SocketAddr::from(([0, 0, 0, 0], 0)),
+            weight: 1,
+            forwarding: Forwarding::Nat,
+            checks: Arc::default(),
+            inhibit_on_failure: false,
+            upper_threshold: 0,
+            lower_threshold: 0,
+            alpha: false,
+            notify_up: None,
+            notify_down: None,
+            mail: false,
+        }
+    }
+}
+
+/// The `[health]` section, which controls how directors share check results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HealthConfig {
+    /// The number of directors that probe each server in addition to the VIP's holder, 1 to 16.
+    pub observers: usize,
+    /// The number of reports needed to mark a server down without a local result, 1 to `observers`.
+    pub min_agreement: usize,
+}
+
+impl Default for HealthConfig {
+    fn default() -> Self {
+        Self {
+            observers: 3,
+            min_agreement: 2,
+        }
+    }
+}
+
+/// The `[ipvs]` section.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IpvsConfig {
+    /// Connection synchronisation, if enabled.
+    pub sync: Option<IpvsSyncConfig>,
+    /// Idle timeouts of connections.
+    pub timeouts: IpvsTimeouts,
+    /// Whether to remove all IPVS services at startup, including those of other programs.
+    pub flush: bool,
+}
+
+/// Settings of the kernel's IPVS sync daemon, which replicates connections so that they survive a
+/// failover.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IpvsSyncConfig {
+    /// The interface for sync messages.
+    pub interface: String,
+    /// The holder of this instance sends, and the other directors receive. With `None`, all
+    /// directors do both.
+    pub vip: Option<String>,
+    /// The sync ID by which receivers filter messages.
+    pub id: u8,
+    /// The maximum message size in bytes. The default is derived from the MTU.
+    pub maxlen: Option<u16>,
+    /// The multicast group. Defaults to 224.0.0.81.
+    pub group: Option<IpAddr>,
+    /// The UDP port. Defaults to 8848.
+    pub port: Option<u16>,
+    /// The multicast TTL. Defaults to 1.
+    pub ttl: Option<u8>,
+}
+
+/// Idle timeouts in whole seconds. Zero keeps the kernel's current value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IpvsTimeouts {
+    /// For established TCP connections.
+    pub tcp: Duration,
+    /// For TCP connections after a FIN.
+    pub tcp_fin: Duration,
+    /// For UDP flows.
+    pub udp: Duration,
+}

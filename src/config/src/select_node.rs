@@ -1,0 +1,123 @@
+//! Selects one node's priorities, interfaces, source addresses and static settings from a
+//! configuration shared by all nodes.
+
+use super::diagnostic::{Diagnostic, ParseContext};
+use super::interfaces::{AUTO_INTERFACE, find_interface};
+use super::raw::{RawConfig, RawInstance};
+use super::schema::{NodeConfig, StaticConfig, VipMode};
+use hamesh_state::command::{Role, anycast_group};
+use hamesh_vrrp::OWNER_PRIORITY;
+
+/// Applies the values for `node`. For a witness or `None`, the result has no priorities and no
+/// static settings.
+pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseContext) -> RawConfig {
+    let Some(node) = node.filter(|node| node.role == Role::Director) else {
+        for instance in &mut raw.instances {
+            instance.priority = None;
+        }
+        raw.statics = StaticConfig::default();
+        return raw;
+    };
+
+    for instance in &mut raw.instances {
+        select_interface(instance, node, cx);
+        instance.priority = node_priority(instance, node, cx);
+        instance.anycast_group = (instance.mode == VipMode::Anycast)
+            .then(|| anycast_group(&instance.name.value, &node.name));
+        if let Some(source) = instance.overrides.source.remove(&node.name) {
+            instance.source = Some(source);
+        }
+    }
+
+    for session in &mut raw.bfd {
+        let node_sources = std::mem::take(&mut session.node_sources);
+        if let Some(source) = node_sources.get(&node.name) {
+            session.config.source = Some(source.value);
+        }
+    }
+
+    if let Some(mut statics) = raw.node_statics.remove(&node.name) {
+        statics.extend(raw.statics);
+        raw.statics = statics;
+    }
+
+    warn_missing_priorities(&raw.instances, &node.name, cx);
+    raw
+}
+
+/// Replaces `interface = "auto"` with the node's interface, or else with the interface in the
+/// subnet of the VIPs.
+fn select_interface(instance: &mut RawInstance, node: &NodeConfig, cx: &ParseContext) {
+    let Some(interface) = &mut instance.interface else {
+        return;
+    };
+    if interface.value != AUTO_INTERFACE {
+        return;
+    }
+
+    let vips: Vec<_> = instance
+        .addresses
+        .iter()
+        .map(|address| address.value.addr())
+        .collect();
+    let in_subnet = || find_interface(&cx.files.interface_addresses(), &vips).map(str::to_owned);
+    if let Some(name) = node.interface.clone().or_else(in_subnet) {
+        interface.value = name;
+    } else {
+        let error = Diagnostic::error(
+            &interface.span,
+            "no interface of this host is in the subnet of the VIPs",
+        );
+        cx.report(error.help("set `interface` in [node] of hamesh.toml"));
+    }
+}
+
+/// Returns the node's priority plus the weight of its rack. An address owner keeps priority 255.
+fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -> Option<u8> {
+    let priority = instance
+        .overrides
+        .priority
+        .get(&node.name)
+        .copied()
+        .or(instance.priority)?;
+    if priority == OWNER_PRIORITY {
+        return Some(priority);
+    }
+    let Some(weight) = instance.overrides.rack_weight.get(&node.rack) else {
+        return Some(priority);
+    };
+
+    let sum = i16::from(priority) + weight.value;
+    if let Ok(weighted) = u8::try_from(sum)
+        && (1..OWNER_PRIORITY).contains(&weighted)
+    {
+        return Some(weighted);
+    }
+
+    let message = format!(
+        "the weight of rack `{}` changes this node's priority to {sum}",
+        node.rack
+    );
+    cx.reject(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"))
+}
+
+/// A missing priority may be a misspelled node name. It may also be intended, so one warning covers
+/// all instances.
+fn warn_missing_priorities(instances: &[RawInstance], node: &str, cx: &ParseContext) {
+    let mut missing = instances
+        .iter()
+        .filter(|instance| instance.priority.is_none());
+    let Some(first) = missing.next() else { return };
+
+    let affected = match missing.count() {
+        0 => format!("`{}` and will never hold it", first.name.value),
+        more => format!(
+            "`{}` and {more} more, and will never hold them",
+            first.name.value
+        ),
+    };
+    cx.warn(
+        &first.name.span,
+        format!("this node, `{node}`, has no priority for {affected}"),
+    );
+}

@@ -1,0 +1,245 @@
+//! A copy of everything that a configuration was loaded from.
+//!
+//! The supervisor loads the configuration as root, and passes the snapshot to the daemon. Both then
+//! have the same configuration, although the daemon may not read the files and they can change at
+//! any time.
+
+use super::diagnostic::ConfigErrors;
+use super::interfaces::InterfaceAddress;
+use super::load::{ClusterSource, load_with_source};
+use super::program::ProgramError;
+use super::schema::Config;
+use super::source::{Disk, FileKind, FileSource, SourceFile};
+use hamesh_model::serial_error::SerialError;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The files and host properties behind one configuration. Clones share them.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ConfigSnapshot {
+    node_file: OsString,
+    cluster_text: Option<String>,
+    /// The results of the methods of [`FileSource`], encoded with bincode.
+    results: Arc<Mutex<BTreeMap<Query, Arc<[u8]>>>>,
+    #[serde(skip)]
+    locate: Option<fn(&Path) -> PathBuf>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Query {
+    Read(OsString),
+    ReadStart(OsString, usize),
+    Kind(OsString),
+    List(OsString),
+    Canonical(OsString),
+    HostName,
+    Variable(String),
+    UserExists(String),
+    Program(String, Option<String>, bool),
+    Addresses,
+}
+
+impl ConfigSnapshot {
+    /// An empty snapshot for the `hamesh.toml` at `node_file`. `cluster_text` replaces the contents
+    /// of `cluster.toml`.
+    pub fn new(node_file: &Path, cluster_text: Option<String>) -> Self {
+        Self {
+            node_file: node_file.into(),
+            cluster_text,
+            results: Arc::default(),
+            locate: None,
+        }
+    }
+
+    /// Loads the configuration in the supervisor, which fills the snapshot.
+    ///
+    /// On a witness, this ignores revisions. They come from the daemon, and could name any file for
+    /// root to read.
+    pub fn load_privileged(&self) -> Result<Config, ConfigErrors> {
+        load_with_source(
+            self.clone(),
+            Path::new(&self.node_file),
+            ClusterSource::Trusted(self.cluster_text.as_deref()),
+        )
+    }
+
+    /// Loads the configuration in the daemon. A file that the snapshot lacks is read from the path
+    /// that `locate` returns.
+    pub fn load_unprivileged(&self, locate: fn(&Path) -> PathBuf) -> Result<Config, ConfigErrors> {
+        let source = self
+            .cluster_text
+            .as_deref()
+            .map_or(ClusterSource::File, ClusterSource::Text);
+        let snapshot = Self {
+            locate: Some(locate),
+            ..self.clone()
+        };
+
+        load_with_source(snapshot, Path::new(&self.node_file), source)
+    }
+
+    /// Returns a file whose contents have changed since the load. `cluster_file` is the path of
+    /// `cluster.toml`. Blocks.
+    pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
+        let results = self.read_results();
+        let files = results.iter().filter_map(|(path, encoded)| {
+            let result: Result<&[u8], SerialError> = bincode::deserialize(encoded).ok()?;
+            Some((path.as_path(), result.ok()?))
+        });
+        let cluster_file = cluster_file.zip(self.cluster_text.as_deref().map(str::as_bytes));
+
+        cluster_file
+            .into_iter()
+            .chain(files)
+            .find(|(path, loaded)| is_edited(path, loaded))
+            .map(|(path, _)| path.to_owned())
+    }
+
+    /// Returns the encoded result of each [`FileSource::read`].
+    fn read_results(&self) -> Vec<(PathBuf, Arc<[u8]>)> {
+        let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let mut reads = Vec::new();
+        for (query, result) in results.iter() {
+            if let Query::Read(path) = query {
+                reads.push((PathBuf::from(path), result.clone()));
+            }
+        }
+
+        reads
+    }
+
+    fn cached<T: Serialize + DeserializeOwned>(
+        &self,
+        query: Query,
+        look_up: impl FnOnce() -> T,
+    ) -> T {
+        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = results.get(&query)
+            && let Ok(result) = bincode::deserialize(bytes)
+        {
+            return result;
+        }
+
+        let result = look_up();
+        if let Ok(bytes) = bincode::serialize(&result) {
+            results.insert(query, bytes.into());
+        }
+
+        result
+    }
+
+    fn cached_read(
+        &self,
+        query: Query,
+        read: impl FnOnce() -> io::Result<Vec<u8>>,
+    ) -> io::Result<Vec<u8>> {
+        Ok(self.cached(query, || read().map_err(|error| SerialError::from(&error)))?)
+    }
+}
+
+fn is_edited(path: &Path, loaded: &[u8]) -> bool {
+    // A FIFO or a device cannot be read again.
+    if Disk.kind(path) == Some(FileKind::Other) {
+        return false;
+    }
+
+    let Ok(now) = Disk.read(path) else {
+        return true;
+    };
+    now != loaded && SourceFile::decode(path, &now) != SourceFile::decode(path, loaded)
+}
+
+impl FileSource for ConfigSnapshot {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let locate = self.locate.unwrap_or(Path::to_path_buf);
+        self.cached_read(Query::Read(path.into()), || Disk.read(&locate(path)))
+    }
+
+    fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        self.cached_read(Query::ReadStart(path.into(), limit), || {
+            Disk.read_start(path, limit)
+        })
+    }
+
+    fn kind(&self, path: &Path) -> Option<FileKind> {
+        self.cached(Query::Kind(path.into()), || Disk.kind(path))
+    }
+
+    fn list(&self, directory: &Path) -> Vec<OsString> {
+        self.cached(Query::List(directory.into()), || Disk.list(directory))
+    }
+
+    fn canonical(&self, path: &Path) -> PathBuf {
+        self.cached(Query::Canonical(path.into()), || {
+            Disk.canonical(path).into_os_string()
+        })
+        .into()
+    }
+
+    fn short_host_name(&self) -> String {
+        self.cached(Query::HostName, || Disk.short_host_name())
+    }
+
+    fn env_var(&self, name: &str) -> Option<String> {
+        self.cached(Query::Variable(name.into()), || Disk.env_var(name))
+    }
+
+    fn user_exists(&self, name: &str) -> bool {
+        self.cached(Query::UserExists(name.into()), || Disk.user_exists(name))
+    }
+
+    fn find_program(
+        &self,
+        name: &str,
+        user: Option<&str>,
+        protect_root: bool,
+    ) -> Result<PathBuf, ProgramError> {
+        let query = Query::Program(name.into(), user.map(Into::into), protect_root);
+        self.cached(query, || Disk.find_program(name, user, protect_root))
+    }
+
+    fn interface_addresses(&self) -> Vec<InterfaceAddress> {
+        self.cached(Query::Addresses, || Disk.interface_addresses())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn snapshot_detects_edits_and_outlasts_the_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let node_file = dir.path().join("hamesh.toml");
+        fs::write(
+            &node_file,
+            "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'",
+        )
+        .unwrap();
+        fs::write(dir.path().join("k.conf"), "include *.vrrp\n").unwrap();
+        let instance = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\nnotify_master /bin/true\n\
+                        notify_backup /no/such/script\nvirtual_ipaddress {\n203.0.113.10/24\n}\n}\n";
+        fs::write(dir.path().join("web.vrrp"), instance).unwrap();
+
+        let snapshot = ConfigSnapshot::new(&node_file, None);
+        let original = snapshot.load_privileged().unwrap();
+        assert!(original.instances.contains_key("web"));
+        let copy: ConfigSnapshot =
+            bincode::deserialize(&bincode::serialize(&snapshot).unwrap()).unwrap();
+        assert_eq!(snapshot.find_edited_file(None), None);
+        fs::write(dir.path().join("web.vrrp"), "").unwrap();
+        assert_eq!(
+            snapshot.find_edited_file(None),
+            Some(dir.path().join("web.vrrp"))
+        );
+        drop(dir);
+        assert_eq!(copy.load_unprivileged(Path::to_path_buf).unwrap(), original);
+    }
+}

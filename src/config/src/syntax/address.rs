@@ -1,0 +1,213 @@
+//! Addresses in the syntax of `ip address`:
+//!
+//! ```text
+//! IP[/LENGTH] [dev INTERFACE[@PARENT]] [scope SCOPE] [label LABEL] [brd IP] [peer IP[/LENGTH]]
+//!     [preferred_lft SECONDS] [noprefixroute] [no_track]
+//! ```
+
+use super::route::parse_scope;
+use super::value::{check_interface_name, parse_prefix};
+use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::schema::AddressOptions;
+use hamesh_model::address::{FLAGS, Label, Vip};
+use ipnet::{IpNet, Ipv4Net};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// Parses an address and its options. `on_unknown` handles any other word and returns whether to
+/// continue.
+pub fn parse_address(
+    words: &[Spanned<String>],
+    on_unknown: impl Fn(&Spanned<String>) -> bool,
+    cx: &ParseContext,
+) -> Option<(Spanned<IpNet>, AddressOptions)> {
+    let mut words = words.iter();
+    let first = words.next()?;
+    let mut address = match parse_assignable(&first.value) {
+        Ok(address) => Some(address),
+        Err(error) => {
+            let help = "for example \"203.0.113.10/24\"";
+            cx.reject(Diagnostic::error(&first.span, error.to_string()).help(help))
+        }
+    };
+
+    let mut options = AddressOptions::default();
+    while let Some(keyword) = words.next() {
+        match keyword.value.as_str() {
+            "no_track" => options.untracked = true,
+            "dev" | "scope" | "label" | "brd" | "broadcast" | "peer" | "preferred_lft" => {
+                let Some(value) = words.next() else {
+                    cx.error(&keyword.span, format!("`{}` needs a value", keyword.value));
+                    break;
+                };
+                set_option(&mut options, address.as_mut(), keyword, value, cx);
+            }
+            text => match FLAGS.iter().find(|(name, _)| *name == text) {
+                Some((_, flag)) => options.attributes.flags |= flag,
+                None if on_unknown(keyword) => {}
+                None => break,
+            },
+        }
+    }
+
+    let address = Spanned {
+        value: address?,
+        span: first.span.clone(),
+    };
+    Some((address, options))
+}
+
+/// Parses a static address and returns it with its interface.
+pub fn parse_static_address(
+    words: &[Spanned<String>],
+    default_interface: Option<&str>,
+    cx: &ParseContext,
+) -> Option<(String, Vip)> {
+    const EXAMPLE: &str = "for example `10.0.5.1/24 dev eth1`";
+    let on_unknown = |word: &Spanned<String>| {
+        let message = format!("unsupported address option `{}`", word.value);
+        cx.report(Diagnostic::error(&word.span, message).help(EXAMPLE));
+        false
+    };
+    let (Spanned { value: net, span }, options) = parse_address(words, on_unknown, cx)?;
+
+    if let Some(parent) = options.parent {
+        let error = Diagnostic::error(&span, "a static address cannot have a virtual MAC");
+        cx.report(error.help(format!("use `dev {parent}`")));
+    }
+
+    let Some(interface) = options.device.or(default_interface.map(str::to_owned)) else {
+        let message = format!("`{}` needs an interface", words[0].value);
+        return cx.reject(Diagnostic::error(&span, message).help(EXAMPLE));
+    };
+
+    let vip = Vip {
+        attributes: options.attributes,
+        ..net.into()
+    };
+    Some((interface, vip))
+}
+
+/// Warns and returns true if a static address, route or rule has `no_track`.
+pub fn warn_static_no_track(words: &[Spanned<String>], cx: &ParseContext) -> bool {
+    let Some(word) = words.iter().find(|word| word.value == "no_track") else {
+        return false;
+    };
+
+    let warning = Diagnostic::warning(&word.span, "`no_track` has no effect on static entries");
+    cx.report(warning.help("hamesh restores deleted entries without a failover"));
+    true
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AddressError<'a> {
+    #[error("`{0}` is not an address")]
+    Syntax(&'a str),
+    #[error("prefix length `{0}` is not between 1 and {1}")]
+    PrefixLength(&'a str, u8),
+    #[error("`{0}` cannot be a virtual address")]
+    Reserved(IpAddr),
+}
+
+/// Parses a unicast address that can be assigned to an interface.
+fn parse_assignable(text: &str) -> Result<IpNet, AddressError<'_>> {
+    let (ip, length) = text.split_once('/').unwrap_or((text, ""));
+    let ip: IpAddr = ip.parse().map_err(|_| AddressError::Syntax(text))?;
+
+    let reserved = match ip {
+        IpAddr::V4(ip) => ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.to_ipv4_mapped().is_some(),
+    };
+    if reserved || ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
+        return Err(AddressError::Reserved(ip));
+    }
+
+    let max_length = IpNet::from(ip).max_prefix_len();
+    parse_prefix(text)
+        .filter(|net| net.prefix_len() > 0)
+        .ok_or(AddressError::PrefixLength(length, max_length))
+}
+
+fn set_option(
+    options: &mut AddressOptions,
+    address: Option<&mut IpNet>,
+    keyword: &Spanned<String>,
+    value: &Spanned<String>,
+    cx: &ParseContext,
+) {
+    let Spanned { value: text, span } = value;
+    let attributes = &mut options.attributes;
+
+    match (keyword.value.as_str(), address) {
+        ("dev", _) => set_device(options, value, cx),
+        // Lifetimes are refreshed while the address is held, so any non-zero value means forever.
+        ("preferred_lft", _) => match text.parse::<u32>() {
+            Ok(seconds) => attributes.preferred = Some(seconds > 0),
+            Err(_) if text == "forever" => attributes.preferred = Some(true),
+            Err(_) => cx.error(
+                span,
+                format!("`{text}` is not a number of seconds or `forever`"),
+            ),
+        },
+        (_, None) => {}
+        ("peer", Some(local)) => match parse_assignable(text) {
+            Ok(peer)
+                if peer.addr().is_ipv4() == local.addr().is_ipv4()
+                    && peer.addr() != local.addr() =>
+            {
+                attributes.peer = Some(peer.addr());
+                // As in `ip address`, the peer's prefix length replaces the local one.
+                *local = IpNet::new_assert(local.addr(), peer.prefix_len());
+            }
+            Ok(_) | Err(_) => cx.error(
+                span,
+                format!(
+                    "`{text}` is not a valid peer address for `{}`",
+                    local.addr()
+                ),
+            ),
+        },
+        (name, Some(IpNet::V6(_))) => cx.warn(
+            &keyword.span,
+            format!("`{name}` is ignored for IPv6 addresses"),
+        ),
+        ("scope", _) => attributes.scope = parse_scope(value, cx).unwrap_or_default(),
+        ("label", _) => match Label::new(text) {
+            Some(label) => attributes.label = Some(label),
+            None => cx.error(span, format!("label `{text}` is longer than 15 bytes")),
+        },
+        (_broadcast, Some(IpNet::V4(net))) => match parse_broadcast(text, *net) {
+            Some(broadcast) => attributes.broadcast = Some(broadcast),
+            None => cx.error(
+                span,
+                format!("`{text}` is not a valid broadcast address for `{net}`"),
+            ),
+        },
+    }
+}
+
+/// Applies `INTERFACE[@PARENT]`.
+fn set_device(options: &mut AddressOptions, value: &Spanned<String>, cx: &ParseContext) {
+    let Spanned { value: text, span } = value;
+    let (device, parent) = match text.split_once('@') {
+        Some((device, parent)) => (device, Some(parent)),
+        None => (text.as_str(), None),
+    };
+
+    if let Some(parent) = parent {
+        check_interface_name(parent, span, cx);
+    }
+    check_interface_name(device, span, cx);
+
+    options.device = Some(device.to_owned());
+    options.parent = parent.map(str::to_owned);
+}
+
+/// Parses an address, `+` (all host bits set) or `-` (all host bits clear).
+fn parse_broadcast(text: &str, net: Ipv4Net) -> Option<Ipv4Addr> {
+    match text {
+        "+" | "-" if net.prefix_len() > 30 => None,
+        "+" => Some(net.broadcast()),
+        "-" => Some(net.network()),
+        address => address.parse().ok(),
+    }
+}

@@ -1,0 +1,119 @@
+//! The parameters of UDP, DNS, SMTP and HTTP probes.
+
+use super::value::decode_hex;
+use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::schema::BodyPattern;
+use std::ops::RangeInclusive;
+
+const MAX_PAYLOAD_BYTES: usize = 512;
+
+/// Parses a hexadecimal UDP payload.
+pub fn parse_payload(text: &Spanned<String>, cx: &ParseContext) -> Option<Vec<u8>> {
+    if let Some(bytes) = decode_hex(&text.value)
+        && bytes.len() <= MAX_PAYLOAD_BYTES
+    {
+        return Some(bytes);
+    }
+
+    let message =
+        format!("the payload must be up to {MAX_PAYLOAD_BYTES} pairs of hexadecimal digits");
+    cx.reject(Diagnostic::error(&text.span, message).help("for example \"70696e67\""))
+}
+
+/// Parses the expected start of a UDP reply. `X` matches any hexadecimal digit.
+pub fn parse_reply_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<String> {
+    let pattern = text.value.to_ascii_uppercase();
+    if decode_hex(&pattern.replace('X', "0")).is_none_or(|bytes| bytes.len() > MAX_PAYLOAD_BYTES) {
+        let message = format!(
+            "the reply must be up to {MAX_PAYLOAD_BYTES} pairs of hexadecimal digits or X wildcards"
+        );
+        return cx
+            .reject(Diagnostic::error(&text.span, message).help("for example \"706f6e67XXXX\""));
+    }
+
+    Some(pattern)
+}
+
+/// Accepts `.`, or up to 253 bytes in labels of 1 to 63 bytes (RFC 1035 section 2.3.4).
+pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
+    let labels = text.value.strip_suffix('.').unwrap_or(&text.value);
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len()) && label.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+
+    if text.value != "." && (labels.len() > 253 || !labels.split('.').all(is_label)) {
+        let message = format!("invalid domain name `{}`", text.value.escape_default());
+        let help = "for example \"example.org\", or \".\" for the root";
+        return cx.reject(Diagnostic::error(&text.span, message).help(help));
+    }
+
+    Some(text.value)
+}
+
+/// Accepts only printable ASCII, so that the name cannot inject SMTP commands.
+pub fn parse_helo_name(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
+    if !(1..=255).contains(&text.value.len())
+        || !text.value.bytes().all(|byte| byte.is_ascii_graphic())
+    {
+        let message = format!("invalid HELO name `{}`", text.value.escape_default());
+        return cx
+            .reject(Diagnostic::error(&text.span, message).help("for example \"lb.example.org\""));
+    }
+
+    Some(text.value)
+}
+
+pub fn check_http_path(path: &Spanned<String>, cx: &ParseContext) {
+    if !path.value.starts_with('/') {
+        cx.error(&path.span, "the HTTP path must start with `/`");
+    } else if let Err(error) = path.value.parse::<http::uri::PathAndQuery>() {
+        cx.report(
+            Diagnostic::error(&path.span, format!("invalid HTTP path: {error}"))
+                .help("write a space as %20"),
+        );
+    }
+}
+
+/// Parses `200` or `200-299`.
+pub fn parse_status_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let code = |text: &str| {
+        text.parse::<u16>()
+            .ok()
+            .filter(|code| (100..=599).contains(code))
+    };
+
+    let range = code(first)?..=code(last)?;
+    (!range.is_empty()).then_some(range)
+}
+
+/// Parses an MD5 hash as `genhash` and `md5sum` print it.
+pub fn parse_digest(text: &Spanned<String>, cx: &ParseContext) -> Option<[u8; 16]> {
+    if let Some(bytes) = decode_hex(&text.value)
+        && let Ok(digest) = bytes.try_into()
+    {
+        return Some(digest);
+    }
+
+    let message = "the digest must be an MD5 hash of 32 hexadecimal digits";
+    let help = "compute it with `curl -s URL | md5sum`";
+    cx.reject(Diagnostic::error(&text.span, message).help(help))
+}
+
+pub fn parse_body_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<BodyPattern> {
+    let rendered = match BodyPattern::new(&text.value) {
+        Ok(pattern) => return Some(pattern),
+        Err(error) => error.to_string(),
+    };
+
+    // Only the last line gives the reason. The lines before it quote the pattern.
+    let reason = rendered
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .trim_start_matches("error: ");
+    let error = Diagnostic::error(&text.span, format!("invalid regular expression: {reason}"));
+    let help =
+        "the syntax is that of Rust's `regex`, which has no look-around and no back references";
+    cx.reject(error.help(help))
+}

@@ -1,0 +1,80 @@
+//! The names of enumerated values, as `(name, value)` tables.
+
+use crate::schema::{ArgumentMatch, DnsRecordType, FifoTopic, HttpVersion, NotifyTrigger};
+use hamesh_model::ipvs::{Checksum, Forwarding, SchedulerFlags, Tunnel};
+use hamesh_state::command::Family;
+use hamesh_vrrp::hmac::Mode;
+
+pub const FAMILIES: [(&str, Family); 2] = [("inet", Family::V4), ("inet6", Family::V6)];
+
+pub const HMAC_MODES: [(&str, Mode); 3] = [
+    ("enforce", Mode::Enforce),
+    ("permissive", Mode::Permissive),
+    ("receive-only", Mode::ReceiveOnly),
+];
+
+pub const DNS_RECORD_TYPES: [(&str, DnsRecordType); 9] = [
+    ("A", DnsRecordType::A),
+    ("NS", DnsRecordType::Ns),
+    ("CNAME", DnsRecordType::Cname),
+    ("SOA", DnsRecordType::Soa),
+    ("MX", DnsRecordType::Mx),
+    ("TXT", DnsRecordType::Txt),
+    ("AAAA", DnsRecordType::Aaaa),
+    ("RRSIG", DnsRecordType::Rrsig),
+    ("DNSKEY", DnsRecordType::Dnskey),
+];
+
+pub const HTTP_VERSIONS: [(&str, HttpVersion); 3] = [
+    ("1.0", HttpVersion::Http10),
+    ("1.0C", HttpVersion::Http10Close),
+    ("1.1", HttpVersion::Http11),
+];
+
+pub const ARGUMENT_MATCHES: [(&str, ArgumentMatch); 4] = [
+    ("any", ArgumentMatch::Any),
+    ("exact", ArgumentMatch::Exact),
+    ("initial", ArgumentMatch::Initial),
+    ("partial", ArgumentMatch::Partial),
+];
+
+pub const NOTIFY_TRIGGERS: [(&str, NotifyTrigger); 7] = [
+    ("master", NotifyTrigger::Master),
+    ("backup", NotifyTrigger::Backup),
+    ("fault", NotifyTrigger::Fault),
+    ("stop", NotifyTrigger::Stop),
+    ("deleted", NotifyTrigger::Deleted),
+    ("master_rx_lower_pri", NotifyTrigger::MasterRxLowerPri),
+    ("any", NotifyTrigger::Any),
+];
+
+pub const FIFO_TOPICS: [(&str, FifoTopic); 2] =
+    [("vips", FifoTopic::Vips), ("services", FifoTopic::Services)];
+
+pub const FORWARDING_METHODS: [(&str, Forwarding); 3] = [
+    ("nat", Forwarding::Nat),
+    ("direct", Forwarding::Direct),
+    ("tunnel", Forwarding::Tunnel(Tunnel::Ipip)),
+];
+
+/// GUE supports all three. GRE supports the first two.
+pub const TUNNEL_CHECKSUMS: [(&str, Checksum); 3] = [
+    ("none", Checksum::None),
+    ("full", Checksum::Full),
+    ("remote", Checksum::Remote),
+];
+
+pub const PERSISTENCE_ENGINES: [(&str, &str); 1] = [("sip", "sip")];
+
+type SetFlag = fn(&mut SchedulerFlags);
+
+/// The names are those of ipvsadm.
+pub const SCHEDULER_FLAGS: [(&str, SetFlag); 7] = [
+    ("flag-1", |flags| flags.first = true),
+    ("flag-2", |flags| flags.second = true),
+    ("flag-3", |flags| flags.third = true),
+    ("sh-fallback", |flags| flags.first = true),
+    ("sh-port", |flags| flags.second = true),
+    ("mh-fallback", |flags| flags.first = true),
+    ("mh-port", |flags| flags.second = true),
+];

@@ -1,0 +1,313 @@
+//! Reads the `check` key of services and real servers.
+
+use super::notify::read_command;
+use super::reader::{Section, Value};
+use crate::diagnostic::{Diagnostic, Spanned};
+use crate::raw::RawBfd;
+use crate::schema::{
+    Check, ConnectOptions, DnsRecordType, HttpProbe, HttpVersion, LossPolicy, MAX_REPLY_LENGTH,
+    Probe, SlowPolicy, TlsConfig, TlsFiles, UdpReply,
+};
+use crate::syntax::{self, DNS_RECORD_TYPES, HTTP_VERSIONS};
+use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+type ReadProbe = fn(&Section<'_>) -> Option<Probe>;
+
+/// The probe types that are configured with a table. `bfd` takes a session name instead.
+const PROBE_TYPES: [(&str, ReadProbe); 10] = [
+    ("tcp", |_| Some(Probe::Tcp)),
+    ("http", |section| read_http(section, None)),
+    ("https", |section| read_http(section, read_tls(section))),
+    ("udp", read_udp),
+    ("dns", read_dns),
+    ("smtp", read_smtp),
+    ("ping", |_| Some(Probe::Ping)),
+    ("script", read_script),
+    ("file", read_file),
+    ("process", |section| {
+        Some(Probe::Process(section.required("name")?.string()?.value))
+    }),
+];
+
+/// Reads one check or a list of checks.
+pub fn read_checks(parent: &Section<'_>, sessions: &[RawBfd]) -> Option<Vec<Check>> {
+    let tables = match parent.get("check")? {
+        value if value.is_table() => vec![value],
+        value if value.is_list() => value.list()?,
+        value => return value.expected("a table, or a list of tables"),
+    };
+
+    let checks = tables
+        .into_iter()
+        .filter_map(|table| table.read_table(|section| read_check(section, sessions)))
+        .collect();
+    Some(checks)
+}
+
+/// Reads the table of one check.
+pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
+    let interval = section
+        .duration("interval")
+        .unwrap_or(Duration::from_secs(2));
+    let timeout = section
+        .duration("timeout")
+        .unwrap_or(Duration::from_secs(1));
+    if interval.is_zero() || timeout.is_zero() {
+        section.error("a check's `interval` and `timeout` must be above 0");
+    }
+
+    let retry_interval = section.duration("retry_interval").unwrap_or(interval);
+    if retry_interval.is_zero() || retry_interval > interval {
+        section.error("a check's `retry_interval` must be above 0 and not above its `interval`");
+    }
+
+    let probe = read_probe(section, sessions);
+    let connect = read_connect_options(section);
+    if connect
+        .timeout
+        .is_some_and(|connect_timeout| connect_timeout.is_zero() || connect_timeout > timeout)
+    {
+        section.error("a check's `connect_timeout` must be above 0 and not above its `timeout`");
+    }
+
+    // BFD already tolerates lost packets through its multiplier.
+    let (default_fall, default_rise) = if matches!(probe, Some(Probe::Bfd(_))) {
+        (1, 1)
+    } else {
+        (3, 2)
+    };
+    let fall = section.integer("fall", 1..=100).unwrap_or(default_fall);
+    let rise = section.integer("rise", 1..=100).unwrap_or(default_rise);
+    let warmup = section.duration("warmup").unwrap_or(interval);
+    let slow = section.get("slow").and_then(read_slow);
+    let loss = section.read_table("loss", read_loss);
+
+    Some(Check {
+        probe: probe?,
+        connect,
+        interval,
+        retry_interval,
+        timeout,
+        warmup,
+        fall,
+        rise,
+        slow,
+        loss,
+    })
+}
+
+fn read_probe(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Probe> {
+    // One element per key that is present. It is `None` if the value is invalid.
+    let mut probes: Vec<_> = PROBE_TYPES
+        .iter()
+        .filter_map(|(key, read)| Some(section.get(key)?.read_table(read)))
+        .collect();
+    if section.get("bfd").is_some() {
+        probes.push(read_bfd_reference(section, sessions).map(Probe::Bfd));
+    }
+
+    if probes.len() != 1 {
+        section.error(format!(
+            "a check needs one of `{}` and `bfd`",
+            PROBE_TYPES.map(|(key, _)| key).join("`, `")
+        ));
+    }
+
+    probes.pop()?
+}
+
+/// Reads `bfd = "NAME"`.
+pub fn read_bfd_reference(section: &Section<'_>, sessions: &[RawBfd]) -> Option<String> {
+    section.reference(
+        "bfd",
+        "bfd",
+        sessions.iter().map(|session| &session.name.value),
+    )
+}
+
+/// Reads `"300ms"` or `{ threshold = "300ms", weight_percent = 50 }`.
+fn read_slow(value: Value<'_>) -> Option<SlowPolicy> {
+    if !value.is_table() {
+        return Some(SlowPolicy {
+            threshold: value.duration()?.value,
+            weight_percent: 0,
+        });
+    }
+
+    value.read_table(|section| {
+        let threshold = section.required("threshold").and_then(Value::duration);
+        let weight_percent = section.required("weight_percent")?.integer(1..=99)?.value;
+        Some(SlowPolicy {
+            threshold: threshold?.value,
+            weight_percent,
+        })
+    })
+}
+
+fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
+    let read_count = |key| section.required(key)?.integer(1..=100);
+    let window = read_count("window");
+    let max_failures = read_count("max_failures");
+
+    let loss = LossPolicy {
+        window: window?.value,
+        max_failures: max_failures?.value,
+    };
+    if loss.max_failures >= loss.window {
+        section.error("`max_failures` must be less than `window`");
+    }
+
+    Some(loss)
+}
+
+fn read_connect_options(section: &Section<'_>) -> ConnectOptions {
+    let read_address = |key| Some(section.get(key)?.parse("an address", "10.0.5.11")?.value);
+    ConnectOptions {
+        address: read_address("address"),
+        port: section.integer("port", 1..=u16::MAX),
+        source: read_address("source"),
+        source_port: section.integer("source_port", 1..=u16::MAX).unwrap_or(0),
+        interface: section.string("interface"),
+        mark: section
+            .integer("mark", 1..=u32::MAX)
+            .and_then(NonZeroU32::new),
+        timeout: section.duration("connect_timeout"),
+    }
+}
+
+fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
+    let cx = section.cx;
+    let read_pattern = |key| syntax::parse_body_pattern(&section.get(key)?.string()?, cx);
+
+    Some(Probe::Http(HttpProbe {
+        host: section.string("host"),
+        version: section
+            .choice("version", &HTTP_VERSIONS)
+            .unwrap_or(HttpVersion::Http11),
+        status: read_status_ranges(section).unwrap_or_else(|| vec![200..=299]),
+        digest: section
+            .get("digest")
+            .and_then(|value| syntax::parse_digest(&value.string()?, cx)),
+        regex: read_pattern("regex"),
+        no_regex: read_pattern("no_regex"),
+        tls,
+        path: section
+            .required("path")?
+            .string()
+            .inspect(|path| syntax::check_http_path(path, cx))?
+            .value,
+    }))
+}
+
+fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>> {
+    let Spanned { value: text, span } = section.get("status")?.string()?;
+    let ranges: Option<Vec<_>> = text
+        .split(',')
+        .map(|range| syntax::parse_status_range(range.trim()))
+        .collect();
+
+    if ranges.is_none() {
+        let error = Diagnostic::error(&span, format!("invalid HTTP status range `{text}`"));
+        return section
+            .cx
+            .reject(error.help("for example \"200-299\" or \"200, 204\""));
+    }
+
+    ranges
+}
+
+fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
+    // SNI defaults to `host` without its port. An empty string disables it.
+    let server_name = match section.string("sni") {
+        Some(name) if name.is_empty() => None,
+        Some(name) => Some(name),
+        None => section
+            .string("host")
+            .map(|host| host.split(':').next().unwrap_or_default().to_owned()),
+    };
+
+    let certificate = section.path("certificate");
+    let key = section.path("key");
+    if certificate.is_some() != key.is_some() {
+        section.error("`certificate` and `key` must be set together");
+    }
+
+    let files = TlsFiles {
+        ca: section.path("ca"),
+        client: certificate.zip(key),
+    };
+    TlsConfig::load(server_name, files, section.cx.files.as_ref())
+        .inspect_err(|error| section.error(error.to_string()))
+        .ok()
+}
+
+fn read_udp(section: &Section<'_>) -> Option<Probe> {
+    let min_length = section
+        .integer("min_reply_length", 0..=MAX_REPLY_LENGTH)
+        .unwrap_or(0);
+    let max_length = section
+        .integer("max_reply_length", 0..=MAX_REPLY_LENGTH)
+        .unwrap_or(MAX_REPLY_LENGTH);
+    let reply_prefix = section.get("reply").and_then(|value| {
+        if value.is_boolean() {
+            value.boolean()?.value.then(String::new)
+        } else {
+            syntax::parse_reply_pattern(&value.string()?, section.cx)
+        }
+    });
+
+    let payload = match section.get("payload").and_then(Value::string) {
+        None => Some(Vec::new()),
+        Some(text) if text.value == "random" => None,
+        Some(text) => Some(syntax::parse_payload(&text, section.cx)?),
+    };
+
+    Some(Probe::Udp {
+        payload,
+        reply: reply_prefix.map(|prefix| UdpReply {
+            prefix,
+            length: min_length..=max_length,
+        }),
+    })
+}
+
+fn read_dns(section: &Section<'_>) -> Option<Probe> {
+    let name = section
+        .get("name")
+        .and_then(|name| syntax::parse_domain(name.string()?, section.cx));
+    let record = section
+        .choice("type", &DNS_RECORD_TYPES)
+        .unwrap_or(DnsRecordType::Soa);
+
+    Some(Probe::Dns {
+        name: name.unwrap_or_else(|| ".".into()),
+        record,
+    })
+}
+
+fn read_smtp(section: &Section<'_>) -> Option<Probe> {
+    let helo = section
+        .get("helo")
+        .and_then(|helo| syntax::parse_helo_name(helo.string()?, section.cx));
+    Some(Probe::Smtp {
+        helo: helo.unwrap_or_else(|| "hamesh.invalid".into()),
+    })
+}
+
+fn read_script(section: &Section<'_>) -> Option<Probe> {
+    let dynamic = section.flag("dynamic");
+    Some(Probe::Script {
+        command: read_command(section)?,
+        dynamic,
+    })
+}
+
+fn read_file(section: &Section<'_>) -> Option<Probe> {
+    let weight = section.integer("weight", -i32::MAX..=i32::MAX).unwrap_or(0);
+    let reverse = section.flag("reverse");
+    let path = section.required("path")?.path()?;
+
+    Some(Probe::file(path.value, weight, reverse))
+}

@@ -1,0 +1,176 @@
+//! Reads `[notify]`, the `notify` key of instances and sync groups, and script commands.
+
+use super::reader::{Section, Value};
+use crate::diagnostic::{Diagnostic, Spanned};
+use crate::schema::{
+    FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, MailLogin,
+    NotifyConfig, ScriptCommand,
+};
+use crate::syntax::{self, FIFO_TOPICS, NOTIFY_TRIGGERS};
+use std::time::Duration;
+
+const MIN_SCRIPT_DURATION: Duration = Duration::from_millis(10);
+
+pub fn read_global_notify(section: &Section<'_>) -> NotifyConfig {
+    NotifyConfig {
+        fifos: section
+            .list("fifo")
+            .filter_map(|fifo| fifo.read_table(read_fifo))
+            .collect(),
+        fifo_on_reload: section.flag("fifo_on_reload"),
+        mail: section.read_table("mail", |table| Some(read_mail(table))),
+        timeout: read_script_duration(section, "timeout")
+            .unwrap_or(NotifyConfig::default().timeout),
+        startup: section.read_table("startup", read_lifecycle_script),
+        shutdown: section.read_table("shutdown", read_lifecycle_script),
+    }
+}
+
+pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
+    let notify = parent.read_table("notify", |section| {
+        let read_script = |(key, trigger)| Some((trigger, section.read_table(key, read_command)?));
+        let scripts = NOTIFY_TRIGGERS
+            .into_iter()
+            .filter_map(read_script)
+            .collect();
+
+        Some(InstanceNotify {
+            scripts,
+            priority_changes: section.flag("priority_changes"),
+            mail: section.flag("mail"),
+        })
+    });
+
+    notify.unwrap_or_default()
+}
+
+/// Reads the keys `command` and `user`.
+pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
+    let user = section.string("user");
+    let command = section.required("command")?;
+    let span = command.span.clone();
+    let argv: Vec<String> = command
+        .list()?
+        .into_iter()
+        .filter_map(Value::string)
+        .map(|word| word.value)
+        .collect();
+
+    // A relative path would depend on the daemon's working directory.
+    let is_valid_program = |program: &String| {
+        program.starts_with('/') || (!program.is_empty() && !program.contains('/'))
+    };
+    if !argv.first().is_some_and(is_valid_program) {
+        let error = Diagnostic::error(
+            &span,
+            "a command must start with an absolute path or a program in `PATH`",
+        );
+        return section.cx.reject(
+            error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"),
+        );
+    }
+
+    Some(ScriptCommand {
+        user,
+        ..ScriptCommand::new(argv)
+    })
+}
+
+/// Reads the timeout or interval of a script.
+pub fn read_script_duration(section: &Section<'_>, key: &'static str) -> Option<Duration> {
+    let duration = section.get(key)?.duration()?;
+    if duration.value < MIN_SCRIPT_DURATION {
+        section.cx.error(
+            &duration.span,
+            format!("`{key}` must be at least {MIN_SCRIPT_DURATION:?}"),
+        );
+    }
+
+    Some(duration.value)
+}
+
+fn read_lifecycle_script(section: &Section<'_>) -> Option<LifecycleScript> {
+    let timeout = read_script_duration(section, "timeout").unwrap_or(LIFECYCLE_SCRIPT_TIMEOUT);
+    Some(LifecycleScript {
+        command: read_command(section)?,
+        timeout,
+    })
+}
+
+fn read_fifo(section: &Section<'_>) -> Option<FifoConfig> {
+    Some(FifoConfig {
+        user: section.string("user"),
+        topic: section.choice("topic", &FIFO_TOPICS),
+        script: section.read_table("script", read_command),
+        path: section.required("path")?.path()?.value,
+    })
+}
+
+fn read_mail(section: &Section<'_>) -> MailConfig {
+    let cx = section.cx;
+    let read_word = |value: Value<'_>| {
+        let Spanned { value, span } = value.string()?;
+        if !syntax::is_smtp_word(&value) {
+            cx.error(
+                &span,
+                format!("invalid mail address or host name `{value}`"),
+            );
+        }
+        Some(value)
+    };
+
+    let recipients = section
+        .required("to")
+        .and_then(Value::list)
+        .unwrap_or_default();
+    let default = MailConfig::new(recipients.into_iter().filter_map(read_word).collect());
+    if default.to.is_empty() {
+        let error = Diagnostic::error(&section.span, "`notify.mail` needs a recipient");
+        cx.report(error.help("for example to = [\"root@localhost\"]"));
+    }
+
+    let name = section.get("name").and_then(Value::string);
+    if let Some(name) = &name
+        && name.value.contains(char::is_control)
+    {
+        cx.error(
+            &name.span,
+            "`notify.mail.name` cannot contain control characters",
+        );
+    }
+
+    let server = section.get("server").and_then(read_word);
+    let starttls = section.boolean("starttls").unwrap_or(default.starttls);
+    let login = read_mail_login(section, starttls);
+
+    MailConfig {
+        name: name.map(|name| name.value),
+        server: server.map_or(default.server, |server| {
+            syntax::smtp_server_address(&server, None)
+        }),
+        helo: section.get("helo").and_then(read_word),
+        from: section.get("from").and_then(read_word),
+        timeout: section.duration("timeout").unwrap_or(default.timeout),
+        faults: section.boolean("faults").unwrap_or(default.faults),
+        starttls,
+        login,
+        ..default
+    }
+}
+
+fn read_mail_login(section: &Section<'_>, starttls: bool) -> Option<MailLogin> {
+    let username = section.get("username").and_then(Value::string);
+    let password_file = section.get("password_file").and_then(Value::string);
+
+    match (username, password_file) {
+        (None, None) => None,
+        (Some(username), Some(path)) if starttls => Some(MailLogin {
+            username: username.value,
+            password_file: path.span.file.resolve(&path.value),
+        }),
+        (Some(key), _) | (_, Some(key)) => section.cx.fail(
+            &key.span,
+            "SMTP authentication needs `username`, `password_file` and `starttls = true`",
+        ),
+    }
+}

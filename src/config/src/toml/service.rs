@@ -1,0 +1,331 @@
+//! Reads `[service.NAME]`, `[health]` and `[ipvs]`.
+
+use super::check::read_checks;
+use super::notify::read_command;
+use super::reader::{Section, Value};
+use crate::diagnostic::{Diagnostic, Spanned};
+use crate::raw::{Mark, RawBfd, RawService, dedup_servers};
+use crate::schema::{
+    HealthConfig, IpvsConfig, IpvsSyncConfig, IpvsTimeouts, RealServerConfig, ServiceConfig,
+};
+use crate::syntax::{
+    self, FAMILIES, FORWARDING_METHODS, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, TUNNEL_CHECKSUMS,
+};
+use hamesh_model::ipvs::{
+    Checksum, Forwarding, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, Tunnel,
+};
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The maximum of quorums and connection thresholds.
+const MAX_COUNT: u32 = 1_000_000_000;
+const PROTOCOLS: [(&str, Protocol); 3] = [
+    ("tcp", Protocol::Tcp),
+    ("udp", Protocol::Udp),
+    ("sctp", Protocol::Sctp),
+];
+
+pub fn read_service(
+    name: Spanned<String>,
+    section: &Section<'_>,
+    sessions: &[RawBfd],
+) -> RawService {
+    let cx = section.cx;
+    section.required("forwarding");
+    let defaults = read_inherited(section, RealServerConfig::default(), sessions);
+    let flags = read_scheduler_flags(section);
+
+    // The iterator is lazy: `dedup_servers` reads the servers, after the keys of the service.
+    let servers = section
+        .required("server")
+        .and_then(Value::list)
+        .unwrap_or_default()
+        .into_iter();
+    let servers = servers
+        .filter_map(|server| server.read_table(|table| read_server(table, &defaults, sessions)));
+    let sorry_server = section
+        .get("sorry_server")
+        .and_then(|value| value.parse("an address and port", "10.0.5.99:80"));
+    let sorry_server =
+        sorry_server.map(|server| server.map(|address| (address, defaults.forwarding)));
+
+    let vip = section.get("vip").and_then(Value::string);
+    let listen = read_listen(section);
+    let mark = section
+        .get("mark")
+        .into_iter()
+        .flat_map(Value::one_or_more)
+        .flat_map(read_marks)
+        .collect();
+
+    let granularity = section
+        .get("persistence_granularity")
+        .and_then(Value::string);
+    let config = ServiceConfig {
+        protocol: section
+            .choice("protocol", &PROTOCOLS)
+            .unwrap_or(Protocol::Tcp),
+        scheduler: section
+            .choice("scheduler", &SCHEDULERS.map(|name| (name, name)))
+            .unwrap_or("wlc"),
+        flags,
+        one_packet: section.flag("one_packet"),
+        persistence: read_persistence(section),
+        granularity: granularity.and_then(|text| syntax::parse_granularity(&text, cx)),
+        engine: section.choice("persistence_engine", &PERSISTENCE_ENGINES),
+        drain: section.duration("drain_timeout"),
+        slow_start: section.duration("slow_start").unwrap_or_default(),
+        quorum_up: section.read_table("quorum_up", read_command),
+        quorum_down: section.read_table("quorum_down", read_command),
+        mail: defaults.mail,
+        sorry_server_inhibit: section.flag("sorry_server_inhibit"),
+        omega: section.flag("omega"),
+        ha_suspend: section.flag("ha_suspend"),
+        quorum: section.integer("quorum", 1..=MAX_COUNT).unwrap_or(1),
+        hysteresis: section.integer("hysteresis", 0..=MAX_COUNT).unwrap_or(0),
+        min_up: section.integer("min_up", 0..=65_535).unwrap_or(0),
+        ..ServiceConfig::default()
+    };
+
+    let servers = dedup_servers(servers, Diagnostic::error, cx);
+    let default_scheduler = section.get("scheduler").is_none();
+
+    RawService {
+        name,
+        vip,
+        listen,
+        mark,
+        servers,
+        sorry_server,
+        default_scheduler,
+        config,
+    }
+}
+
+fn read_scheduler_flags(section: &Section<'_>) -> SchedulerFlags {
+    let mut flags = SchedulerFlags::default();
+    for item in section.list("scheduler_flags") {
+        if let Some(set_flag) = item.choice(&SCHEDULER_FLAGS) {
+            (set_flag.value)(&mut flags);
+        }
+    }
+
+    flags
+}
+
+fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
+    let listen = if section.get("mark").is_some() {
+        section.get("listen")
+    } else {
+        section.required("listen")
+    };
+
+    let addresses = listen.into_iter().flat_map(Value::one_or_more);
+    addresses
+        .filter_map(|address| address.parse("an address and port", "203.0.113.10:80"))
+        .collect()
+}
+
+/// Reads `7` or `{ inet = 7, inet6 = 8 }`.
+fn read_marks(value: Value<'_>) -> Vec<Spanned<Mark>> {
+    let read_mark = |value: Value<'_>, family| {
+        let mark = value.integer(1..=u32::MAX)?;
+        Some(Spanned {
+            value: (NonZeroU32::new(mark.value)?, family),
+            span: mark.span,
+        })
+    };
+
+    if !value.is_table() {
+        return read_mark(value, None).into_iter().collect();
+    }
+
+    let marks = value.read_table(|table| {
+        let by_family = FAMILIES
+            .into_iter()
+            .filter_map(|(key, family)| read_mark(table.get(key)?, Some(family)));
+        Some(by_family.collect())
+    });
+    marks.unwrap_or_default()
+}
+
+fn read_server(
+    section: &Section<'_>,
+    defaults: &RealServerConfig,
+    sessions: &[RawBfd],
+) -> Option<Spanned<RealServerConfig>> {
+    let address = section
+        .required("address")
+        .and_then(|value| value.parse("an address and port", "10.0.5.11:80"));
+
+    let upper_threshold = section
+        .integer("upper_threshold", 0..=MAX_COUNT)
+        .unwrap_or(0);
+    let lower_threshold = section
+        .integer("lower_threshold", 0..=MAX_COUNT)
+        .unwrap_or(0);
+    if lower_threshold > upper_threshold {
+        section.error(format!(
+            "`lower_threshold` ({lower_threshold}) exceeds `upper_threshold` ({upper_threshold})"
+        ));
+    }
+
+    let weight = section
+        .integer("weight", 0..=MAX_WEIGHT)
+        .unwrap_or(defaults.weight);
+    let inherited = read_inherited(section, defaults.clone(), sessions);
+
+    Some(address?.map(|address| RealServerConfig {
+        address,
+        weight,
+        upper_threshold,
+        lower_threshold,
+        ..inherited
+    }))
+}
+
+/// Reads the keys that a service sets for all its real servers, and that each server can override.
+fn read_inherited(
+    section: &Section<'_>,
+    defaults: RealServerConfig,
+    sessions: &[RawBfd],
+) -> RealServerConfig {
+    RealServerConfig {
+        forwarding: section
+            .get("forwarding")
+            .and_then(read_forwarding)
+            .unwrap_or(defaults.forwarding),
+        checks: read_checks(section, sessions).map_or(defaults.checks, Arc::from),
+        inhibit_on_failure: section
+            .boolean("inhibit_on_failure")
+            .unwrap_or(defaults.inhibit_on_failure),
+        alpha: section.boolean("alpha").unwrap_or(defaults.alpha),
+        notify_up: section
+            .read_table("notify_up", read_command)
+            .map(Arc::new)
+            .or(defaults.notify_up),
+        notify_down: section
+            .read_table("notify_down", read_command)
+            .map(Arc::new)
+            .or(defaults.notify_down),
+        mail: section.boolean("mail").unwrap_or(defaults.mail),
+        ..defaults
+    }
+}
+
+/// Reads `"nat"`, `"direct"`, `"tunnel"`, `{ gue = { port = 6080, checksum = "full" } }` or
+/// `{ gre = {} }`.
+fn read_forwarding(value: Value<'_>) -> Option<Forwarding> {
+    if !value.is_table() {
+        return Some(value.choice(&FORWARDING_METHODS)?.value);
+    }
+
+    value.read_table(read_tunnel).map(Forwarding::Tunnel)
+}
+
+fn read_tunnel(section: &Section<'_>) -> Option<Tunnel> {
+    match (section.get("gue"), section.get("gre")) {
+        (Some(gue), None) => gue.read_table(|gue| {
+            let checksum = gue
+                .choice("checksum", &TUNNEL_CHECKSUMS)
+                .unwrap_or(Checksum::None);
+            let port = gue.required("port")?.integer(1..=u16::MAX)?.value;
+            Some(Tunnel::Gue { port, checksum })
+        }),
+        (None, Some(gre)) => gre.read_table(|gre| {
+            let checksum = gre
+                .choice("checksum", &TUNNEL_CHECKSUMS[..2])
+                .unwrap_or(Checksum::None);
+            Some(Tunnel::Gre { checksum })
+        }),
+        (None, None) | (Some(_), Some(_)) => {
+            let error = Diagnostic::error(&section.span, "a tunnel needs either `gue` or `gre`");
+            section
+                .cx
+                .reject(error.help("for example { gue = { port = 6080 } }; IP in IP is \"tunnel\""))
+        }
+    }
+}
+
+fn read_persistence(section: &Section<'_>) -> Option<Duration> {
+    let timeout = section.get("persistence")?.duration()?;
+    if timeout.value.subsec_nanos() != 0 || timeout.value.is_zero() {
+        section.cx.error(
+            &timeout.span,
+            "`persistence` must be whole seconds, at least 1s",
+        );
+    }
+
+    Some(timeout.value)
+}
+
+pub fn read_health(section: &Section<'_>) -> HealthConfig {
+    let default = HealthConfig::default();
+    let observers = section
+        .integer("observers", 1..=16)
+        .unwrap_or(default.observers);
+    let min_agreement = section
+        .integer("min_agreement", 1..=16)
+        .unwrap_or(default.min_agreement.min(observers));
+    if min_agreement > observers {
+        section.error(format!(
+            "`min_agreement` ({min_agreement}) exceeds `observers` ({observers})"
+        ));
+    }
+
+    HealthConfig {
+        observers,
+        min_agreement,
+    }
+}
+
+pub fn read_ipvs(section: &Section<'_>) -> IpvsConfig {
+    IpvsConfig {
+        sync: section.read_table("sync", read_ipvs_sync),
+        timeouts: section
+            .read_table("timeouts", |table| Some(read_ipvs_timeouts(table)))
+            .unwrap_or_default(),
+        flush: section.flag("flush"),
+    }
+}
+
+fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
+    let check_name =
+        |name: &Spanned<String>| syntax::check_interface_name(&name.value, &name.span, section.cx);
+
+    Some(IpvsSyncConfig {
+        vip: section.string("vip"),
+        id: section.integer("id", 0..=255).unwrap_or(0),
+        maxlen: section.integer("maxlen", 1..=65_507),
+        group: section
+            .get("group")
+            .and_then(|group| Some(group.parse("a multicast address", "224.0.0.81")?.value)),
+        port: section.integer("port", 1..=u16::MAX),
+        ttl: section.integer("ttl", 1..=255),
+        interface: section
+            .required("interface")?
+            .string()
+            .inspect(check_name)?
+            .value,
+    })
+}
+
+fn read_ipvs_timeouts(section: &Section<'_>) -> IpvsTimeouts {
+    let read_seconds = |key| {
+        let timeout = section.get(key)?.duration()?;
+        if timeout.value.subsec_nanos() != 0 {
+            section
+                .cx
+                .error(&timeout.span, "IPVS timeouts must be whole seconds");
+        }
+        Some(timeout.value)
+    };
+
+    IpvsTimeouts {
+        tcp: read_seconds("tcp").unwrap_or_default(),
+        tcp_fin: read_seconds("tcp_fin").unwrap_or_default(),
+        udp: read_seconds("udp").unwrap_or_default(),
+    }
+}

@@ -1,0 +1,192 @@
+//! Reads `track` lists, `[track_script.NAME]` and `[interface.NAME]`.
+
+use super::check::{read_bfd_reference, read_check};
+use super::notify::{read_command, read_script_duration};
+use super::reader::{Section, Value};
+use crate::diagnostic::Diagnostic;
+use crate::raw::RawConfig;
+use crate::schema::{
+    ArgumentMatch, MAX_INTERFACE_DELAY, Probe, Track, TrackCheck, TrackProcess, TrackScript,
+    TrackTarget, UpDownDelays,
+};
+use crate::syntax::ARGUMENT_MATCHES;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
+    let read_delay = |key| section.duration_up_to(key, MAX_INTERFACE_DELAY);
+    let up = read_delay("up_delay");
+    let down = section
+        .required("down_delay")
+        .and(read_delay("down_delay"))?;
+
+    Some(UpDownDelays {
+        down,
+        up: up.unwrap_or(down),
+    })
+}
+
+pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
+    let interval = read_script_duration(section, "interval").unwrap_or(Duration::from_secs(1));
+    let timeout = read_script_duration(section, "timeout").unwrap_or(interval);
+    let rise = section.integer("rise", 1..=u32::MAX).unwrap_or(1);
+    let fall = section.integer("fall", 1..=u32::MAX).unwrap_or(1);
+    let init_fail = section.flag("init_fail");
+
+    Some(TrackScript {
+        command: read_command(section)?,
+        interval,
+        timeout,
+        rise,
+        fall,
+        init_fail,
+    })
+}
+
+/// Reads the `track` key. `globals` provides the scripts and BFD sessions that it can refer to.
+pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> {
+    let mut tracks: Vec<Track> = Vec::new();
+    for item in parent.list("track") {
+        let span = item.span.clone();
+        let Some(track) = item.read_table(|section| read_track(section, globals)) else {
+            continue;
+        };
+
+        if tracks.iter().any(|earlier| earlier.target == track.target) {
+            parent.cx.error(&span, "duplicate entry in `track`");
+        }
+        tracks.push(track);
+    }
+
+    tracks
+}
+
+fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
+    let file = section.path("file");
+    // These are keepalived's values. A file's weight can be -254, so that the value 1 can cause
+    // FAULT.
+    let (default_weight, max_weight) = if file.is_some() { (1, 254) } else { (0, 253) };
+    let weight = section
+        .integer("weight", -max_weight..=max_weight)
+        .unwrap_or(default_weight);
+    let reverse = section.flag("reverse");
+
+    let check_table = section.get("check");
+    let has_check = check_table.is_some();
+    let check =
+        check_table.and_then(|value| value.read_table(|check| read_track_check(check, globals)));
+    let has_invalid_check = has_check && check.is_none();
+
+    let targets = [
+        section.string("interface").map(TrackTarget::Interface),
+        section
+            .reference("script", "track_script", globals.scripts.keys())
+            .map(TrackTarget::Script),
+        file.map(TrackTarget::File),
+        read_bfd_reference(section, &globals.bfd).map(TrackTarget::Bfd),
+        read_process(section).map(TrackTarget::Process),
+        check.map(TrackTarget::Check),
+    ];
+
+    let mut targets = targets.into_iter().flatten();
+    let (Some(target), None) = (targets.next(), targets.next()) else {
+        if !has_invalid_check {
+            section.error(
+                "a `track` entry needs exactly one of `check`, `interface`, `script`, `file`, \
+                 `bfd` and `process`",
+            );
+        }
+        return None;
+    };
+
+    Some(Track {
+        target,
+        weight,
+        reverse,
+    })
+}
+
+/// Reads a health check with a network probe. It connects to this host by default.
+fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<TrackCheck>> {
+    for key in ["retry_interval", "warmup", "slow", "loss"] {
+        if let Some(value) = section.get(key) {
+            section.cx.error(
+                &value.span,
+                format!("`{key}` applies only to the checks of real servers"),
+            );
+        }
+    }
+
+    let check = read_check(section, &globals.bfd)?;
+    let port = if check.probe.uses_port() {
+        section.required("port").and(check.connect.port)?
+    } else if check.probe == Probe::Ping {
+        section.required("address").map(|_| 0)?
+    } else {
+        let error = Diagnostic::error(
+            &section.span,
+            "a tracked check needs a network probe, such as `http` or `tcp`",
+        );
+        return section
+            .cx
+            .reject(error.help("`track` has its own keys `script`, `file`, `process` and `bfd`"));
+    };
+
+    let ip = check.connect.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let address = SocketAddr::new(ip, port);
+    Some(Box::new(TrackCheck { address, check }))
+}
+
+/// Reads `process = "NAME"` or `process = ["NAME", "ARGUMENT"]`, and the keys that are only valid
+/// with it.
+fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
+    let process = section.get("process")?;
+    let span = process.span.clone();
+    let words = if process.is_list() {
+        process.list()?
+    } else {
+        vec![process]
+    };
+
+    let command: Vec<String> = words
+        .into_iter()
+        .filter_map(Value::string)
+        .map(|word| word.value)
+        .collect();
+    if command.first().is_none_or(String::is_empty) {
+        section.cx.error(&span, "`process` needs a process name");
+    }
+
+    let min_count = section.integer("min_count", 0..=u32::MAX).unwrap_or(1);
+    let max_count = section
+        .get("max_count")
+        .and_then(|value| value.integer(0..=u32::MAX));
+    if let Some(max_count) = &max_count
+        && (1..min_count).contains(&max_count.value)
+    {
+        section
+            .cx
+            .error(&max_count.span, "`max_count` is less than `min_count`");
+    }
+    let max_count = max_count.map(|count| count.value);
+
+    let default_match = if command.len() > 1 {
+        ArgumentMatch::Exact
+    } else {
+        ArgumentMatch::Any
+    };
+
+    let down = section.duration("down_delay").unwrap_or_default();
+    let up = section.duration("up_delay").unwrap_or_default();
+
+    Some(TrackProcess {
+        command,
+        arguments: section
+            .choice("arguments", &ARGUMENT_MATCHES)
+            .unwrap_or(default_match),
+        // A maximum of 0 means that the process must not run.
+        min_count: if max_count == Some(0) { 0 } else { min_count },
+        max_count,
+        delays: UpDownDelays { down, up },
+    })
+}

@@ -1,0 +1,119 @@
+//! Validates the services of anycast VIP groups.
+//!
+//! Routers can move a flow to another director at any time. That director has no connection entry,
+//! and must select the same real server again. No option may therefore depend on the history or the
+//! counters of one director.
+
+use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::raw::{RawInstance, RawService};
+use crate::schema::Probe;
+use hamesh_model::ipvs::{Forwarding, MAGLEV};
+
+/// Rejects the options that anycast cannot support, and sets those that it implies.
+pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseContext) {
+    if service.default_scheduler {
+        service.config.scheduler = MAGLEV;
+    }
+
+    let reject = |span: &Span, option: &str, cause: &str, help: &str| {
+        let error = Diagnostic::error(
+            span,
+            format!("an anycast service cannot use {option}: {cause}"),
+        );
+        cx.report(
+            error
+                .related(&instance.name.span, "the anycast VIP group")
+                .help(help),
+        );
+    };
+
+    check_options(service, reject);
+    check_servers(service, reject);
+
+    // A failed server stays in the lookup table at weight 0, so that the clients of the other
+    // servers do not move.
+    for server in &mut service.servers {
+        server.value.inhibit_on_failure = true;
+    }
+
+    service.config.anycast = true;
+    service.config.flags.first = true;
+    service.config.sorry_server_inhibit = true;
+}
+
+fn check_options(service: &RawService, reject: impl Fn(&Span, &str, &str, &str)) {
+    let config = &service.config;
+    let span = &service.name.span;
+
+    if config.scheduler != MAGLEV {
+        let cause = "only `mh` selects the same server on every director";
+        let help = "remove `scheduler`, or set it to \"mh\"";
+        let option = format!("the scheduler `{}`", config.scheduler);
+        reject(span, &option, cause, help);
+    }
+
+    if config.persistence.is_some() {
+        let cause = "each director would record its own server for a client";
+        let help = "remove it; without the flag `mh-port`, all connections of a client \
+                    reach the same server";
+        reject(span, "`persistence`", cause, help);
+    }
+
+    if !config.slow_start.is_zero() {
+        let cause = "each director would raise the weight at its own time";
+        let help = "remove it, or delay the recovery with the check's `rise`";
+        reject(span, "`slow_start`", cause, help);
+    }
+
+    if config.drain.is_some() {
+        let cause = "each director would remove the server at its own time";
+        let help = "remove it, and end a drain with `hamesh service disable`";
+        reject(span, "`drain_timeout`", cause, help);
+    }
+
+    if config.hysteresis > 0 {
+        let cause = "a director that starts later could disagree about the quorum";
+        let help = "remove it, and damp changes with the check's `rise` and `fall`";
+        reject(span, "`hysteresis`", cause, help);
+    }
+
+    if config.ha_suspend {
+        let cause = "a director needs check results before it announces the VIP";
+        reject(span, "`ha_suspend`", cause, "remove it");
+    }
+}
+
+fn check_servers(service: &RawService, reject: impl Fn(&Span, &str, &str, &str)) {
+    // The servers usually inherit these options, so one error for each option is enough.
+    if let Some((.., span)) = service
+        .destinations()
+        .find(|(_, forwarding, _)| *forwarding == Forwarding::Nat)
+    {
+        let cause = "replies must return through the director that translated the request, \
+                     and routers may choose another";
+        let help = "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"";
+        reject(span, "NAT", cause, help);
+    }
+
+    if let Some(Spanned { span, .. }) = service
+        .servers
+        .iter()
+        .find(|server| server.value.upper_threshold > 0)
+    {
+        let cause = "each director counts only its own connections";
+        let help = "remove it, and limit the connections on the server";
+        reject(span, "`upper_threshold`", cause, help);
+    }
+
+    let is_local = |probe: &Probe| matches!(probe, Probe::File { .. } | Probe::Process(_));
+    let locally_checked = service.servers.iter().find(|server| {
+        let checks = &server.value.checks;
+        checks.iter().any(|check| is_local(&check.probe))
+    });
+    if let Some(server) = locally_checked {
+        let cause = "the result applies to one director only";
+        let help =
+            "use `hamesh service drain` for a server, or the VIP group's `track` for a director";
+        reject(&server.span, "a file or process check", cause, help);
+    }
+}

@@ -1,0 +1,91 @@
+//! Validates BFD sessions.
+
+use crate::diagnostic::{ParseContext, Spanned};
+use crate::raw::RawBfd;
+use crate::schema::{ANY_HOPS, BfdConfig};
+use crate::syntax::{is_interface_name, is_ipv6_link_local};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// The settings that distinguish one session from another.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Endpoints<'a> {
+    neighbour: IpAddr,
+    interface: Option<&'a str>,
+    source: Option<IpAddr>,
+    multihop: bool,
+}
+
+pub fn validate(sessions: Vec<RawBfd>, cx: &ParseContext) -> BTreeMap<String, BfdConfig> {
+    let mut names_by_endpoints = BTreeMap::new();
+    for session in &sessions {
+        let Spanned { value: name, span } = &session.name;
+        let config = &session.config;
+        let error = |problem: &str| cx.error(span, format!("BFD session `{name}`: {problem}"));
+        check_session(config, error);
+
+        // Per-node sources remain if no director was selected. Such sessions cannot be compared
+        // yet.
+        if !session.node_sources.is_empty() {
+            continue;
+        }
+
+        let endpoints = Endpoints {
+            neighbour: config.neighbour,
+            interface: config.interface.as_deref(),
+            source: config.source,
+            multihop: config.multihop,
+        };
+        let duplicate = names_by_endpoints.insert(endpoints, name);
+        if let Some(other) = duplicate {
+            error(&format!(
+                "`{other}` has the same endpoints; use one session for both"
+            ));
+        }
+    }
+
+    sessions
+        .into_iter()
+        .map(|session| (session.name.value, session.config))
+        .collect()
+}
+
+fn check_session(config: &BfdConfig, error: impl Fn(&str)) {
+    let BfdConfig {
+        neighbour,
+        ref interface,
+        source,
+        multihop,
+        ttl,
+        max_hops,
+        ..
+    } = *config;
+
+    if source.is_some_and(|source| source.is_ipv4() != neighbour.is_ipv4()) {
+        error("the source and the neighbour have different address families");
+    }
+
+    match (interface, is_ipv6_link_local(neighbour)) {
+        (None, true) => error(&format!(
+            "a link-local neighbour needs an interface, as in `{neighbour}%eth0`"
+        )),
+        (Some(interface), false) => error(&format!(
+            "the neighbour is not link-local; remove `%{interface}`"
+        )),
+        (Some(interface), true) if !is_interface_name(interface) => {
+            error(&format!("invalid interface name `{interface}`"));
+        }
+        (Some(_), true) if multihop => {
+            error("`multihop` cannot be used with a link-local neighbour");
+        }
+        (Some(_), true) | (None, false) => {}
+    }
+
+    if interface.is_none() && source.is_some_and(is_ipv6_link_local) {
+        error("a link-local source needs a link-local neighbour");
+    }
+
+    if max_hops > ttl && max_hops != ANY_HOPS {
+        error("`max_hops` exceeds `ttl`");
+    }
+}

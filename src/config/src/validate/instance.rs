@@ -1,0 +1,466 @@
+//! Validates VRRP instances, individually and against each other.
+
+use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::raw::RawInstance;
+use crate::schema::VipMode;
+use crate::syntax::{
+    MAX_GROUP_NAME_LEN, check_interface_name, is_advert_group, is_group_name_char,
+    is_ipv6_link_local,
+};
+use hamesh_state::command::Family;
+use hamesh_vrrp::Version;
+use hamesh_vrrp::advert::MAX_ADDRESSES;
+use ipnet::IpNet;
+use std::net::{IpAddr, SocketAddr};
+
+/// The lease thread uses at most half a CPU, and 10,000 advertisements per second take about a
+/// third of one.
+const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
+
+pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
+    for (index, instance) in instances.iter().enumerate() {
+        let earlier = &instances[..index];
+        let Spanned { value: name, span } = &instance.name;
+
+        check_group_name(&instance.name, cx);
+        if let Some(other) = earlier.iter().find(|other| other.name.value == *name) {
+            let error = Diagnostic::error(span, format!("duplicate VIP group `{name}`"));
+            cx.report(error.related(&other.name.span, "first defined here"));
+        }
+
+        if let Some(interface) = &instance.interface {
+            check_interface_name(&interface.value, &interface.span, cx);
+        }
+
+        if instance.mode == VipMode::Vrrp {
+            check_vrid(instance, earlier, cx);
+            check_interval(instance, cx);
+            check_family(instance, cx);
+            check_router_addresses(instance, cx);
+            check_multicast(instance, cx);
+        } else {
+            check_host_routes(instance, cx);
+        }
+
+        check_addresses(instance, earlier, listen, cx);
+
+        if let (None, Some(span)) = (&instance.virtual_mac, &instance.vmac_xmit_base) {
+            cx.warn(span, "`vmac_xmit_base` has no effect without a virtual MAC");
+        }
+    }
+
+    check_macvlans(instances, cx);
+    check_advert_rate(instances, cx);
+}
+
+/// Returns the index of the named instance, or reports that it does not exist.
+pub fn find_instance(
+    name: &Spanned<String>,
+    instances: &[RawInstance],
+    cx: &ParseContext,
+) -> Option<usize> {
+    let names = instances
+        .iter()
+        .map(|instance| instance.name.value.as_str());
+    if let Some(index) = names.clone().position(|defined| defined == name.value) {
+        return Some(index);
+    }
+
+    let message = format!("there is no VIP group `{}`", name.value);
+    cx.reject(Diagnostic::error(&name.span, message).did_you_mean(&name.value, names))
+}
+
+/// Checks the name of an instance or sync group.
+pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &ParseContext) {
+    if !(1..=MAX_GROUP_NAME_LEN).contains(&name.len()) || !name.chars().all(is_group_name_char) {
+        let error = Diagnostic::error(span, format!("invalid group name `{name}`"));
+        cx.report(error.help("use up to 64 letters, digits, `-`, `_` and `.`"));
+    }
+}
+
+/// An overloaded lease thread delays advertisements, and eventually renewals.
+fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
+    let advertising = instances
+        .iter()
+        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
+    let intervals = advertising.map(|instance| &instance.interval);
+    let rate: u128 = intervals
+        .clone()
+        .map(|interval| 1_000_000_000 / interval.value.as_nanos().max(1))
+        .sum();
+
+    if rate > MAX_ADVERTS_PER_SECOND
+        && let Some(shortest) = intervals.min_by_key(|interval| interval.value)
+    {
+        let message = format!("{rate} advertisements per second may overload a director");
+        let help =
+            format!("use longer intervals or fewer groups to stay below {MAX_ADVERTS_PER_SECOND}");
+        cx.report(Diagnostic::warning(&shortest.span, message).help(help));
+    }
+}
+
+/// Validates the settings of a routed or anycast instance, and reports errors to `cx`.
+fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
+    let Spanned { value: name, span } = &instance.name;
+    let mode = instance.mode;
+    if instance.addresses.is_empty() {
+        cx.error(span, format!("`{name}` has no addresses to announce"));
+    }
+
+    for address in &instance.addresses {
+        check_host_route(instance, address, cx);
+    }
+
+    if mode == VipMode::Anycast
+        && let Some(sync_group) = &instance.sync_group
+    {
+        let error = Diagnostic::error(
+            span,
+            "an anycast group does not fail over, so it cannot be in a sync group",
+        );
+        cx.report(error.help(format!("remove `{name}` from `{sync_group}`")));
+    }
+}
+
+fn check_host_route(instance: &RawInstance, address: &Spanned<IpNet>, cx: &ParseContext) {
+    let mode = instance.mode;
+    let span = &address.span;
+    let ip = address.value.addr();
+    let host = IpNet::from(ip);
+
+    if is_ipv6_link_local(ip) {
+        cx.error(
+            span,
+            format!("the link-local address `{ip}` cannot be routed"),
+        );
+    } else if address.value != host {
+        let message = format!("mode = \"{mode}\" announces only host routes");
+        cx.report(Diagnostic::error(span, message).help(format!("write \"{host}\"")));
+    } else if let Some(options) = instance.address_options.get(&ip)
+        && (options.device.is_some() || options.attributes.peer.is_some())
+    {
+        let message = format!("`dev` and `peer` do not apply with mode = \"{mode}\"");
+        let help = "`interface` selects the device for all addresses";
+        cx.report(Diagnostic::error(span, message).help(help));
+    }
+}
+
+fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
+    let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
+    else {
+        return;
+    };
+
+    for other in earlier {
+        if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
+            && other_vrid.value == vrid.value
+            && other_interface.value == *name
+            && other.family() == instance.family()
+        {
+            let error = Diagnostic::error(
+                &vrid.span,
+                format!("VRID {} is used twice on `{name}`", vrid.value),
+            );
+            let label = format!("first used by `{}`", other.name.value);
+            cx.report(error.related(&other_vrid.span, label));
+            return;
+        }
+    }
+}
+
+/// A macvlan that hamesh will create. The family and VRID determine its MAC address.
+#[derive(PartialEq, Eq)]
+struct PlannedMacvlan<'a> {
+    name: String,
+    parent: &'a str,
+    family: Family,
+    vrid: u8,
+    instance: &'a str,
+}
+
+/// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`. One that several addresses share
+/// is repeated.
+fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> {
+    let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else {
+        return Vec::new();
+    };
+
+    let plan = |name, parent, family| PlannedMacvlan {
+        name,
+        parent,
+        family,
+        vrid: vrid.value,
+        instance: &instance.name.value,
+    };
+    let primary = instance.virtual_mac.iter().filter_map(|setting| {
+        let macvlan = plan(instance.vmac_name()?, &interface.value, instance.family());
+        Some((macvlan, &setting.span))
+    });
+    let secondary = instance.all_addresses().filter_map(|address| {
+        let ip = address.value.addr();
+        let parent = instance.address_options.get(&ip)?.parent.as_ref()?;
+        let name = instance.secondary_interface(ip)?.clone();
+        Some((plan(name, parent, Family::of(ip)), &address.span))
+    });
+
+    primary.chain(secondary).collect()
+}
+
+fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
+    const RENAME_HELP: &str =
+        "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
+
+    let macvlans: Vec<_> = instances.iter().flat_map(planned_macvlans).collect();
+    for (index, (macvlan, span)) in macvlans.iter().enumerate() {
+        let PlannedMacvlan {
+            ref name,
+            parent,
+            family,
+            vrid,
+            ..
+        } = *macvlan;
+        check_interface_name(name, span, cx);
+
+        for (other, other_span) in &macvlans[..index] {
+            if other == macvlan {
+                continue;
+            }
+
+            let error = if other.name == *name {
+                let message = format!("two virtual MAC interfaces are named `{name}`");
+                Diagnostic::error(span, message).help(RENAME_HELP)
+            } else if other.parent == parent && other.family == family && other.vrid == vrid {
+                let message = format!("the virtual MAC of VRID {vrid} is used twice on `{parent}`");
+                Diagnostic::error(span, message)
+            } else {
+                continue;
+            };
+            cx.report(error.related(other_span, format!("first used by `{}`", other.instance)));
+        }
+
+        if let Some(other_span) = instances
+            .iter()
+            .find_map(|instance| find_interface_use(instance, name))
+        {
+            let error = Diagnostic::error(
+                span,
+                format!("the interface name `{name}` is already in use"),
+            );
+            cx.report(error.related(other_span, "used here").help(RENAME_HELP));
+        }
+    }
+}
+
+/// Returns the location at which `instance` refers to `name` as an existing interface.
+fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a Span> {
+    if let Some(interface) = &instance.interface
+        && interface.value == name
+    {
+        return Some(&interface.span);
+    }
+
+    instance.all_addresses().find_map(|address| {
+        let ip = address.value.addr();
+        let is_macvlan = instance.address_options.get(&ip)?.parent.is_some();
+        (!is_macvlan && instance.secondary_interface(ip)? == name).then_some(&address.span)
+    })
+}
+
+fn check_interval(instance: &RawInstance, cx: &ParseContext) {
+    let Spanned {
+        value: interval,
+        span,
+    } = &instance.interval;
+    let (help, is_valid) = match instance.version {
+        Version::V2 => (
+            "VRRP version 2 takes whole seconds from 1s to 255s",
+            interval.subsec_nanos() == 0 && (1..=255).contains(&interval.as_secs()),
+        ),
+        Version::V3 => (
+            "VRRP version 3 takes 10ms to 40.95s in steps of 10ms",
+            interval.as_nanos().is_multiple_of(10_000_000)
+                && (10..=40_950).contains(&interval.as_millis()),
+        ),
+    };
+
+    if !is_valid {
+        cx.report(
+            Diagnostic::error(span, format!("invalid advertisement interval {interval:?}"))
+                .help(help),
+        );
+    }
+}
+
+/// A virtual router has a single address family (RFC 9568 section 1.2).
+fn check_family(instance: &RawInstance, cx: &ParseContext) {
+    let family = instance.family();
+    if family == Family::V6 && instance.version == Version::V2 {
+        let span = instance
+            .addresses
+            .first()
+            .map_or(&instance.name.span, |first| &first.span);
+        cx.report(
+            Diagnostic::error(span, "VRRP version 2 does not support IPv6").help("use version 3"),
+        );
+    }
+
+    let [first, others @ ..] = &instance.addresses[..] else {
+        return;
+    };
+
+    for other in others {
+        if Family::of(other.value.addr()) == family {
+            continue;
+        }
+
+        let error = family_mismatch(other.value.addr(), &other.span)
+            .related(&first.span, "sets the family");
+        cx.report(error.help("use a separate group for each family; both may have the same vrid"));
+    }
+
+    if family == Family::V6
+        && !is_ipv6_link_local(first.value.addr())
+        && let Some(link_local) = others
+            .iter()
+            .find(|other| is_ipv6_link_local(other.value.addr()))
+    {
+        let message = format!(
+            "the link-local address `{}` is not the group's first address",
+            link_local.value.addr()
+        );
+        let help = "list it first on every router (RFC 9568 section 5.2.9)";
+        cx.report(Diagnostic::warning(&link_local.span, message).help(help));
+    }
+}
+
+fn family_mismatch(ip: IpAddr, span: &Span) -> Diagnostic {
+    Diagnostic::error(
+        span,
+        format!("`{ip}` has a different address family than the group"),
+    )
+}
+
+/// Checks the unicast peers and the source address.
+fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
+    let peers = instance.unicast.iter().flat_map(|unicast| {
+        unicast
+            .value
+            .peers
+            .iter()
+            .map(|peer| (peer.address, &unicast.span))
+    });
+    let source = instance
+        .source
+        .iter()
+        .map(|source| (source.value, &source.span));
+
+    for (ip, span) in peers.chain(source) {
+        if Family::of(ip) != instance.family() {
+            cx.report(family_mismatch(ip, span));
+        } else if instance.find_address(ip).is_some() {
+            let error = Diagnostic::error(span, format!("`{ip}` is a VIP of this group"));
+            cx.report(error.help("use the routers' own addresses"));
+        }
+    }
+}
+
+fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
+    let Some(Spanned { value: group, span }) = &instance.multicast else {
+        return;
+    };
+
+    if Family::of(*group) != instance.family() {
+        cx.report(family_mismatch(*group, span));
+    } else if !is_advert_group(*group) {
+        let error = Diagnostic::error(
+            span,
+            format!("`{group}` is not a link-local multicast group"),
+        );
+        cx.report(error.help("for example 224.0.0.77 or ff02::77"));
+    }
+
+    if instance.unicast.is_some() {
+        cx.warn(span, "the multicast group has no effect with unicast peers");
+    }
+}
+
+fn check_addresses(
+    instance: &RawInstance,
+    earlier: &[RawInstance],
+    listen: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) {
+    for (index, address) in instance.all_addresses().enumerate() {
+        let ip = address.value.addr();
+        let span = &address.span;
+        check_no_track(instance, ip, span, cx);
+
+        if let Some(first) = instance
+            .all_addresses()
+            .take(index)
+            .find(|other| other.value.addr() == ip)
+        {
+            let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
+            let help =
+                "remove the duplicate on every router, because routers compare their address lists";
+            cx.report(error.related(&first.span, "first listed here").help(help));
+            continue;
+        }
+
+        check_other_groups(earlier, ip, span, cx);
+        check_mesh_address(listen, ip, span, cx);
+    }
+
+    if instance.mode == VipMode::Vrrp
+        && let Some(excess) = instance.addresses.get(MAX_ADDRESSES)
+    {
+        cx.error(
+            &excess.span,
+            format!("an advertisement holds at most {MAX_ADDRESSES} addresses"),
+        );
+    }
+}
+
+fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let untracked = instance
+        .address_options
+        .get(&ip)
+        .is_some_and(|options| options.untracked);
+
+    if untracked && instance.secondary_interface(ip).is_none() {
+        let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
+        let help = "it only ignores failures of a separate `dev`; deleted VIPs are always restored";
+        cx.report(warning.help(help));
+    }
+}
+
+fn check_other_groups(earlier: &[RawInstance], ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let Some((other, first)) = earlier
+        .iter()
+        .find_map(|other| Some((other, other.find_address(ip)?)))
+    else {
+        return;
+    };
+
+    let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
+    let label = format!("first used by `{}`", other.name.value);
+    let help = if is_ipv6_link_local(ip) {
+        "only one lease can cover an address: use a different one on each LAN, \
+         such as fe80::1:1 and fe80::1:2"
+    } else {
+        "only one lease can cover an address: remove it from one group"
+    };
+    cx.report(error.related(&first.span, label).help(help));
+}
+
+/// A closed gate would block the mesh, so the node could never get the lease that opens it.
+fn check_mesh_address(listen: &[Spanned<SocketAddr>], ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) else {
+        return;
+    };
+
+    let message = format!("`{ip}` is both a VIP and this node's mesh address");
+    let help = "set `node.listen` to an address that does not fail over";
+    let error = Diagnostic::error(span, message).related(&listen.span, "the mesh address");
+    cx.report(error.help(help));
+}

@@ -1,0 +1,195 @@
+//! Checks the rules that apply to both file formats, and converts a [`RawConfig`] to schema types.
+
+mod anycast_service;
+mod bfd;
+mod instance;
+mod service;
+mod sync_group;
+
+use super::diagnostic::{Diagnostic, ParseContext, Spanned};
+use super::raw::{RawConfig, RawInstance, RawNode};
+use super::schema::{
+    BfdConfig, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig,
+    StaticConfig, SyncGroup, TrackScript, UpDownDelays, VipMode,
+};
+use hamesh_model::InstanceName;
+use hamesh_state::command::{GroupName, Role};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// The fields of `Config` that do not come from `hamesh.toml`. They are only valid if no error was
+/// reported.
+pub struct Validated {
+    pub lease: LeaseProfile,
+    pub health: HealthConfig,
+    pub instances: BTreeMap<InstanceName, InstanceConfig>,
+    pub sync_groups: BTreeMap<GroupName, SyncGroup>,
+    pub services: BTreeMap<String, ServiceConfig>,
+    pub scripts: BTreeMap<String, TrackScript>,
+    pub bfd: BTreeMap<String, BfdConfig>,
+    pub interface_delays: BTreeMap<String, UpDownDelays>,
+    pub statics: StaticConfig,
+    pub notify: NotifyConfig,
+    pub ipvs: IpvsConfig,
+}
+
+/// `listen` is the node's mesh address, if known.
+pub fn validate(
+    mut raw: RawConfig,
+    listen: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) -> Validated {
+    let sync_groups =
+        sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
+
+    instance::validate(&raw.instances, listen, cx);
+    check_mail_delivery(&raw, cx);
+    check_ipvs_sync(&raw, cx);
+    check_static_addresses(&raw, cx);
+
+    let bfd = bfd::validate(raw.bfd, cx);
+    let services = service::validate(raw.services, &raw.instances, listen, cx);
+    let instances = raw
+        .instances
+        .into_iter()
+        .filter_map(RawInstance::build)
+        .collect();
+
+    Validated {
+        lease: raw.lease,
+        health: raw.health,
+        instances,
+        sync_groups,
+        services,
+        scripts: raw.scripts,
+        bfd,
+        interface_delays: raw.interface_delays,
+        statics: raw.statics,
+        notify: raw.notify,
+        ipvs: raw.ipvs,
+    }
+}
+
+/// Checks that a node refers to the files that its role requires.
+pub fn validate_node(node: &RawNode, cx: &ParseContext) {
+    if node.guard && (node.role == Role::Witness || node.keepalived_config.is_none()) {
+        let error = Diagnostic::error(
+            &node.span,
+            "guard mode needs the role `director` and a `keepalived_config`",
+        );
+        cx.report(error.help("use the file that the local keepalived is started with"));
+    } else if node.role == Role::Director
+        && node.cluster.is_none()
+        && node.keepalived_config.is_none()
+    {
+        let error = Diagnostic::error(
+            &node.span,
+            "a director needs `cluster`, `keepalived_config` or both",
+        );
+        cx.report(error.help("for example cluster = \"/etc/hamesh/cluster.toml\""));
+    }
+}
+
+/// Checks `[power_fencing]` against the node.
+pub fn validate_power_fencing(node: &RawNode, cx: &ParseContext) {
+    let Some(peer) = node.power_fencing.as_ref().map(|fencing| &fencing.peer) else {
+        return;
+    };
+
+    if node.role == Role::Witness {
+        cx.report(
+            Diagnostic::error(&peer.span, "a witness cannot use power fencing")
+                .help("remove [power_fencing]"),
+        );
+    } else if node
+        .config
+        .as_ref()
+        .is_some_and(|config| config.name == peer.value)
+    {
+        cx.error(
+            &peer.span,
+            "`power_fencing.peer` must name the other director",
+        );
+    }
+}
+
+fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
+    let instances = raw
+        .instances
+        .iter()
+        .filter(|instance| instance.notify.mail)
+        .map(|instance| &instance.name);
+    let services = raw
+        .services
+        .iter()
+        .filter(|service| {
+            service.config.mail || service.servers.iter().any(|server| server.value.mail)
+        })
+        .map(|service| &service.name);
+
+    for name in instances.chain(services) {
+        if raw.notify.mail.is_none() {
+            let message = format!(
+                "mail is enabled for `{}`, but there are no recipients",
+                name.value
+            );
+            let help =
+                "set `notify.mail`, or `notification_email` and `smtp_server` in keepalived.conf";
+            cx.report(Diagnostic::warning(&name.span, message).help(help));
+        } else if !cfg!(feature = "mail") {
+            let message = format!(
+                "mail is enabled for `{}`, but hamesh was built without mail support",
+                name.value
+            );
+            cx.report(
+                Diagnostic::error(&name.span, message)
+                    .help("disable mail, or build with `--features mail`"),
+            );
+        }
+    }
+}
+
+fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
+    let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref()) else {
+        return;
+    };
+
+    let followed = raw
+        .instances
+        .iter()
+        .find(|instance| instance.name.value == *name);
+    match (followed, raw.instances.first()) {
+        (Some(instance), _) if instance.mode == VipMode::Anycast => {
+            let message = format!(
+                "IPVS connection sync cannot follow the anycast group `{name}`: \
+                 no director would receive"
+            );
+            cx.report(
+                Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"),
+            );
+        }
+        (None, Some(first)) => {
+            cx.error(
+                &first.name.span,
+                format!("IPVS connection sync refers to the unknown VIP group `{name}`"),
+            );
+        }
+        (Some(_), _) | (None, None) => {}
+    }
+}
+
+fn check_static_addresses(raw: &RawConfig, cx: &ParseContext) {
+    for entry in raw.statics.addresses.values().flatten() {
+        let ip = entry.address;
+        if let Some(vip) = raw
+            .instances
+            .iter()
+            .find_map(|instance| instance.find_address(ip))
+        {
+            cx.error(
+                &vip.span,
+                format!("`{ip}` is a static address, and cannot be a VIP as well"),
+            );
+        }
+    }
+}

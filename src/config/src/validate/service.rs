@@ -1,0 +1,288 @@
+//! Validates virtual services and their references to VRRP instances.
+
+use super::anycast_service;
+use super::instance::find_instance;
+use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::raw::{RawInstance, RawService, single_port};
+use crate::schema::{Check, ServiceConfig, VipMode};
+use hamesh_model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
+use hamesh_state::command::Family;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+pub fn validate(
+    services: Vec<RawService>,
+    instances: &[RawInstance],
+    mesh: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) -> BTreeMap<String, ServiceConfig> {
+    check_duplicates(&services, cx);
+
+    services
+        .into_iter()
+        .filter_map(|service| validate_service(service, instances, mesh, cx))
+        .collect()
+}
+
+fn validate_service(
+    mut service: RawService,
+    instances: &[RawInstance],
+    mesh: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) -> Option<(String, ServiceConfig)> {
+    let keys = service.keys();
+    check_options(&service, cx);
+    check_servers(&service, cx);
+    check_families(&service, &keys, cx);
+    if keys.is_empty() {
+        return None;
+    }
+
+    if service.vip.is_none() {
+        service.vip = instance_with_addresses(&service.listen, instances);
+    }
+
+    match &service.vip {
+        Some(vip) => {
+            let instance = &instances[find_instance(vip, instances, cx)?];
+            check_instance(&service, instance, cx);
+            if instance.mode == VipMode::Anycast {
+                anycast_service::validate(&mut service, instance, cx);
+            }
+        }
+        None => {
+            for address in mesh {
+                check_mesh_ports(&service, address, cx);
+            }
+        }
+    }
+
+    Some(service.build(keys.into_iter().map(|key| key.value).collect()))
+}
+
+/// Returns the name of the instance that has all addresses of a service.
+fn instance_with_addresses(
+    listen: &[Spanned<SocketAddr>],
+    instances: &[RawInstance],
+) -> Option<Spanned<String>> {
+    if listen.is_empty() {
+        return None;
+    }
+
+    let has_all = |instance: &&RawInstance| {
+        listen
+            .iter()
+            .all(|address| instance.find_address(address.value.ip()).is_some())
+    };
+    instances
+        .iter()
+        .find(has_all)
+        .map(|instance| instance.name.clone())
+}
+
+/// A standalone service is fenced until the node has a lease, so it must not match the packets that
+/// obtain the lease.
+fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &ParseContext) {
+    if service.config.protocol != Protocol::Udp {
+        return;
+    }
+
+    let ports = [0, mesh.value.port(), mesh.value.port().wrapping_add(1)];
+    let overlaps = |listen: &&Spanned<SocketAddr>| {
+        listen.value.ip() == mesh.value.ip() && ports.contains(&listen.value.port())
+    };
+
+    if let Some(listen) = service.listen.iter().find(overlaps) {
+        let error = Diagnostic::error(
+            &listen.span,
+            "this UDP service would receive the node's mesh traffic",
+        );
+        cx.report(
+            error
+                .related(&mesh.span, "the mesh address")
+                .help("give `node.listen` another address or port"),
+        );
+    }
+}
+
+fn check_duplicates(services: &[RawService], cx: &ParseContext) {
+    let mut names = BTreeMap::new();
+    let mut first_uses = BTreeMap::new();
+
+    for (index, service) in services.iter().enumerate() {
+        let mut reported = false;
+        for Spanned { value: key, span } in service.keys() {
+            let (first_index, first_span) = first_uses
+                .entry(key)
+                .or_insert_with(|| (index, span.clone()));
+            if *first_index != index {
+                reported = true;
+                let error =
+                    Diagnostic::error(&span, format!("`{key}` is already used by another service"));
+                cx.report(
+                    error
+                        .related(first_span, "first used here")
+                        .help("merge the two services"),
+                );
+            }
+        }
+
+        let Spanned { value: name, span } = &service.name;
+        let duplicate = names.insert(name, span);
+        if !reported && let Some(other) = duplicate {
+            let error = Diagnostic::error(span, format!("duplicate service `{name}`"));
+            cx.report(error.related(other, "also defined here"));
+        }
+    }
+}
+
+fn check_options(service: &RawService, cx: &ParseContext) {
+    let ServiceConfig {
+        quorum,
+        hysteresis,
+        min_up,
+        persistence,
+        one_packet,
+        protocol,
+        ..
+    } = service.config;
+    let span = &service.name.span;
+
+    if hysteresis > 0 && hysteresis >= quorum {
+        cx.error(
+            span,
+            format!("`hysteresis` ({hysteresis}) must be less than `quorum` ({quorum})"),
+        );
+    }
+
+    let total_weight: u64 = service
+        .servers
+        .iter()
+        .map(|server| u64::from(server.value.weight))
+        .sum();
+    if quorum > 1 && u64::from(quorum) > total_weight {
+        cx.warn(
+            span,
+            format!("`quorum` ({quorum}) exceeds the total weight of the servers ({total_weight})"),
+        );
+    }
+
+    let server_count = service.servers.len();
+    if min_up > 1 && min_up >= server_count {
+        let message = format!(
+            "with `min_up` {min_up} and {server_count} servers, failed servers are never removed"
+        );
+        cx.warn(span, message);
+    }
+
+    if persistence.is_none()
+        && let Some(listen) = service
+            .listen
+            .iter()
+            .find(|listen| listen.value.port() == 0)
+    {
+        cx.error(
+            &listen.span,
+            "a service on port 0 (all ports) needs `persistence`",
+        );
+    }
+
+    if one_packet && protocol != Protocol::Udp {
+        cx.error(span, "`one_packet` is only valid for UDP");
+    }
+}
+
+fn check_instance(service: &RawService, instance: &RawInstance, cx: &ParseContext) {
+    let Spanned { value: name, span } = &instance.name;
+    if !instance.accept {
+        let message =
+            format!("this service receives no traffic: `{name}` drops packets sent to its VIPs");
+        let help = "enable `accept`, which is off by default in keepalived's strict mode";
+        cx.report(
+            Diagnostic::warning(&service.name.span, message)
+                .related(span, "the VIP group")
+                .help(help),
+        );
+    }
+
+    for listen in &service.listen {
+        let ip = listen.value.ip();
+        if instance.find_address(ip).is_none() {
+            let message = format!("`{ip}` is not an address of VIP group `{name}`");
+            cx.report(Diagnostic::error(&listen.span, message).related(span, "the VIP group"));
+        }
+    }
+}
+
+/// Rejects the combinations of IPv4 and IPv6 that IPVS does not support.
+fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &ParseContext) {
+    let key_of_other_family = |family| keys.iter().find(|key| key.value.family() != family);
+
+    let granularity_family = service
+        .config
+        .granularity
+        .map(|granularity| match granularity {
+            Granularity::Netmask(_) => Family::V4,
+            Granularity::Prefix(_) => Family::V6,
+        });
+    if granularity_family.and_then(key_of_other_family).is_some() {
+        let message =
+            "`persistence_granularity` must be a netmask for IPv4 and a prefix length for IPv6";
+        cx.report(
+            Diagnostic::error(&service.name.span, message)
+                .help("use a separate service for each family"),
+        );
+    }
+
+    for (address, forwarding, span) in service.destinations() {
+        if !matches!(forwarding, Forwarding::Tunnel(_))
+            && let Some(key) = key_of_other_family(Family::of(address.ip()))
+        {
+            let message = format!(
+                "`{address}` has a different address family than `{}` and needs a tunnel",
+                key.value
+            );
+            cx.report(Diagnostic::error(span, message).related(&key.span, "the service"));
+        }
+    }
+}
+
+fn check_servers(service: &RawService, cx: &ParseContext) {
+    let service_port = single_port(&service.listen, &service.mark);
+    for (address, forwarding, span) in service.destinations() {
+        let ip = address.ip();
+        if ip.is_unspecified() || ip.is_multicast() {
+            cx.error(span, format!("invalid server address `{ip}`"));
+        }
+
+        if let Some(port) = service_port
+            && forwarding != Forwarding::Nat
+            && port != address.port()
+        {
+            let message = format!(
+                "`{address}` would receive packets on port {port}: only `nat` can change the port"
+            );
+            let help = format!(
+                "write \"{}\"; a check has its own `port`",
+                SocketAddr::new(ip, port)
+            );
+            cx.report(Diagnostic::error(span, message).help(help));
+        }
+    }
+
+    for Spanned {
+        value: server,
+        span,
+    } in &service.servers
+    {
+        let port = |check: &Check| check.connect.port.unwrap_or(server.address.port());
+        if server
+            .checks
+            .iter()
+            .any(|check| check.probe.uses_port() && port(check) == 0)
+        {
+            let message = format!("a check of `{}` would connect to port 0", server.address);
+            cx.report(Diagnostic::warning(span, message).help("give the check a `port`"));
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! The outputs of the director.
+
+use super::peer_links::PeerLinkState;
+use hamesh_config::{Config, UpDownDelays};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::message::Message;
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_model::InstanceName;
+use hamesh_model::address::{Interface, Mac, Vip};
+use hamesh_model::event::{self, LeaseEvent};
+use hamesh_model::ipvs::ServiceGroup;
+use hamesh_model::route::Routing;
+use hamesh_state::command::{Command, Family, FencingToken, GroupDefinition, GroupName, NodeId};
+use hamesh_vrrp::address_lists::AddressLists;
+use hamesh_vrrp::advert::IpHeader;
+use hamesh_vrrp::reachability::Probe;
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An effect for the caller to perform. Actions must be performed in order.
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// Change the gate or the lease record, and call `Director::complete_fence` before polling
+    /// again.
+    Fence(FenceOp),
+    /// Start a slow kernel operation, and report its result with `Event::Completed`.
+    Start(OperationId, Operation),
+    /// Remove the IPVS services of these groups.
+    DisableServices(Vec<ServiceGroup>),
+    /// Report the state of each of these interfaces with `Event::Link`, now and after every change.
+    WatchLinks(LinkWatchSet),
+    /// Close the sockets on this interface.
+    CloseSockets(String),
+
+    /// Send a VRRP advertisement.
+    Advertise(Advertisement),
+    /// Send gratuitous ARP or unsolicited neighbour advertisements.
+    Announce(Announcement),
+    /// Send an ARP request or a neighbour solicitation.
+    Probe {
+        /// The outgoing interface.
+        interface: String,
+        /// The sender's MAC address.
+        mac: Mac,
+        /// The sender's IP address.
+        source: IpAddr,
+        /// The host to probe.
+        target: Probe,
+    },
+    /// Reply with `Event::Conflict`, unless the MAC address belongs to this host.
+    VerifyConflict(SuspectedConflict),
+    /// Reply with `Event::ProbeTargets`.
+    ScanNeighbours,
+    /// Reply with `Event::KeepalivedAdverts`.
+    PollKeepalived,
+
+    /// Send a lease message to these nodes, which may include this one.
+    Send(BTreeSet<NodeId>, Message),
+    /// Propose a command to the Raft leader. The director retries until it sees the effect.
+    Propose(Command),
+    /// Gossip the link state of an instance, or retract it.
+    Publish(InstanceName, Option<PeerLinkState>),
+    /// Refresh and restore addresses until this time, as after a [`FenceOp::Arm`]. The gate does
+    /// not change.
+    AllowRefresh(LeaseInstant),
+
+    /// Deliver a state change to scripts, FIFOs and mail.
+    Notify(event::Event),
+    /// Inform the notifier, which delivers MASTER notifications only under a valid lease.
+    LeaseChanged(LeaseEvent),
+    /// Store the address lists for the next run.
+    SaveAddressLists(BTreeMap<InstanceName, AddressLists>),
+    /// Store the verdicts for the next run, also across a reboot.
+    SaveOffLan(OffLanVerdicts),
+    /// The result of the oldest unanswered `Event::Reload`.
+    ReloadFinished(Result<(), ReloadError>),
+    /// The response to `Event::Stop`, and the last action.
+    Stopped {
+        /// True if nothing is left on the host that the gate has to block.
+        remove_gate: bool,
+    },
+}
+
+/// The VRRP instances whose LAN this director is not on. Maps the lowest VIP of each to a director
+/// on that LAN.
+pub type OffLanVerdicts = BTreeMap<IpAddr, NodeId>;
+
+/// A synchronous change to the gate or the lease record.
+#[derive(Clone, Debug)]
+pub enum FenceOp {
+    /// Replace the lease record, or delete it.
+    WriteRecord(Option<LeaseRecord>),
+    /// Pass the traffic of open groups until this deadline.
+    Arm(LeaseInstant),
+    /// Open these groups in one transaction.
+    Open(Vec<Hold>),
+    /// Close these groups in one transaction.
+    Close(Vec<Hold>),
+    /// Close all groups and cancel the deadline.
+    CloseAll,
+    /// Change the addresses of an open group without interrupting those that remain.
+    Amend {
+        /// The definitions that are open now.
+        before: Vec<GroupDefinition>,
+        /// Their replacements.
+        after: Hold,
+    },
+    /// Guard the addresses and interfaces of exactly these configurations.
+    Configure(Vec<Arc<Config>>),
+    /// Attach the gate to interfaces that have appeared, and detach it from those that are gone.
+    RefreshInterfaces,
+    /// Drop packets for these addresses even while they are open (Accept_Mode, RFC 9568 section
+    /// 6.1).
+    SetNoAccept(Vec<IpAddr>),
+    /// Pass packets for these addresses from these directors even while they are closed.
+    SetLocalnode(Vec<IpAddr>, Vec<Mac>),
+}
+
+/// A group's entry in the gate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hold {
+    /// The group.
+    pub group: GroupName,
+    /// The token of its lease.
+    pub token: FencingToken,
+    /// One definition per instance.
+    pub definitions: Vec<GroupDefinition>,
+}
+
+/// Matches an [`Operation`] with its result. Identifiers are not reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OperationId(pub u64);
+
+/// A kernel operation that may take longer than a lease renewal can wait.
+///
+/// Operations on addresses, routes and devices must take effect in the order in which they were
+/// started.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// Program the IPVS services of these groups.
+    EnableServices(Vec<ServiceGroup>),
+    /// Send the IPVS connections of these groups to the other directors. A failure is not reported.
+    ReplayConnections(Vec<ServiceGroup>),
+    /// Remove all IPVS services and stop the synchronization daemons.
+    ShutDownIpvs,
+    /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not
+    /// a failure. Nor is a rejected address, unless all are; report those with `Event::Rejections`
+    /// first.
+    AddAddresses(AddressSet, Duration),
+    /// Remove the routes, then the addresses. Missing ones are ignored.
+    RemoveAddresses(AddressSet),
+    /// Extend the lifetime of these addresses in the background, for as long as the lease is valid.
+    RefreshAddresses(Vec<Placement>, Duration),
+    /// Add any of these addresses and routes that are missing, unless the lease has expired.
+    RestoreAddresses(AddressSet, Duration),
+    /// Replace the local routes that make this host a real server for other directors.
+    SetLocalRoutes(Vec<IpAddr>),
+    /// Create a virtual MAC device, unless it exists. A new device is down.
+    CreateVmac {
+        /// The name of the device.
+        name: String,
+        /// The underlying interface.
+        parent: Interface,
+        /// The virtual router's MAC address.
+        mac: Mac,
+    },
+    /// Delete a virtual MAC device, if it exists.
+    DeleteVmac(String),
+    /// Open or replace the sockets on an interface. A virtual MAC device is also brought up.
+    OpenLink(Interface, LinkSpec),
+}
+
+/// Why a [`FenceOp`] or an [`Operation`] failed. The director only reports the cause.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct HostError(Arc<dyn Error + Send + Sync>);
+
+impl HostError {
+    /// Wraps the cause.
+    pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self(cause.into().into())
+    }
+}
+
+/// Why a reload was rejected. The running configuration stays in effect.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ReloadError {
+    /// The gate still has to guard the configuration before the current one.
+    #[error("the previous reload is still removing addresses; retry later")]
+    CleanupPending,
+    /// The kernel did not respond in time.
+    #[error("timed out while preparing the interfaces and the gate; check the log and retry")]
+    Timeout,
+    /// The node is shutting down.
+    #[error("hamesh is stopping")]
+    Stopping,
+    /// A socket could not be opened, or the gate could not be changed.
+    #[error(transparent)]
+    Host(HostError),
+}
+
+/// Addresses on one interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// The interface.
+    pub interface: Interface,
+    /// The addresses.
+    pub vips: Vec<Vip>,
+}
+
+/// Addresses, and the routes and rules that depend on them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AddressSet {
+    /// The addresses. No entry is empty.
+    pub placements: Vec<Placement>,
+    /// The routes and rules, one entry per instance that has any.
+    pub routing: Vec<Routing>,
+}
+
+impl AddressSet {
+    pub(super) fn is_empty(&self) -> bool {
+        self.placements.is_empty() && self.routing.is_empty()
+    }
+}
+
+/// The sockets and settings that an interface needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LinkSpec {
+    /// The parent and MAC address, if this is a virtual MAC device that hamesh creates. Its sockets
+    /// only send.
+    pub vmac: Option<(String, Mac)>,
+    /// The families that need an ARP or NDP socket.
+    pub families: BTreeSet<Family>,
+    /// The multicast groups of its VRRP instances. Each of their families needs a VRRP socket.
+    pub multicast_groups: BTreeSet<IpAddr>,
+    /// True if an instance uses the IPsec authentication header.
+    pub ah: bool,
+    /// True if ARP must be restricted to the interface's own addresses.
+    pub localnode: bool,
+}
+
+/// The interfaces to monitor.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LinkWatchSet {
+    /// Their names.
+    pub names: BTreeSet<String>,
+    /// Addresses that do not count as an interface's own.
+    pub vips: BTreeSet<IpAddr>,
+    /// How long a carrier change must last before it is reported.
+    pub delays: BTreeMap<String, UpDownDelays>,
+}
+
+/// An outgoing VRRP packet.
+#[derive(Clone, Debug)]
+pub struct Advertisement {
+    /// The outgoing interface.
+    pub interface: String,
+    /// Its addresses and TTL.
+    pub header: IpHeader,
+    /// True if `bytes` is a complete IPv4 packet with an authentication header.
+    pub ah: bool,
+    /// The VRRP message.
+    pub bytes: Vec<u8>,
+}
+
+/// A burst of gratuitous ARP packets or unsolicited neighbour advertisements.
+#[derive(Clone, Debug)]
+pub struct Announcement {
+    /// The outgoing interface.
+    pub interface: String,
+    /// The MAC address to announce.
+    pub mac: Mac,
+    /// At least one address, all of the same family.
+    pub addresses: Vec<IpAddr>,
+    /// The Router flag of RFC 4861 section 4.4.
+    pub router: bool,
+    /// How many times each address is announced; at least 1.
+    pub rounds: u8,
+    /// The pause after each packet.
+    pub interval: Duration,
+    /// Bursts with a pause and the same queue name are sent one after the other.
+    pub queue: String,
+}
+
+/// An unknown MAC address that answered for a VIP of a MASTER instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SuspectedConflict {
+    /// The instance.
+    pub instance: InstanceName,
+    /// The VIP.
+    pub address: IpAddr,
+    /// The unknown MAC address.
+    pub mac: Mac,
+}

@@ -1,0 +1,493 @@
+//! The claim and release sequence of a group.
+//!
+//! ```text
+//! claim:    (lease record) -> IPVS services -> addresses -> open the gate -> advertise and announce
+//! release:  close the gate -> IPVS services -> priority-0 advertisement
+//!           -> (lease record, Release) -> addresses
+//! ```
+//!
+//! The holder performs the steps in parentheses. Only the gate decides whether a VIP answers, so it
+//! opens last and closes first. IPVS and address changes are asynchronous. A release can overtake
+//! them, and their results are then ignored because no stage is waiting for their identifiers.
+
+use super::action::{Action, FenceOp, Hold, HostError, Operation, OperationId};
+use super::addresses::Addresses;
+use super::context::Context;
+use super::groups::merge_definitions;
+use super::instance::Instance;
+use super::instances::Instances;
+use super::status::{ClaimError, DirectorWarning};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder;
+use hamesh_model::event::{LeaseEvent, Subject};
+use hamesh_model::ipvs::ServiceGroup;
+use hamesh_state::command::{FencingToken, GroupDefinition, GroupName};
+use hamesh_vrrp::router;
+use std::collections::BTreeMap;
+
+/// The token of an anycast group that is served without a lease. It is lower than any granted
+/// token.
+pub(super) const UNFENCED_TOKEN: FencingToken = FencingToken(0);
+
+#[derive(Default)]
+pub(super) struct Activations {
+    /// A group without an entry is idle.
+    groups: BTreeMap<GroupName, Activation>,
+    /// Set when a claim advances or ends, so that other rounds need not search for ready groups.
+    may_open: bool,
+    failures: BTreeMap<GroupName, (LeaseInstant, ClaimError)>,
+    armed_until: LeaseInstant,
+    arm_error: Option<HostError>,
+}
+
+struct Activation {
+    token: FencingToken,
+    stage: Stage,
+    /// True before [`Stage::Active`] if the previous process left the gate open.
+    gate_open: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Inherited from the previous process. The holder has yet to claim or release the group.
+    Resumed,
+    ProgrammingIpvs(OperationId),
+    AddingAddresses(OperationId),
+    /// Only the gate remains to be opened.
+    Ready,
+    Active,
+    Releasing,
+    /// Releasing because a step of the claim failed.
+    Failed,
+}
+
+impl Stage {
+    fn is_claiming(self) -> bool {
+        matches!(
+            self,
+            Self::ProgrammingIpvs(_) | Self::AddingAddresses(_) | Self::Ready
+        )
+    }
+}
+
+/// How a release ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReleaseOutcome {
+    Released,
+    /// The release followed a failed claim.
+    ClaimFailed,
+    /// The gate may still be open for the group, so it must not be armed again.
+    CloseFailed,
+}
+
+impl Activations {
+    /// Takes over a group from the previous process. `open` lists the definitions in the adopted
+    /// gate.
+    pub(super) fn resume(
+        &mut self,
+        instances: &Instances,
+        addresses: &mut Addresses,
+        group: &str,
+        token: FencingToken,
+        open: &[GroupDefinition],
+    ) {
+        let gate_open = instances
+            .in_group(group)
+            .all(|instance| open.contains(instance.definition()));
+        self.groups.insert(
+            group.to_owned(),
+            Activation {
+                token,
+                stage: Stage::Resumed,
+                gate_open,
+            },
+        );
+
+        if !instances.config().node.guard {
+            for instance in instances.in_group(group) {
+                addresses.adopt(instance);
+            }
+        }
+    }
+
+    /// Claim, step 1: programs the IPVS services, so that the first client does not get a
+    /// connection reset.
+    pub(super) fn claim(
+        &mut self,
+        cx: &mut Context,
+        instances: &mut Instances,
+        addresses: &mut Addresses,
+        group: &str,
+        token: FencingToken,
+        granted: &GroupDefinition,
+    ) {
+        instances.begin_claim(group, token);
+        let configured = merge_definitions(hold(instances, group, token).definitions);
+        if configured.as_ref() != Some(granted) {
+            return self.fail(cx, instances, group, token, ClaimError::DefinitionMismatch);
+        }
+
+        let services = instances.services(group);
+        let programming = if services.is_empty() {
+            None
+        } else {
+            Some(cx.start(Operation::EnableServices(services)))
+        };
+
+        let stage = match programming {
+            Some(id) if !self.is_open(group) => Stage::ProgrammingIpvs(id),
+            Some(_) | None => Self::add_addresses(cx, instances, addresses, group),
+        };
+        self.set_stage(group, token, stage);
+    }
+
+    /// Claim, step 2: adds the addresses and routes. In guard mode keepalived does that.
+    fn add_addresses(
+        cx: &mut Context,
+        instances: &Instances,
+        addresses: &mut Addresses,
+        group: &str,
+    ) -> Stage {
+        if instances.config().node.guard {
+            return Stage::Ready;
+        }
+
+        Stage::AddingAddresses(addresses.add(cx, instances.in_group(group)))
+    }
+
+    /// Advances the claim that is waiting for operation `id`, if there is one.
+    pub(super) fn on_completed(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        addresses: &mut Addresses,
+        id: OperationId,
+        result: &Result<(), HostError>,
+    ) {
+        let waiting = [Stage::ProgrammingIpvs(id), Stage::AddingAddresses(id)];
+        let found = self
+            .groups
+            .iter()
+            .find(|(_, activation)| waiting.contains(&activation.stage));
+        let Some((group, &Activation { token, stage, .. })) = found else {
+            return;
+        };
+        let group = &group.clone();
+
+        let next = match result {
+            Err(error) => {
+                return self.fail(cx, instances, group, token, ClaimError::Host(error.clone()));
+            }
+            Ok(()) if stage == Stage::ProgrammingIpvs(id) => {
+                Self::add_addresses(cx, instances, addresses, group)
+            }
+            Ok(()) => Stage::Ready,
+        };
+        self.set_stage(group, token, next);
+    }
+
+    /// Claim, step 3: opens the gate. A gate transaction is expensive, so groups that are adding
+    /// addresses at the same time share one. The holder limits their number.
+    pub(super) fn open_ready(&mut self, cx: &mut Context, instances: &Instances) {
+        if !std::mem::take(&mut self.may_open) {
+            return;
+        }
+
+        let is_adding =
+            |activation: &Activation| matches!(activation.stage, Stage::AddingAddresses(_));
+        if self.groups.values().any(is_adding) {
+            return;
+        }
+
+        let ready = self
+            .groups
+            .iter()
+            .filter(|(_, activation)| activation.stage == Stage::Ready);
+        let holds = ready.map(|(group, activation)| hold(instances, group, activation.token));
+        let (exempt, holds): (Vec<_>, Vec<_>) = holds.partition(bypasses_gate);
+
+        for hold in exempt {
+            self.on_opened(cx, instances, hold, &Ok(()));
+        }
+        if !holds.is_empty() {
+            cx.fence(FenceOp::Open(holds));
+        }
+    }
+
+    /// Claim, step 4: makes the routers MASTER.
+    pub(super) fn on_opened(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        hold: Hold,
+        result: &Result<(), HostError>,
+    ) {
+        let Hold { group, token, .. } = hold;
+        if let Err(error) = result {
+            let error = ClaimError::Host(error.clone());
+            return self.fail(cx, instances, &group, token, error);
+        }
+
+        tracing::info!(%group, %token, "group claimed");
+        self.groups.insert(
+            group.clone(),
+            Activation {
+                token,
+                stage: Stage::Active,
+                gate_open: true,
+            },
+        );
+        self.failures.remove(&group);
+
+        for subject in subjects(instances, &group) {
+            cx.emit(Action::LeaseChanged(LeaseEvent::Acquired(subject, token.0)));
+        }
+        instances.broadcast(cx, &group, &router::Event::Granted);
+        cx.push_holder_event(holder::Event::Claimed(group, token));
+    }
+
+    fn fail(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        group: &str,
+        token: FencingToken,
+        error: ClaimError,
+    ) {
+        tracing::error!(%group, %token, %error, "claim failed");
+        self.failures.insert(group.to_owned(), (cx.now(), error));
+        self.release(cx, instances, group, token);
+        self.set_stage(group, token, Stage::Failed);
+    }
+
+    /// Releases the group if its claim is still in progress. The holder would wait for the claim,
+    /// and the kernel may hang.
+    pub(super) fn cancel_claim(&mut self, cx: &mut Context, instances: &Instances, group: &str) {
+        if let Some(entry) = self.groups.get(group)
+            && entry.stage.is_claiming()
+        {
+            let token = entry.token;
+            tracing::info!(%group, %token, "claim cancelled");
+            self.release(cx, instances, group, token);
+        }
+    }
+
+    /// As [`Self::release_all`], for one group.
+    pub(super) fn release(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        group: &str,
+        token: FencingToken,
+    ) {
+        self.release_all(cx, instances, &[(group.to_owned(), token)]);
+    }
+
+    /// Release, step 1: cancels queued MASTER notifications and closes the gate.
+    pub(super) fn release_all(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        groups: &[(GroupName, FencingToken)],
+    ) {
+        let mut holds = Vec::new();
+        for (group, token) in groups {
+            self.set_stage(group, *token, Stage::Releasing);
+            for subject in subjects(instances, group) {
+                cx.emit(Action::LeaseChanged(LeaseEvent::Released(subject)));
+            }
+            holds.push(hold(instances, group, *token));
+        }
+
+        cx.fence(FenceOp::Close(holds));
+    }
+
+    /// Release, step 2: removes services and addresses, and makes the routers BACKUP, even if the
+    /// gate did not close.
+    pub(super) fn on_closed(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        addresses: &mut Addresses,
+        hold: &Hold,
+        result: &Result<(), HostError>,
+    ) -> ReleaseOutcome {
+        let Hold {
+            group,
+            token,
+            definitions,
+        } = hold;
+        let stage = self.groups.remove(group).map(|activation| activation.stage);
+
+        cx.emit(Action::DisableServices(instances.services(group)));
+        for instance in instances.in_group(group) {
+            addresses.remove(instance.name());
+        }
+        instances.broadcast(cx, group, &router::Event::Revoked);
+
+        if let Err(error) = result {
+            tracing::error!(
+                %group, %token, %error,
+                "cannot close the gate; letting the lease expire"
+            );
+            return ReleaseOutcome::CloseFailed;
+        }
+        if definitions.is_empty() {
+            tracing::error!(
+                %group, %token,
+                "cannot close the gate for an unknown group; letting the lease expire"
+            );
+            return ReleaseOutcome::CloseFailed;
+        }
+
+        tracing::info!(%group, %token, "group released");
+        if stage == Some(Stage::Failed) {
+            ReleaseOutcome::ClaimFailed
+        } else {
+            ReleaseOutcome::Released
+        }
+    }
+
+    /// Extends the gate's deadline, which all groups share.
+    pub(super) fn arm(cx: &mut Context, deadline: LeaseInstant) {
+        // The lease is valid even if arming fails.
+        cx.emit(Action::LeaseChanged(LeaseEvent::Renewed(deadline)));
+        cx.fence(FenceOp::Arm(deadline));
+    }
+
+    pub(super) fn on_armed(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        addresses: &mut Addresses,
+        deadline: LeaseInstant,
+        result: Result<(), HostError>,
+    ) {
+        let had_expired = self.arm_error.is_some() || cx.now().reached(self.armed_until);
+        self.arm_error = result.err();
+        if let Some(error) = &self.arm_error {
+            return tracing::warn!(%error, "cannot extend the gate's deadline");
+        }
+
+        self.armed_until = deadline;
+        addresses.on_renewed(cx, had_expired);
+
+        if had_expired {
+            // The expired gate may have dropped announcements.
+            for (group, activation) in &self.groups {
+                if activation.stage == Stage::Active {
+                    instances.broadcast(cx, group, &router::Event::Announce);
+                }
+            }
+        }
+    }
+
+    /// Closes the whole gate. The caller also releases each group.
+    pub(super) fn close_all(&mut self, cx: &mut Context) {
+        self.armed_until = LeaseInstant::default();
+        cx.emit(Action::LeaseChanged(LeaseEvent::ReleasedAll));
+        cx.fence(FenceOp::CloseAll);
+    }
+
+    /// Follows a reload that gave an instance its first IPVS service, or removed its last.
+    pub(super) fn update_services(
+        &self,
+        cx: &mut Context,
+        instance: &Instance,
+        has_services: bool,
+    ) {
+        let services = vec![ServiceGroup::Instance(instance.name().clone())];
+        if !has_services {
+            cx.emit(Action::DisableServices(services));
+        } else if self.contains(instance.group()) {
+            cx.start(Operation::EnableServices(services));
+        }
+    }
+
+    fn set_stage(&mut self, group: &str, token: FencingToken, stage: Stage) {
+        self.groups.insert(
+            group.to_owned(),
+            Activation {
+                token,
+                stage,
+                gate_open: self.is_open(group),
+            },
+        );
+        self.may_open = true;
+    }
+
+    /// The groups that are not idle.
+    pub(super) fn groups(&self) -> Vec<GroupName> {
+        self.groups.keys().cloned().collect()
+    }
+
+    pub(super) fn contains(&self, group: &str) -> bool {
+        self.groups.contains_key(group)
+    }
+
+    pub(super) fn is_open(&self, group: &str) -> bool {
+        self.groups
+            .get(group)
+            .is_some_and(|activation| activation.gate_open)
+    }
+
+    /// The group's entry in the gate, if its claim is complete.
+    pub(super) fn active_hold(&self, instances: &Instances, group: &str) -> Option<Hold> {
+        let activation = self.groups.get(group)?;
+        if activation.stage != Stage::Active {
+            return None;
+        }
+
+        Some(hold(instances, group, activation.token))
+    }
+
+    pub(super) fn warnings(
+        &self,
+        now: LeaseInstant,
+        instances: &Instances,
+    ) -> Vec<DirectorWarning> {
+        let mut warnings = Vec::new();
+        if let Some(error) = &self.arm_error {
+            warnings.push(DirectorWarning::ArmFailed(error.clone()));
+        }
+
+        for (group, (failed_at, error)) in &self.failures {
+            let is_recent = now.since(*failed_at) < holder::MAX_PREEMPTION_BACKOFF;
+            if is_recent && instances.in_group(group).next().is_some() {
+                warnings.push(DirectorWarning::ClaimFailed(group.clone(), error.clone()));
+            }
+        }
+
+        warnings
+    }
+}
+
+/// Whether `hold` is an anycast group without a lease. The gate must not hold it, because a reload
+/// may make its addresses exclusive.
+pub(super) fn bypasses_gate(hold: &Hold) -> bool {
+    hold.token == UNFENCED_TOKEN
+}
+
+fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {
+    let definitions = instances
+        .in_group(group)
+        .map(|instance| instance.definition().clone())
+        .collect();
+    Hold {
+        group: group.to_owned(),
+        token,
+        definitions,
+    }
+}
+
+/// The subjects of the notifications that depend on the group's lease.
+fn subjects(instances: &Instances, group: &str) -> impl Iterator<Item = Subject> {
+    let sync_group = instances
+        .in_group(group)
+        .find_map(|instance| instance.config().sync_group.clone());
+    instances
+        .names_in_group(group)
+        .into_iter()
+        .map(Subject::Instance)
+        .chain(sync_group.map(Subject::SyncGroup))
+}

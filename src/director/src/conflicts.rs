@@ -1,0 +1,159 @@
+//! Address conflict detection (RFC 5227 section 2.4) for the VIPs of MASTER instances.
+//!
+//! A switch does not show a MASTER the replies that another host sends to clients. The MASTER
+//! therefore probes its own VIPs in turn, and announces them again if another host replies.
+
+use super::action::{Action, SuspectedConflict};
+use super::context::Context;
+use super::event::NeighbourPacket;
+use super::instances::Instances;
+use super::peers::Peers;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::InstanceName;
+use hamesh_state::command::Family;
+use hamesh_vrrp::conflict::{Conflict, ConflictDetector};
+use hamesh_vrrp::neighbour::format_mac;
+use hamesh_vrrp::reachability::Probe;
+use hamesh_vrrp::router;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The duration of one pass over all VIPs, as far as [`MIN_INTERVAL`] allows.
+const PASS_DURATION: Duration = Duration::from_millis(500);
+/// The minimum time between two probes, and between two verifications of a suspect.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Default)]
+pub(super) struct Conflicts {
+    detector: ConflictDetector,
+    /// The VIPs that remain to be probed in this pass.
+    pass: Vec<(InstanceName, IpAddr)>,
+    interval: Duration,
+    probe_at: Option<LeaseInstant>,
+    /// Only the latest suspect is verified, which bounds the cost of a flood.
+    suspect: Option<SuspectedConflict>,
+    verify_at: Option<LeaseInstant>,
+}
+
+impl Conflicts {
+    /// Starts probing. It stops by itself when no instance is MASTER.
+    pub(super) fn start_probing(&mut self, cx: &Context) {
+        self.probe_at.get_or_insert(cx.now() + MIN_INTERVAL);
+    }
+
+    pub(super) fn receive(
+        &mut self,
+        cx: &Context,
+        instances: &Instances,
+        peers: &Peers,
+        packet: &NeighbourPacket,
+    ) {
+        let NeighbourPacket { address, mac, .. } = *packet;
+        let Some(instance) = instances.with_vip(&packet.interface, address) else {
+            return;
+        };
+        if !instance.is_master() {
+            return;
+        }
+
+        let mut known_macs = peers
+            .director_macs(instance)
+            .chain(instance.attachment().link.mac);
+        if known_macs.any(|known| known == mac) {
+            return;
+        }
+
+        self.suspect = Some(SuspectedConflict {
+            instance: instance.name().clone(),
+            address,
+            mac,
+        });
+        self.verify_at.get_or_insert(cx.now() + MIN_INTERVAL);
+    }
+
+    pub(super) fn defend(&mut self, cx: &mut Context, conflict: SuspectedConflict) {
+        let SuspectedConflict {
+            instance,
+            address,
+            mac,
+        } = conflict;
+        if !self.detector.record(cx.now(), &instance, address, mac) {
+            return;
+        }
+
+        if self.detector.should_log(cx.now(), address, mac) {
+            tracing::warn!(
+                %instance,
+                %address,
+                mac = %format_mac(mac),
+                "address conflict detected; announcing the VIP"
+            );
+        }
+        cx.push_router_event(&instance, router::Event::Announce);
+    }
+
+    pub(super) fn last_conflict(&self, instance: &str) -> Option<Conflict> {
+        self.detector.last_conflict(instance)
+    }
+
+    pub(super) fn next_deadlines(&self) -> [Option<LeaseInstant>; 2] {
+        [self.probe_at, self.verify_at]
+    }
+
+    pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances) {
+        // Linux answers ARP for a local address on every interface, so the suspect may be this
+        // host.
+        if cx.take_expired(&mut self.verify_at)
+            && let Some(suspect) = self.suspect.take()
+        {
+            cx.emit(Action::VerifyConflict(suspect));
+        }
+
+        if cx.take_expired(&mut self.probe_at) {
+            self.probe_next(cx, instances);
+        }
+    }
+
+    fn start_pass(&mut self, instances: &Instances) {
+        for instance in instances.iter() {
+            let config = instance.config();
+            if !instance.is_master() || !config.uses_vrrp() {
+                continue;
+            }
+
+            for vip in config.addresses_on(&config.interface) {
+                if Family::of(vip.address) == config.family {
+                    self.pass.push((instance.name().clone(), vip.address));
+                }
+            }
+        }
+
+        let count = u32::try_from(self.pass.len()).unwrap_or(u32::MAX);
+        self.interval = MIN_INTERVAL.max(PASS_DURATION / count.max(1));
+    }
+
+    fn probe_next(&mut self, cx: &mut Context, instances: &Instances) {
+        if self.pass.is_empty() {
+            self.start_pass(instances);
+        }
+
+        let Some((name, address)) = self.pass.pop() else {
+            return;
+        };
+        self.probe_at = Some(cx.now() + self.interval);
+
+        if let Some(instance) = instances.get(&name)
+            && instance.is_master()
+            && let Some(mac) = instance.attachment().link.mac
+            && let Some(source) = instance.attachment().probe_address
+        {
+            let interface = instance.config().interface.clone();
+            cx.emit(Action::Probe {
+                interface,
+                mac,
+                source,
+                target: Probe { address, mac: None },
+            });
+        }
+    }
+}

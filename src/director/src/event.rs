@@ -1,0 +1,114 @@
+//! The inputs of the director.
+
+use super::action::{HostError, OperationId, SuspectedConflict};
+use super::peer_links::PeerLinks;
+use hamesh_config::Config;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::message::Message;
+use hamesh_model::InstanceName;
+use hamesh_model::address::Mac;
+use hamesh_model::advertisement::ObservedAdvertisement;
+use hamesh_model::link::Link;
+use hamesh_model::track::TrackEffect;
+use hamesh_state::command::{Family, NodeId};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
+use hamesh_vrrp::advert::IpHeader;
+use hamesh_vrrp::neighbour::Tag;
+use hamesh_vrrp::reachability::ProbeTargets;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Identifies a LAN by interface name and address family.
+pub type LanId = (String, Family);
+
+/// The newest revision of `cluster.toml` whose text this node has seen, or has given up waiting
+/// for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KnownRevision {
+    /// Its number, or 0.
+    pub number: u64,
+    /// The running instances that its text lacks.
+    pub removed: BTreeSet<InstanceName>,
+}
+
+/// An input to the director.
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// The director's deadline has been reached.
+    Tick,
+    /// An operation has finished.
+    Completed(OperationId, Result<(), HostError>),
+    /// The kernel has rejected these addresses or, where there is no error, has accepted them after
+    /// all.
+    Rejections(BTreeMap<IpAddr, Option<HostError>>),
+
+    /// The last applied log index, the replicated state at that index, and the effective
+    /// membership.
+    Applied(u64, Arc<State>, Membership),
+    /// A lease message for the holder.
+    Message(NodeId, Message),
+    /// The gossiped link states of all live directors.
+    Peers(PeerLinks),
+
+    /// A VRRP packet has arrived.
+    Packet(VrrpPacket),
+    /// An ARP or NDP packet has arrived.
+    Neighbour(NeighbourPacket),
+    /// The state of a watched interface, or `None` if it does not exist. Also sent, with an
+    /// unchanged state, after an address or route has been deleted.
+    Link(String, Option<Link>),
+    /// Another host answers for a VIP.
+    Conflict(SuspectedConflict),
+    /// The hosts to probe when no director replies.
+    ProbeTargets(BTreeMap<LanId, ProbeTargets>),
+    /// The recent advertisements of the guarded keepalived.
+    KeepalivedAdverts(Vec<ObservedAdvertisement>),
+
+    /// The combined result of an instance's trackers.
+    Track(InstanceName, TrackEffect),
+    /// True if this director reaches far fewer of an instance's real servers than other directors
+    /// do.
+    PathDegraded(InstanceName, bool),
+    /// The services of an anycast instance equal those of the other directors, so the instance may
+    /// be announced.
+    ServicesReady(InstanceName),
+    /// Switch to this configuration.
+    Reload(Arc<Config>),
+    /// The node has learned the text of a revision of `cluster.toml`. Send the first one before the
+    /// node registers.
+    Revision(KnownRevision),
+    /// Hand over all groups and clean up the host.
+    Stop,
+}
+
+/// A received VRRP packet, not yet validated.
+#[derive(Clone, Debug)]
+pub struct VrrpPacket {
+    /// The incoming interface.
+    pub interface: Arc<str>,
+    /// Its addresses and TTL.
+    pub header: IpHeader,
+    /// The raw IP header, if the payload starts with an authentication header that covers it.
+    pub ah_ip_header: Option<Vec<u8>>,
+    /// The IP payload.
+    pub payload: Vec<u8>,
+}
+
+/// A received ARP or NDP packet that maps `address` to `mac`.
+#[derive(Clone, Debug)]
+pub struct NeighbourPacket {
+    /// The incoming interface.
+    pub interface: String,
+    /// The address that the sender claims.
+    pub address: IpAddr,
+    /// The sender's MAC address.
+    pub mac: Mac,
+    /// The destination, if the packet is a reply.
+    pub reply_to: Option<IpAddr>,
+    /// The tag, if the packet is a request that has one.
+    pub tag: Option<Tag>,
+    /// The packet may have waited in a queue, but did not arrive before this time.
+    pub arrived_after: LeaseInstant,
+}

@@ -1,0 +1,122 @@
+//! Derives groups from a configuration. A group is the unit of a lease: a sync group, or an
+//! instance outside any.
+
+use hamesh_config::{Config, InstanceConfig};
+use hamesh_fencing::holder::MAX_LENGTHENED_TTL;
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_model::InstanceName;
+use hamesh_model::ipvs::ServiceGroup;
+use hamesh_state::command::{GateId, GroupDefinition};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// The instances of `group` that have a priority on this node, in configuration order.
+pub(super) fn local_instances(config: &Config, group: &str) -> Vec<InstanceName> {
+    let mut names = config.instances_of(group);
+    names.retain(|name| config.local_instance(name).is_some());
+    names
+}
+
+/// The definition under which this node requests the lease of `group`, or `None` if it is not a
+/// candidate.
+pub fn lease_definition(config: &Config, group: &str) -> Option<GroupDefinition> {
+    let names = config.instances_of(group);
+    let instances = names.iter().filter_map(|name| config.local_instance(name));
+    merge_definitions(instances.map(InstanceConfig::definition))
+}
+
+/// Combines the family and VRID of the first instance with the addresses of all.
+pub(super) fn merge_definitions(
+    definitions: impl IntoIterator<Item = GroupDefinition>,
+) -> Option<GroupDefinition> {
+    let mut definitions = definitions.into_iter();
+    let mut merged = definitions.next()?;
+    merged
+        .addresses
+        .extend(definitions.flat_map(|definition| definition.addresses));
+    merged.addresses.sort_unstable();
+    Some(merged)
+}
+
+/// The VIPs for which this node is also a real server.
+pub fn localnode_addresses(config: &Config) -> Vec<IpAddr> {
+    let instances = config
+        .instances
+        .values()
+        .filter(|instance| instance.localnode && instance.priority.is_some());
+    instances
+        .flat_map(|instance| instance.definition().addresses)
+        .collect()
+}
+
+/// Decides whether a new process may resume the session in `record`, behind the existing gate
+/// `gate`.
+///
+/// Returns the definitions of the recorded groups' instances. The caller must check that the gate
+/// holds nothing else, because the director can only close addresses that are in its configuration.
+pub fn resumable(
+    config: &Config,
+    record: &LeaseRecord,
+    gate: GateId,
+) -> Option<Vec<GroupDefinition>> {
+    let groups: Vec<_> = record
+        .grants
+        .iter()
+        .map(|(group, _)| config.instances_of(group))
+        .collect();
+    let possible_ttls = config.lease.ttl..=config.lease.ttl.max(MAX_LENGTHENED_TTL);
+    if record.gate != gate
+        || !possible_ttls.contains(&record.ttl)
+        || groups.iter().any(Vec::is_empty)
+    {
+        return None;
+    }
+
+    groups
+        .iter()
+        .flatten()
+        .map(|name| config.local_instance(name).map(InstanceConfig::definition))
+        .collect()
+}
+
+/// The VIPs that the session in `record` keeps, as pairs of device name and address. A copy on
+/// another device belongs to an earlier configuration. The caller must remove it, because the
+/// director does not know about it.
+pub fn resumed_addresses<'a>(
+    config: &'a Config,
+    record: &LeaseRecord,
+) -> BTreeSet<(&'a str, IpAddr)> {
+    let names = record
+        .grants
+        .iter()
+        .flat_map(|(group, _)| config.instances_of(group));
+
+    let mut addresses = BTreeSet::new();
+    for instance in names.filter_map(|name| config.local_instance(&name)) {
+        for address in instance.definition().addresses {
+            let interface = instance.interface_of(address);
+            let device = match instance.virtual_mac.as_deref() {
+                Some(vmac) if interface == instance.interface => vmac,
+                Some(_) | None => interface,
+            };
+            addresses.insert((device, address));
+        }
+    }
+    addresses
+}
+
+/// The IPVS services that the session in `record` keeps.
+pub fn resumed_services(config: &Config, record: &LeaseRecord) -> BTreeSet<ServiceGroup> {
+    let instances = record
+        .grants
+        .iter()
+        .flat_map(|(group, _)| config.instances_of(group));
+    let standalone = config
+        .standalone_services()
+        .next()
+        .map(|_| ServiceGroup::Standalone);
+    instances
+        .map(ServiceGroup::Instance)
+        .chain(standalone)
+        .collect()
+}

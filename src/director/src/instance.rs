@@ -1,0 +1,856 @@
+//! One VRRP instance: its router state machine, effective priority and notifications.
+
+use super::action::{Action, AddressSet, HostError};
+use super::adverts::AdvertChannel;
+use super::attachment::Attachment;
+use super::context::Context;
+use super::event::VrrpPacket;
+use super::failover_timer::FailoverTimer;
+use super::groups::local_instances;
+use super::links::Links;
+use super::status::{DirectorWarning, FailoverDurations, InstanceStatus, TransitionCounts};
+use hamesh_config::{Config, InstanceConfig};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::InstanceName;
+use hamesh_model::address::format_addresses;
+use hamesh_model::advertisement::ObservedAdvertisement;
+use hamesh_model::event::{Event, EventKind, Subject};
+use hamesh_model::link::Link;
+use hamesh_model::route::{Route, Routing};
+use hamesh_model::track::TrackEffect;
+use hamesh_state::command::{Family, FencingToken, GroupDefinition, NodeId};
+use hamesh_vrrp::OWNER_PRIORITY;
+use hamesh_vrrp::address_lists::{AddressLists, are_disjoint};
+use hamesh_vrrp::advert::{Advert, Discard};
+use hamesh_vrrp::log_limiter::{LogLimiter, RecentSenders};
+use hamesh_vrrp::router::{self, ExternalMaster, Parameters, Router, State};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+pub(super) struct Instance {
+    name: InstanceName,
+    config: InstanceConfig,
+    definition: GroupDefinition,
+    /// The instances of its group when it was created, including itself.
+    group_members: Vec<InstanceName>,
+    router: Router,
+    adverts: AdvertChannel,
+    attachment: Attachment,
+    /// Allows a final priority-0 advertisement after the primary address has been removed.
+    last_source: Option<IpAddr>,
+    /// A director on the VIPs' LAN, if this one is known to be on another.
+    off_lan: Option<NodeId>,
+    /// The addresses that the kernel rejected when they were last added. A standby keeps them until
+    /// its link changes.
+    rejected: BTreeMap<IpAddr, HostError>,
+    /// True if another candidate can add more of the group's addresses, or has not tried yet.
+    yields: bool,
+    tracking: Tracking,
+    /// The availability of its group as last passed to the router, or `None` before the router has
+    /// started.
+    available: Option<bool>,
+    /// The token of the latest claim.
+    token: Option<FencingToken>,
+    stage: RouteStage,
+    notified_state: Option<EventKind>,
+    received: ReceiveHistory,
+    transitions: TransitionCounts,
+    failover_timer: FailoverTimer,
+}
+
+/// Where an instance stands in a planned move of its host routes. A VRRP instance is always
+/// [`Self::Serving`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RouteStage {
+    /// Announced behind the closed gate, before the claim.
+    Incoming,
+    Serving,
+    /// No longer announced, but still served.
+    Withdrawn,
+}
+
+/// The inputs to the effective priority.
+struct Tracking {
+    priority: u8,
+    fault: bool,
+    /// True until the trackers have a first result. The instance is then in FAULT, but that is not
+    /// notified.
+    pending: bool,
+    /// True until the anycast services equal those of the other directors. Like `pending`, this is
+    /// a silent FAULT.
+    services_pending: bool,
+    path_degraded: bool,
+    /// Whether the guarded keepalived is MASTER, once that is known.
+    keepalived_master: Option<bool>,
+}
+
+#[derive(Default)]
+struct ReceiveHistory {
+    last_member_advert: Option<LeaseInstant>,
+    /// The last advertisement that another host has sent as MASTER.
+    last_remote_advert: Option<LeaseInstant>,
+    last_lower_priority_notification: Option<LeaseInstant>,
+    discard_counts: BTreeMap<&'static str, u64>,
+    recent_discards: RecentSenders<Discard>,
+    external_masters: RecentSenders<ExternalMaster>,
+    log_limiter: LogLimiter<(IpAddr, &'static str)>,
+}
+
+/// The state that a new instance inherits.
+#[derive(Default)]
+pub(super) struct Inherited {
+    /// The previous process held the lease, and the gate is still open.
+    pub(super) resumed: bool,
+    pub(super) mode: StartMode,
+    pub(super) address_lists: Option<AddressLists>,
+    /// The instance of the same name before a reload.
+    pub(super) replaced: Option<Instance>,
+}
+
+/// The reason for the start of a VRRP instance, which decides how long it waits before it requests
+/// a lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StartMode {
+    /// It waits for `startup_delay`, and then listens for other routers.
+    #[default]
+    Cold,
+    /// After a restart in place or a reload, it only listens.
+    InPlace,
+    /// The previous process has already listened, and has then taken over from its peer.
+    Takeover,
+}
+
+/// The consequences of a router event beyond the instance itself.
+#[derive(Default)]
+pub(super) struct RouterEffects {
+    pub(super) campaign: bool,
+    pub(super) release_lease: bool,
+    /// A router outside the cluster advertised, and this instance remains MASTER.
+    pub(super) defended: bool,
+    /// The router now waits for evidence of the current MASTER.
+    pub(super) started_listening: bool,
+}
+
+impl Instance {
+    /// Returns `None` if the instance has no priority on this node.
+    pub(super) fn new(
+        cx: &Context,
+        name: &str,
+        config: &Config,
+        links: &Links,
+        inherited: Inherited,
+    ) -> Option<Self> {
+        let instance_config = config.local_instance(name)?;
+        let attachment = Attachment::new(
+            instance_config,
+            config.node.guard,
+            links,
+            &Link::absent(&instance_config.interface),
+        );
+        let parameters = router_parameters(instance_config, attachment.primary_address)?;
+
+        let pending = !instance_config.track.is_empty() && !inherited.resumed;
+        let services_pending = !inherited.resumed
+            && config
+                .services
+                .values()
+                .any(|service| service.anycast && service.vip.as_deref() == Some(name));
+
+        let mut instance = Self {
+            name: name.to_owned(),
+            config: instance_config.clone(),
+            definition: instance_config.definition(),
+            group_members: local_instances(config, instance_config.group_name(name)),
+            tracking: Tracking {
+                priority: parameters.priority,
+                fault: pending,
+                pending,
+                services_pending,
+                path_degraded: false,
+                keepalived_master: None,
+            },
+            router: if config.node.guard {
+                Router::new_guard(parameters)
+            } else {
+                Router::new(parameters)
+            },
+            adverts: AdvertChannel::new(cx, instance_config, inherited.address_lists),
+            last_source: attachment.primary_address,
+            attachment,
+            off_lan: None,
+            rejected: BTreeMap::new(),
+            yields: false,
+            available: None,
+            token: None,
+            stage: RouteStage::Serving,
+            notified_state: None,
+            received: ReceiveHistory::default(),
+            transitions: TransitionCounts::default(),
+            failover_timer: FailoverTimer::Idle,
+        };
+
+        if inherited.mode != StartMode::Cold {
+            instance.router.skip_startup_delay();
+        }
+        if inherited.mode == StartMode::Takeover {
+            instance.router.skip_listening(cx.now());
+        }
+
+        if let Some(replaced) = inherited.replaced {
+            instance.tracking.path_degraded = replaced.tracking.path_degraded;
+            instance.router.set_priority(instance.priority());
+            instance.router.inherit_counters(&replaced.router.status());
+            instance.received.discard_counts = replaced.received.discard_counts;
+            instance.transitions = replaced.transitions;
+        }
+
+        Some(instance)
+    }
+
+    /// Applies a configuration for the same virtual router. The VRRP state is kept.
+    pub(super) fn reconfigure(&mut self, cx: &mut Context, config: InstanceConfig) {
+        let Some(parameters) = router_parameters(&config, self.last_source) else {
+            return;
+        };
+
+        if config.track.is_empty() || config.priority != self.config.priority {
+            self.tracking.priority = parameters.priority;
+        }
+        if config.track.is_empty() {
+            self.tracking.fault = false;
+            self.tracking.pending = false;
+        }
+
+        self.router.reconfigure(Parameters {
+            priority: self.priority(),
+            ..parameters
+        });
+        self.adverts.reconfigure(cx, &config);
+        self.received.log_limiter.reset();
+
+        self.definition = config.definition();
+        self.config = config;
+        self.rejected
+            .retain(|address, _| self.definition.addresses.contains(address));
+        cx.push_router_event(&self.name, router::Event::Announce);
+    }
+
+    pub(super) fn name(&self) -> &InstanceName {
+        &self.name
+    }
+
+    /// The name of its lease: the sync group, or else the instance itself.
+    pub(super) fn group(&self) -> &str {
+        self.config.group_name(&self.name)
+    }
+
+    pub(super) fn group_members(&self) -> &[InstanceName] {
+        &self.group_members
+    }
+
+    pub(super) fn config(&self) -> &InstanceConfig {
+        &self.config
+    }
+
+    pub(super) fn definition(&self) -> &GroupDefinition {
+        &self.definition
+    }
+
+    /// The token of the latest claim.
+    pub(super) fn token(&self) -> Option<FencingToken> {
+        self.token
+    }
+
+    pub(super) fn router(&self) -> &Router {
+        &self.router
+    }
+
+    pub(super) fn attachment(&self) -> &Attachment {
+        &self.attachment
+    }
+
+    pub(super) fn address_lists(&self) -> &AddressLists {
+        self.adverts.address_lists()
+    }
+
+    pub(super) fn last_member_advert(&self) -> Option<LeaseInstant> {
+        self.received.last_member_advert
+    }
+
+    pub(super) fn last_remote_advert(&self) -> Option<LeaseInstant> {
+        self.received.last_remote_advert
+    }
+
+    pub(super) fn is_master(&self) -> bool {
+        matches!(self.router.state(), State::Master(_))
+    }
+
+    fn is_guard(&self) -> bool {
+        self.router.is_guard()
+    }
+
+    /// The addresses and routes that the host needs while the instance is MASTER.
+    pub(super) fn address_set(&self) -> AddressSet {
+        let mut placements = self.attachment.placements();
+        let mut routing = self.config.routing.clone();
+
+        match self.stage {
+            RouteStage::Incoming => routing = Routing::default(),
+            RouteStage::Serving => {}
+            // The address is the announcement. Routing daemons ignore a `local` route, which also
+            // delivers packets.
+            RouteStage::Withdrawn => {
+                placements.clear();
+                let local_routes = self.definition.addresses.iter().copied().map(Route::local);
+                routing.routes.splice(..0, local_routes);
+            }
+        }
+
+        let routing = if routing.is_empty() {
+            Vec::new()
+        } else {
+            vec![routing]
+        };
+        AddressSet {
+            placements,
+            routing,
+        }
+    }
+
+    pub(super) fn route_stage(&self) -> RouteStage {
+        self.stage
+    }
+
+    pub(super) fn set_route_stage(&mut self, stage: RouteStage) {
+        self.stage = stage;
+    }
+
+    /// `transfer_ready_at` is the arrival of the previous holder's `TransferReady` for this token.
+    pub(super) fn begin_claim(
+        &mut self,
+        token: FencingToken,
+        transfer_ready_at: Option<LeaseInstant>,
+    ) {
+        if let Some(at) = transfer_ready_at {
+            self.failover_timer.on_resigned(at);
+        }
+
+        self.rejected.clear();
+        self.token = Some(token);
+        self.stage = RouteStage::Serving;
+        self.received.last_member_advert = None;
+    }
+
+    /// Returns true if the attachment has changed.
+    pub(super) fn update_links(&mut self, cx: &mut Context, links: &Links) -> bool {
+        let attachment =
+            Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
+
+        if let Some(source) = attachment.primary_address {
+            self.router.set_source(source);
+            self.last_source = Some(source);
+        }
+        if attachment.is_up() && attachment.mac_differs_from(&self.attachment) {
+            cx.push_router_event(&self.name, router::Event::Announce);
+        }
+
+        let changed = attachment != self.attachment;
+        self.attachment = attachment;
+
+        // A director that has the addresses retries them with each refresh.
+        let is_standby = matches!(
+            self.router.state(),
+            State::Backup { .. } | State::Fault { .. }
+        );
+        if changed && is_standby {
+            self.rejected.clear();
+        }
+
+        changed
+    }
+
+    /// Applies those `changes` that concern this instance's addresses.
+    pub(super) fn record_rejections(&mut self, changes: &BTreeMap<IpAddr, Option<HostError>>) {
+        for address in &self.definition.addresses {
+            match changes.get(address) {
+                Some(Some(error)) => {
+                    tracing::error!(
+                        instance = %self.name,
+                        %error,
+                        "address rejected; serving the others"
+                    );
+                    self.rejected.insert(*address, error.clone());
+                }
+                Some(None) => {
+                    self.rejected.remove(address);
+                }
+                None => {}
+            }
+        }
+    }
+
+    pub(super) fn rejected_count(&self) -> usize {
+        self.rejected.len()
+    }
+
+    pub(super) fn rejection_warning(&self) -> Option<DirectorWarning> {
+        let error = self.rejected.values().next()?.clone();
+        Some(DirectorWarning::AddressesRejected {
+            instance: self.name.clone(),
+            count: self.rejected.len(),
+            error,
+        })
+    }
+
+    pub(super) fn yields(&self) -> bool {
+        self.yields
+    }
+
+    pub(super) fn set_yields(&mut self, yields: bool) {
+        self.yields = yields;
+    }
+
+    /// The reason why this instance puts its group into FAULT, if it does.
+    pub(super) fn fault_reason(&self) -> Option<&'static str> {
+        let faults = [
+            (!self.attachment.is_up(), "link_down"),
+            (self.off_lan.is_some(), "off_lan"),
+            (self.tracking.fault, "tracker"),
+            (self.tracking.services_pending, "services_pending"),
+        ];
+        faults
+            .into_iter()
+            .find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    /// Whether a VIP on the primary interface is in one of that interface's own subnets.
+    pub(super) fn is_in_vip_subnet(&self) -> bool {
+        self.config
+            .addresses_on(&self.config.interface)
+            .any(|vip| self.attachment.link.is_in_subnet(vip.address))
+    }
+
+    pub(super) fn off_lan(&self) -> Option<NodeId> {
+        self.off_lan
+    }
+
+    pub(super) fn set_off_lan(&mut self, director_on_lan: Option<NodeId>) {
+        self.off_lan = director_on_lan;
+    }
+
+    pub(super) fn is_available(&self) -> bool {
+        self.available == Some(true)
+    }
+
+    /// Returns the previous value, which is `None` the first time.
+    pub(super) fn set_available(&mut self, available: bool) -> Option<bool> {
+        self.available.replace(available)
+    }
+
+    /// The advertised priority. The address owner always uses 255 (RFC 9568 section 5.2.4).
+    pub(super) fn priority(&self) -> u8 {
+        let Tracking {
+            priority,
+            path_degraded,
+            ..
+        } = self.tracking;
+        if path_degraded && priority != OWNER_PRIORITY {
+            1
+        } else {
+            priority
+        }
+    }
+
+    /// The priority as a candidate for the lease. With 0 the leader moves the lease even if no
+    /// candidate preempts.
+    pub(super) fn candidate_priority(&self) -> u8 {
+        if self.tracking.path_degraded || self.yields {
+            0
+        } else {
+            self.priority()
+        }
+    }
+
+    pub(super) fn is_tracking_pending(&self) -> bool {
+        self.tracking.pending || self.tracking.services_pending
+    }
+
+    pub(super) fn set_services_ready(&mut self) {
+        self.tracking.services_pending = false;
+    }
+
+    pub(super) fn set_path_degraded(&mut self, cx: &mut Context, degraded: bool) {
+        self.update_tracking(cx, |tracking| tracking.path_degraded = degraded);
+    }
+
+    pub(super) fn apply_track_effect(&mut self, cx: &mut Context, effect: TrackEffect) {
+        // A provisional result must not lower the priority of a resumed MASTER.
+        if self.config.track.is_empty()
+            || (matches!(effect, TrackEffect::Provisional(_)) && !self.tracking.pending)
+        {
+            return;
+        }
+
+        self.update_tracking(cx, |tracking| {
+            tracking.fault = effect == TrackEffect::Fault;
+            tracking.pending = false;
+            if let TrackEffect::Priority(priority) | TrackEffect::Provisional(priority) = effect {
+                tracking.priority = priority;
+            }
+        });
+        tracing::info!(
+            instance = %self.name,
+            priority = self.priority(),
+            fault = self.tracking.fault,
+            "tracking result applied"
+        );
+    }
+
+    fn update_tracking(&mut self, cx: &mut Context, update: impl FnOnce(&mut Tracking)) {
+        let previous = self.priority();
+        update(&mut self.tracking);
+        self.router.set_priority(self.priority());
+
+        if self.priority() != previous && self.router.state() != State::Init {
+            let kind = if self.is_master() {
+                EventKind::MasterPriority
+            } else {
+                EventKind::BackupPriority
+            };
+            self.notify(cx, kind);
+        }
+    }
+
+    /// Adopts the state and priority of the guarded keepalived. Returns true if the priority has
+    /// changed.
+    pub(super) fn follow_keepalived(
+        &mut self,
+        cx: &mut Context,
+        adverts: &[ObservedAdvertisement],
+    ) -> bool {
+        let config = &self.config;
+        let own = adverts.iter().filter(|advert| {
+            (advert.family, advert.vrid) == (config.family, config.vrid)
+                && (advert.device == config.interface
+                    || Some(&advert.device) == config.virtual_mac.as_ref())
+        });
+
+        // The extra interval lets another keepalived become MASTER before this host stops serving.
+        let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
+        let master = own
+            .min_by_key(|advert| advert.age)
+            .filter(|advert| advert.age < timeout && advert.priority > 0);
+
+        let is_master = master.is_some();
+        if self.tracking.keepalived_master != Some(is_master) {
+            self.tracking.keepalived_master = Some(is_master);
+            cx.push_router_event(&self.name, router::Event::KeepalivedMaster(is_master));
+        }
+
+        let previous = self.tracking.priority;
+        self.tracking.priority = master
+            .map(|advert| advert.priority)
+            .or(config.priority)
+            .unwrap_or(previous);
+        self.router.set_priority(self.priority());
+        self.tracking.priority != previous
+    }
+
+    /// Validates a packet and queues it for the router. Returns true if it has a new address list
+    /// to save.
+    pub(super) fn receive(
+        &mut self,
+        cx: &mut Context,
+        packet: &VrrpPacket,
+        from_member: bool,
+    ) -> bool {
+        let now = cx.now();
+        let source = packet.header.source;
+        let advert = match self.decode(cx, packet, from_member) {
+            Ok(advert) => advert,
+            Err(reason) => {
+                self.record_discard(now, source, reason);
+                return false;
+            }
+        };
+
+        // RFC 9568 section 7.1 only requires a mismatch to be logged.
+        let log_key = (source, "address_list");
+        if !self.adverts.has_same_addresses(&advert)
+            && self.received.log_limiter.allow(now, log_key)
+        {
+            tracing::warn!(
+                instance = %self.name,
+                %source,
+                received = %format_addresses(&advert.addresses),
+                configured = %format_addresses(&self.definition.addresses),
+                "advertisement has a different address list"
+            );
+        }
+
+        self.record_advert(now, source, advert.priority, from_member);
+        let learned = !from_member
+            && self.config.legacy_peers.accepts(source)
+            && self.adverts.learn_addresses(cx, &advert);
+        cx.push_router_event(
+            &self.name,
+            router::Event::AdvertisementReceived {
+                advert,
+                source,
+                member: from_member,
+            },
+        );
+        learned
+    }
+
+    fn decode(
+        &mut self,
+        cx: &Context,
+        packet: &VrrpPacket,
+        from_member: bool,
+    ) -> Result<Advert, Discard> {
+        let advert = self.adverts.decode(cx, &self.config, packet)?;
+
+        // Yielding to a router that has none of the VIPs would leave them without an owner.
+        if !from_member && are_disjoint(&self.definition.addresses, &advert.addresses) {
+            return Err(Discard::DisjointAddresses);
+        }
+
+        Ok(advert)
+    }
+
+    fn record_discard(&mut self, now: LeaseInstant, source: IpAddr, reason: Discard) {
+        let received = &mut self.received;
+        *received.discard_counts.entry(reason.name()).or_default() += 1;
+        received.recent_discards.record(now, source, reason);
+
+        if received.log_limiter.allow(now, (source, reason.name())) {
+            tracing::warn!(
+                instance = %self.name,
+                %source,
+                reason = reason.name(),
+                "VRRP packet discarded"
+            );
+        }
+    }
+
+    fn record_advert(
+        &mut self,
+        now: LeaseInstant,
+        source: IpAddr,
+        priority: u8,
+        from_member: bool,
+    ) {
+        // keepalived's source address may differ from the address published in gossip.
+        if from_member || self.is_guard() {
+            self.received.last_member_advert = Some(now);
+        }
+
+        // A guard also receives the advertisements of its own keepalived.
+        if Some(source) == self.last_source {
+            return;
+        }
+
+        if priority > 0 {
+            self.received.last_remote_advert = Some(now);
+        }
+        if !self.is_master() {
+            match (from_member, priority) {
+                (true, 0) => self.failover_timer.on_resigned(now),
+                (true, 1..) => self.failover_timer = FailoverTimer::Advertised(now),
+                (false, _) => self.failover_timer = FailoverTimer::Idle,
+            }
+        }
+    }
+
+    /// Runs the router and sends its packets.
+    pub(super) fn handle(
+        &mut self,
+        cx: &mut Context,
+        event: router::Event,
+        failovers: &mut FailoverDurations,
+    ) -> RouterEffects {
+        let external_source = if let router::Event::AdvertisementReceived {
+            advert,
+            source,
+            member: false,
+        } = &event
+        {
+            (advert.priority > 0).then_some(*source)
+        } else {
+            None
+        };
+
+        let before = self.router.state();
+        let was_master = self.is_master();
+        let actions = self.router.handle(cx.now(), event);
+        let after = self.router.state();
+        if notification_kind(before) != notification_kind(after) {
+            tracing::info!(
+                instance = %self.name,
+                from = %before,
+                to = %after,
+                "VRRP state changed"
+            );
+            self.count_transition(cx.now(), after, failovers);
+        }
+
+        let started_listening = after.awaits_member() && !before.awaits_member();
+        let mut effects = RouterEffects {
+            started_listening,
+            ..RouterEffects::default()
+        };
+        if let Some(source) = external_source {
+            self.record_external_master(cx, source, was_master);
+            effects.defended = was_master && self.is_master();
+        }
+
+        for action in actions {
+            match action {
+                router::Action::RequestLease => effects.campaign = true,
+                router::Action::WithdrawRequest | router::Action::ReleaseLease => {
+                    effects.release_lease = true;
+                }
+                router::Action::SendAdvert => {
+                    self.advertise(cx, self.attachment.primary_address, self.priority());
+                }
+                router::Action::SendPriorityZero => self.advertise(cx, self.last_source, 0),
+                router::Action::Announce(rounds) => {
+                    for announcement in self.attachment.announcements(&self.config, rounds) {
+                        cx.emit(Action::Announce(announcement));
+                    }
+                }
+            }
+        }
+
+        effects
+    }
+
+    fn count_transition(
+        &mut self,
+        now: LeaseInstant,
+        state: State,
+        failovers: &mut FailoverDurations,
+    ) {
+        match state {
+            State::Init => {}
+            State::Backup { .. } | State::Claiming => self.transitions.backup += 1,
+            State::Fault { .. } => self.transitions.fault += 1,
+            State::Master(_) => {
+                self.transitions.master += 1;
+                self.failover_timer.finish(now, failovers);
+            }
+        }
+    }
+
+    fn advertise(&mut self, cx: &mut Context, source: Option<IpAddr>, priority: u8) {
+        if let Some(source) = source
+            && self.attachment.link.up
+        {
+            self.adverts.send(cx, &self.config, source, priority);
+        }
+    }
+
+    fn record_external_master(&mut self, cx: &mut Context, source: IpAddr, was_master: bool) {
+        let Some(external) = self.router.status().external_master else {
+            return;
+        };
+        if external.source != source {
+            return;
+        }
+
+        let now = cx.now();
+        self.received.external_masters.record(now, source, external);
+        let log_key = (source, "second_master");
+        if was_master && self.received.log_limiter.allow(now, log_key) {
+            tracing::warn!(
+                instance = %self.name,
+                %source,
+                "a router outside the cluster also advertises as MASTER"
+            );
+        }
+
+        // A flood causes about one notification per advertisement interval.
+        let last = self.received.last_lower_priority_notification;
+        let due = last.is_none_or(|last| now.since(last) >= self.config.interval * 9 / 10);
+        if was_master && self.is_master() && external.accepted && due {
+            self.received.last_lower_priority_notification = Some(now);
+            self.notify(cx, EventKind::MasterRxLowerPri);
+        }
+    }
+
+    pub(super) fn notified_state(&self) -> Option<EventKind> {
+        self.notified_state
+    }
+
+    pub(super) fn has_unnotified_state(&self) -> bool {
+        notification_kind(self.router.state()) != self.notified_state
+    }
+
+    pub(super) fn notify_state(&mut self, cx: &mut Context) {
+        if let Some(kind) = notification_kind(self.router.state())
+            && self.notified_state != Some(kind)
+        {
+            self.notified_state = Some(kind);
+            self.notify(cx, kind);
+        }
+    }
+
+    pub(super) fn notify(&self, cx: &mut Context, kind: EventKind) {
+        let subject = Subject::Instance(self.name.clone());
+        self.notify_for(cx, subject, kind, self.priority());
+    }
+
+    pub(super) fn notify_for(
+        &self,
+        cx: &mut Context,
+        subject: Subject,
+        kind: EventKind,
+        priority: u8,
+    ) {
+        let token = self.token.map(|token| token.0);
+        cx.emit(Action::Notify(Event {
+            subject,
+            kind,
+            priority,
+            token,
+        }));
+    }
+
+    /// The status, without the fields that depend on other parts of the director.
+    pub(super) fn status(&self) -> InstanceStatus {
+        InstanceStatus {
+            vrrp: self.router.status(),
+            transitions: self.transitions,
+            path_degraded: self.tracking.path_degraded,
+            services_pending: self.tracking.services_pending,
+            interface: self.attachment.status,
+            off_lan: self.off_lan,
+            unavailable_interfaces: self.attachment.unavailable.clone(),
+            discard_counts: self.received.discard_counts.clone(),
+            recent_discards: self.received.recent_discards.clone(),
+            external_masters: self.received.external_masters.clone(),
+            gate_open: false,
+            conflict: None,
+            failed_removals: 0,
+        }
+    }
+}
+
+/// keepalived has no CLAIMING state, so scripts see it as BACKUP.
+fn notification_kind(state: State) -> Option<EventKind> {
+    match state {
+        State::Init => None,
+        State::Backup { .. } | State::Claiming => Some(EventKind::Backup),
+        State::Master(_) => Some(EventKind::Master),
+        State::Fault { .. } => Some(EventKind::Fault),
+    }
+}
+
+/// An instance without a source address is in FAULT, so the unspecified address is never sent.
+fn router_parameters(config: &InstanceConfig, source: Option<IpAddr>) -> Option<Parameters> {
+    config.router_parameters(source.unwrap_or(match config.family {
+        Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
+        Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
+    }))
+}

@@ -1,0 +1,135 @@
+//! Finds VRRP instances by group, interface, VRID and address.
+
+use super::instance::Instance;
+use hamesh_config::InstanceConfig;
+use hamesh_model::InstanceName;
+use hamesh_state::command::{Family, GroupName};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+#[derive(Default)]
+pub(super) struct InstanceIndex {
+    groups: BTreeMap<GroupName, Vec<InstanceName>>,
+    interfaces: BTreeMap<String, InterfaceIndex>,
+    served_without_quorum: BTreeSet<GroupName>,
+}
+
+#[derive(Default)]
+struct InterfaceIndex {
+    users: BTreeSet<InstanceName>,
+    /// Only for instances whose primary interface this is. If two share a key during a reload, the
+    /// newer one owns it.
+    owners: BTreeMap<Key, InstanceName>,
+}
+
+/// The field of a received packet that identifies an instance.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key {
+    Vrid(Family, u8),
+    Vip(IpAddr),
+}
+
+impl InstanceIndex {
+    pub(super) fn insert(&mut self, instance: &Instance) {
+        let name = instance.name();
+        let config = instance.config();
+
+        let members = self.groups.entry(instance.group().to_owned()).or_default();
+        // The order matters, because the first instance determines the VRID of the group's lease.
+        let predecessors: BTreeSet<_> = instance
+            .group_members()
+            .iter()
+            .take_while(|member| *member != name)
+            .collect();
+        let position = members
+            .iter()
+            .rposition(|member| predecessors.contains(member))
+            .map_or(0, |last| last + 1);
+        members.insert(position, name.clone());
+
+        for interface in interfaces(config) {
+            let index = self.interfaces.entry(interface.to_owned()).or_default();
+            index.users.insert(name.clone());
+        }
+
+        let primary = self.interfaces.entry(config.interface.clone()).or_default();
+        for key in keys(config) {
+            primary.owners.insert(key, name.clone());
+        }
+
+        if config.serves_without_quorum {
+            self.served_without_quorum
+                .insert(instance.group().to_owned());
+        }
+    }
+
+    pub(super) fn remove(&mut self, instance: &Instance) {
+        let name = instance.name();
+        let config = instance.config();
+
+        if let Some(members) = self.groups.get_mut(instance.group()) {
+            members.retain(|member| member != name);
+            if members.is_empty() {
+                self.groups.remove(instance.group());
+            }
+        }
+
+        for interface in interfaces(config) {
+            let Some(index) = self.interfaces.get_mut(interface) else {
+                continue;
+            };
+
+            index.users.remove(name);
+            for key in keys(config) {
+                if index.owners.get(&key) == Some(name) {
+                    index.owners.remove(&key);
+                }
+            }
+            if index.users.is_empty() {
+                self.interfaces.remove(interface);
+            }
+        }
+
+        self.served_without_quorum.remove(instance.group());
+    }
+
+    pub(super) fn in_group(&self, group: &str) -> &[InstanceName] {
+        self.groups.get(group).map_or(&[], Vec::as_slice)
+    }
+
+    /// The instances that depend on an interface.
+    pub(super) fn users_of(&self, interface: &str) -> BTreeSet<InstanceName> {
+        self.interfaces
+            .get(interface)
+            .map(|index| index.users.clone())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn find(&self, interface: &str, key: Key) -> Option<&InstanceName> {
+        self.interfaces.get(interface)?.owners.get(&key)
+    }
+
+    pub(super) fn served_without_quorum(&self) -> &BTreeSet<GroupName> {
+        &self.served_without_quorum
+    }
+}
+
+fn interfaces(config: &InstanceConfig) -> impl Iterator<Item = &str> {
+    config
+        .macvlans()
+        .into_iter()
+        .map(|device| device.name)
+        .chain(config.required_interfaces())
+}
+
+fn keys(config: &InstanceConfig) -> Vec<Key> {
+    if !config.uses_vrrp() {
+        return Vec::new();
+    }
+
+    let vips = config
+        .addresses_on(&config.interface)
+        .map(|vip| Key::Vip(vip.address));
+    vips.chain([Key::Vrid(config.family, config.vrid)])
+        .collect()
+}

@@ -1,0 +1,121 @@
+//! The facts about the LANs that the [tie-breaker](hamesh_fencing::tie_breaker) needs.
+
+use super::event::NeighbourPacket;
+use super::instance::Instance;
+use super::instances::Instances;
+use super::peers::Peers;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::address::Mac;
+use hamesh_state::command::Family;
+use std::net::IpAddr;
+
+/// A director's connection to one LAN.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LanPort {
+    /// The name of the interface.
+    pub interface: String,
+    /// Its MAC address.
+    pub mac: Mac,
+    /// The source address of probes.
+    pub source: IpAddr,
+}
+
+/// A read-only view of a director. Most queries take time linear in the number of instances.
+#[derive(Clone, Copy)]
+pub struct LanView<'a> {
+    pub(super) instances: &'a Instances,
+    pub(super) peers: &'a Peers,
+}
+
+impl<'a> LanView<'a> {
+    /// Whether an instance is MASTER.
+    pub fn is_serving(self) -> bool {
+        self.instances.iter().any(Instance::is_master)
+    }
+
+    /// Whether an instance is not in FAULT.
+    pub fn has_available_instance(self) -> bool {
+        self.instances.iter().any(Instance::is_available)
+    }
+
+    /// Returns the port on the LAN of a VRRP instance that has `host`. A link-local host is on the
+    /// first IPv6 LAN.
+    pub fn port_to(self, host: IpAddr) -> Option<LanPort> {
+        let has_host = |instance: &&Instance| {
+            let config = instance.config();
+            let is_on_link =
+                config.is_beside_vips(host) || instance.attachment().link.is_in_subnet(host);
+            config.family == Family::of(host) && is_on_link
+        };
+        self.vrrp_instances().filter(has_host).find_map(port_of)
+    }
+
+    /// Returns a VIP and its port. Successive values of `turn` go through all VRRP instances.
+    pub fn vip_to_probe(self, turn: usize) -> Option<(IpAddr, LanPort)> {
+        let index = turn.checked_rem(self.vrrp_instances().count())?;
+        let instance = self.vrrp_instances().nth(index)?;
+
+        let config = instance.config();
+        let vip = config
+            .addresses_on(&config.interface)
+            .map(|vip| vip.address)
+            .find(|vip| Family::of(*vip) == config.family)?;
+        Some((vip, port_of(instance)?))
+    }
+
+    /// Whether `packet` maps a VIP to the peer. While the peer's MAC address is unknown, any host
+    /// may be the peer.
+    pub fn is_vip_of_peer(self, packet: &NeighbourPacket) -> bool {
+        let Some(instance) = self.instances.with_vip(&packet.interface, packet.address) else {
+            return false;
+        };
+
+        let is_known = self
+            .peers
+            .others(instance)
+            .any(|(_, peer)| peer.mac.is_some());
+        !is_known
+            || self
+                .peers
+                .director_macs(instance)
+                .any(|mac| mac == packet.mac)
+    }
+
+    /// The time of the peer's last advertisement. While its address is unknown, any router may be
+    /// the peer.
+    pub fn peer_advertised_at(self) -> Option<LeaseInstant> {
+        // The source address of a guarded keepalived may differ from the published one.
+        let is_guard = self.instances.config().node.guard;
+        let advertised_at = |instance: &Instance| {
+            let is_known = !is_guard
+                && self
+                    .peers
+                    .others(instance)
+                    .any(|(_, peer)| peer.address.is_some());
+            if is_known {
+                instance.last_member_advert()
+            } else {
+                instance.last_remote_advert()
+            }
+        };
+
+        self.vrrp_instances()
+            .filter_map(advertised_at)
+            .reduce(LeaseInstant::later)
+    }
+
+    fn vrrp_instances(self) -> impl Iterator<Item = &'a Instance> {
+        self.instances
+            .iter()
+            .filter(|instance| instance.config().uses_vrrp())
+    }
+}
+
+fn port_of(instance: &Instance) -> Option<LanPort> {
+    let attachment = instance.attachment();
+    Some(LanPort {
+        interface: instance.config().interface.clone(),
+        mac: attachment.link.mac?,
+        source: attachment.probe_address?,
+    })
+}

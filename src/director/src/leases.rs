@@ -1,0 +1,221 @@
+//! Runs the lease holder, and cancels its remaining actions when a fencing step fails.
+
+use super::action::{Action, HostError};
+use super::context::Context;
+use super::instances::Instances;
+use super::peer_links::PeerLinks;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder::{self, Holder};
+use hamesh_fencing::message::{Message, SessionReport};
+use hamesh_state::command::{FencingToken, GroupName};
+use hamesh_vrrp::router;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// How often a new standby queries the voters until one confirms the current holder.
+const HOLDER_QUERY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// One list of holder actions in the course of being performed.
+///
+/// After a fencing step has failed, the iterator skips every action that would open the gate, keep
+/// it open, or let another node take over. Actions that close the gate still run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ActionSequence {
+    actions: VecDeque<holder::Action>,
+    record_failed: bool,
+    gate_failed: bool,
+}
+
+impl ActionSequence {
+    /// Wraps the result of one call to the holder.
+    pub fn new(actions: Vec<holder::Action>) -> Self {
+        Self {
+            actions: actions.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Notes that the lease record could not be replaced. Returns the event for the holder.
+    pub fn on_record_failed(&mut self) -> holder::Event {
+        self.record_failed = true;
+        holder::Event::FencingFailed
+    }
+
+    /// Notes that the gate could not be closed for a group or an address. Returns the event for the
+    /// holder.
+    pub fn on_close_failed(&mut self) -> holder::Event {
+        self.gate_failed = true;
+        holder::Event::FencingFailed
+    }
+
+    /// The event that confirms `CloseGate`. There is none while the old record exists, so the
+    /// holder repeats both steps.
+    pub fn on_gate_closed(&self) -> Option<holder::Event> {
+        (!self.record_failed).then_some(holder::Event::GateClosed)
+    }
+}
+
+impl Iterator for ActionSequence {
+    type Item = holder::Action;
+
+    fn next(&mut self) -> Option<holder::Action> {
+        use holder::Action::*;
+        let failed = self.record_failed || self.gate_failed;
+
+        while let Some(action) = self.actions.pop_front() {
+            let is_allowed = match action {
+                Arm(_) | Claim(..) | Amend(..) | SendTransferReady(..) | Propose(_) | Relay(..) => {
+                    !failed
+                }
+                CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..)
+                | Stopped => true,
+            };
+            if is_allowed {
+                return Some(action);
+            }
+        }
+
+        None
+    }
+}
+
+pub(super) struct Leases {
+    holder: Holder,
+    sequence: ActionSequence,
+    /// The groups that resigned in the current batch.
+    resigned: Vec<GroupName>,
+    tick_at: Option<LeaseInstant>,
+    query_at: Option<LeaseInstant>,
+}
+
+impl Leases {
+    pub(super) fn new(cx: &Context, holder: Holder) -> Self {
+        Self {
+            tick_at: holder.next_deadline(cx.now()),
+            holder,
+            sequence: ActionSequence::default(),
+            resigned: Vec::new(),
+            query_at: None,
+        }
+    }
+
+    pub(super) fn holder(&self) -> &Holder {
+        &self.holder
+    }
+
+    pub(super) fn holder_deadline(&self) -> Option<LeaseInstant> {
+        self.tick_at
+    }
+
+    pub(super) fn query_deadline(&self) -> Option<LeaseInstant> {
+        self.query_at
+    }
+
+    /// Passes the queued events to the holder. One batch costs one pass over all groups and one
+    /// write of the record.
+    pub(super) fn run_batch(&mut self, cx: &mut Context) {
+        let mut events = cx.take_holder_batch();
+        if cx.take_expired(&mut self.tick_at) {
+            events.push(holder::Event::Tick);
+        }
+        if events.is_empty() {
+            return;
+        }
+
+        for event in &events {
+            if let holder::Event::Resign(group) = event {
+                self.resigned.push(group.clone());
+            }
+        }
+
+        self.sequence = ActionSequence::new(self.holder.handle_all(cx.now(), events));
+        self.tick_at = self.holder.next_deadline(cx.now());
+    }
+
+    pub(super) fn next_action(&mut self) -> Option<holder::Action> {
+        self.sequence.next()
+    }
+
+    /// Takes the [`holder::Action::Unclaim`]s that are next in line, so that they can share a gate
+    /// transaction.
+    pub(super) fn next_unclaims(&mut self) -> impl Iterator<Item = (GroupName, FencingToken)> {
+        std::iter::from_fn(|| {
+            let holder::Action::Unclaim(group, token) = self.sequence.actions.front()?.clone()
+            else {
+                return None;
+            };
+            self.sequence.actions.pop_front();
+            Some((group, token))
+        })
+    }
+
+    pub(super) fn take_resigned(&mut self) -> Vec<GroupName> {
+        std::mem::take(&mut self.resigned)
+    }
+
+    pub(super) fn on_record_written(&mut self, cx: &mut Context, result: Result<(), HostError>) {
+        if let Err(error) = result {
+            tracing::error!(%error, "cannot replace the lease record; letting the lease expire");
+            cx.push_holder_event(self.sequence.on_record_failed());
+        }
+    }
+
+    pub(super) fn on_close_failed(&mut self, cx: &mut Context) {
+        cx.push_holder_event(self.sequence.on_close_failed());
+    }
+
+    pub(super) fn on_gate_closed(&self, cx: &mut Context, result: Result<(), HostError>) {
+        if let Err(error) = result {
+            tracing::error!(%error, "cannot close the gate; retrying");
+        } else if let Some(event) = self.sequence.on_gate_closed() {
+            cx.push_holder_event(event);
+        }
+    }
+
+    /// Call this when a router starts waiting for an advertisement, or a group may have a new
+    /// holder.
+    pub(super) fn schedule_holder_query(&mut self, cx: &Context) {
+        self.query_at.get_or_insert(cx.now());
+    }
+
+    /// Queries the voters about the holders of groups whose routers are waiting for an
+    /// advertisement.
+    pub(super) fn poll_holder_query(&mut self, cx: &mut Context, instances: &Instances) {
+        if !cx.take_expired(&mut self.query_at) {
+            return;
+        }
+
+        let waiting = instances
+            .iter()
+            .filter(|instance| instance.router().state().awaits_member());
+        let groups = waiting.map(|instance| instance.group());
+        for (voters, query) in self.holder.holder_queries(groups) {
+            self.query_at = Some(cx.now() + HOLDER_QUERY_INTERVAL);
+            cx.emit(Action::Send(voters, Message::SessionQuery(query)));
+        }
+    }
+
+    /// Ends the wait of each router whose holder the report confirms.
+    pub(super) fn confirm_holders(
+        &self,
+        cx: &mut Context,
+        instances: &Instances,
+        peers: &PeerLinks,
+        report: &SessionReport,
+    ) {
+        for instance in instances.iter() {
+            if !instance.router().state().awaits_member() {
+                continue;
+            }
+            let Some(holder) = self.holder.confirm_holder(instance.group(), report) else {
+                continue;
+            };
+
+            let source = peers
+                .get(instance.name(), holder.node)
+                .and_then(|peer| peer.address);
+            let event = router::Event::HolderConfirmed { holder, source };
+            cx.push_router_event(instance.name(), event);
+        }
+    }
+}

@@ -1,0 +1,811 @@
+//! The director: decides which VIPs this node serves, and in which order the host is changed.
+//!
+//! [`Director`] connects the VRRP routers to the lease holder. It performs no I/O and reads no
+//! clock. The daemon drives it from `failover`, and the simulator drives the same code against a
+//! model of the kernel.
+//!
+//! This file only dispatches between the parts. Start reading at `activation.rs`, the claim and
+//! release sequence.
+//!
+//! [`membership`] and [`rollout`] hold the other decisions of a node. They are independent of the
+//! [`Director`].
+
+mod action;
+mod activation;
+mod addresses;
+mod adverts;
+mod anycast_fallback;
+mod attachment;
+mod conflicts;
+mod connection_replay;
+mod context;
+mod event;
+mod failover_timer;
+mod gate_options;
+mod groups;
+mod host_routes;
+mod instance;
+mod instance_index;
+mod instances;
+mod lan_view;
+mod leases;
+mod links;
+pub mod membership;
+mod outdated;
+mod peer_links;
+mod peers;
+mod reconfiguration;
+pub mod rollout;
+mod shutdown;
+mod standalone;
+mod status;
+#[cfg(test)]
+mod tests;
+mod timer_queue;
+
+pub use action::{
+    Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec,
+    LinkWatchSet, OffLanVerdicts, Operation, OperationId, Placement, ReloadError,
+    SuspectedConflict,
+};
+pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
+pub use groups::{
+    lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services,
+};
+pub use instance::StartMode;
+pub use lan_view::{LanPort, LanView};
+pub use leases::ActionSequence;
+pub use links::link_specs;
+pub use peer_links::{PeerLinkState, PeerLinks};
+pub use reconfiguration::InstanceChange;
+pub use status::{
+    ClaimError, DirectorStatus, DirectorWarning, FailoverDurations, InstanceStatus,
+    InterfaceStatus, TransitionCounts,
+};
+
+use activation::{Activations, ReleaseOutcome, bypasses_gate};
+use addresses::Addresses;
+use anycast_fallback::AnycastFallback;
+use conflicts::Conflicts;
+use connection_replay::{ConnectionReplays, replay_to_new_directors};
+use context::{Context, earliest};
+use gate_options::GateOptions;
+use hamesh_config::Config;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder::{self, Holder, LeaseTiming};
+use hamesh_fencing::message::Message;
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_model::InstanceName;
+use hamesh_model::link::Link;
+use hamesh_state::command::{FencingToken, GroupDefinition, GroupName, NodeId};
+use hamesh_state::state::State;
+use hamesh_vrrp::address_lists::AddressLists;
+use hamesh_vrrp::router;
+use host_routes::IncomingRoutes;
+use instances::Instances;
+use leases::Leases;
+use links::Links;
+use outdated::OutdatedGroups;
+use peers::Peers;
+use reconfiguration::{Parts, Reconfiguration};
+use shutdown::Shutdown;
+use standalone::StandaloneServices;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The number of router events per round. This bounds how long VRRP traffic can delay a renewal.
+const ROUTER_BATCH: usize = 256;
+
+/// The initial state of a director. The gate must already guard `config`.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// Identifies the node, the process and the gate.
+    pub identity: holder::Identity,
+    /// The configured timing of sessions.
+    pub timing: LeaseTiming,
+    /// The configuration.
+    pub config: Arc<Config>,
+    /// The session to resume; see [`resumable`]. The addresses and services of all other groups
+    /// must be gone.
+    pub resumed: Option<LeaseRecord>,
+    /// The definitions that are open in an adopted gate.
+    pub open_definitions: Vec<GroupDefinition>,
+    /// True if other processes cannot change the gate.
+    pub persistent_gate: bool,
+    /// The interfaces that are already set up according to [`link_specs`].
+    pub links: Vec<Link>,
+    /// The last [`Action::SaveAddressLists`] of the previous process.
+    pub address_lists: BTreeMap<InstanceName, AddressLists>,
+    /// The last [`Action::SaveOffLan`] of any earlier process.
+    pub off_lan: OffLanVerdicts,
+    /// The reason for the start.
+    pub mode: StartMode,
+}
+
+/// The state machine of one director.
+///
+/// Queue inputs with [`Self::handle_event`], then call [`Self::poll_action`] until it returns
+/// `None`. Send [`Event::Tick`] at [`Self::next_deadline`].
+pub struct Director {
+    node: NodeId,
+    cluster: Arc<State>,
+    inputs: VecDeque<Event>,
+    phase: Phase,
+    cx: Context,
+    /// A guard has to poll, because the gate has no notification for the advertisements that it
+    /// records.
+    poll_keepalived_at: Option<LeaseInstant>,
+
+    instances: Instances,
+    leases: Leases,
+    activations: Activations,
+    standalone: StandaloneServices,
+    addresses: Addresses,
+    incoming_routes: IncomingRoutes,
+    replays: ConnectionReplays,
+    links: Links,
+    peers: Peers,
+    conflicts: Conflicts,
+    gate_options: GateOptions,
+    reconfiguration: Reconfiguration,
+    outdated: OutdatedGroups,
+    anycast_fallback: AnycastFallback,
+    shutdown: Option<Shutdown>,
+}
+
+/// The director works in rounds, each of which runs these phases in order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Idle,
+    Inputs,
+    Holder,
+    OpenGate,
+    Routers { budget: usize },
+    Maintenance,
+}
+
+impl Director {
+    /// Starts the VRRP instances. `unix_time` is the wall clock, as the time since the Unix epoch.
+    pub fn new(now: LeaseInstant, unix_time: Duration, setup: Setup) -> Self {
+        let Setup {
+            identity,
+            timing,
+            config,
+            resumed,
+            ..
+        } = setup;
+        let mut cx = Context::default();
+        cx.set_time(now, unix_time);
+
+        let grants: BTreeMap<_, _> = resumed
+            .iter()
+            .flat_map(|record| record.grants.clone())
+            .collect();
+        let standalone = StandaloneServices::new(&config, resumed.is_some());
+        let holder = match resumed {
+            Some(record) => Holder::resume(now, identity, timing, config.lease.damping, record),
+            None => Holder::new(identity, timing, config.lease.damping),
+        };
+
+        let links = Links::new(&mut cx, &config, setup.links);
+        let is_resumed = |group: &str| grants.contains_key(group);
+        let instances = Instances::start(
+            &mut cx,
+            config,
+            &links,
+            is_resumed,
+            setup.mode,
+            setup.address_lists,
+        );
+
+        let mut addresses = Addresses::new(timing.ttl, setup.persistent_gate);
+        let mut activations = Activations::default();
+        for (group, token) in &grants {
+            activations.resume(
+                &instances,
+                &mut addresses,
+                group,
+                *token,
+                &setup.open_definitions,
+            );
+        }
+
+        Self {
+            node: identity.node,
+            cluster: Arc::default(),
+            inputs: VecDeque::new(),
+            phase: Phase::Inputs,
+            poll_keepalived_at: instances.config().node.guard.then_some(now),
+            leases: Leases::new(&cx, holder),
+            anycast_fallback: AnycastFallback::new(&cx),
+            cx,
+            instances,
+            activations,
+            standalone,
+            addresses,
+            incoming_routes: IncomingRoutes::default(),
+            replays: ConnectionReplays::default(),
+            links,
+            peers: Peers::new(identity.node, setup.off_lan),
+            conflicts: Conflicts::default(),
+            gate_options: GateOptions::default(),
+            reconfiguration: Reconfiguration::default(),
+            outdated: OutdatedGroups::default(),
+            shutdown: None,
+        }
+    }
+
+    /// Queues an input for [`Self::poll_action`].
+    pub fn handle_event(&mut self, event: Event) {
+        self.inputs.push_back(event);
+    }
+
+    /// Processes queued work until there is an action, or returns `None` when idle. `now` must be
+    /// the current time.
+    pub fn poll_action(&mut self, now: LeaseInstant, unix_time: Duration) -> Option<Action> {
+        self.cx.set_time(now, unix_time);
+        // A step runs only after all earlier actions, so it always sees the results of their fence
+        // operations.
+        while !self.cx.has_actions() && !self.is_idle() {
+            self.phase = self.step();
+        }
+        self.cx.pop_action()
+    }
+
+    /// Reports the result of an [`Action::Fence`].
+    pub fn complete_fence(
+        &mut self,
+        now: LeaseInstant,
+        unix_time: Duration,
+        op: FenceOp,
+        result: Result<(), HostError>,
+    ) {
+        self.cx.set_time(now, unix_time);
+
+        let Self {
+            cx,
+            instances,
+            leases,
+            activations,
+            addresses,
+            ..
+        } = self;
+
+        match op {
+            FenceOp::WriteRecord(_) => leases.on_record_written(cx, result),
+            FenceOp::Arm(deadline) => {
+                activations.on_armed(cx, instances, addresses, deadline, result);
+            }
+            FenceOp::Open(holds) => {
+                for hold in holds {
+                    activations.on_opened(cx, instances, hold, &result);
+                }
+            }
+            FenceOp::Close(holds) => {
+                for hold in holds {
+                    self.on_closed(hold, &result);
+                }
+            }
+            FenceOp::CloseAll => leases.on_gate_closed(cx, result),
+            FenceOp::Amend { after, .. } => {
+                if result.is_err() {
+                    leases.on_close_failed(cx);
+                }
+                self.reconfigure(|reload, parts| reload.on_amended(parts, &after, &result));
+            }
+            FenceOp::Configure(_) => {
+                self.reconfigure(|reload, parts| reload.on_gate_configured(parts, result));
+                self.standalone
+                    .set_config(&mut self.cx, self.instances.config());
+            }
+            FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
+            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => {
+                self.gate_options.on_written(cx, result);
+            }
+        }
+    }
+
+    fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
+        let Self {
+            cx,
+            instances,
+            leases,
+            activations,
+            addresses,
+            ..
+        } = self;
+        match activations.on_closed(cx, instances, addresses, &hold, result) {
+            outcome if bypasses_gate(&hold) => {
+                self.anycast_fallback.on_released(cx, &hold.group, outcome);
+            }
+            ReleaseOutcome::Released => {
+                cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token));
+            }
+            ReleaseOutcome::ClaimFailed => {
+                cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token));
+            }
+            ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
+        }
+    }
+
+    /// When to send [`Event::Tick`]. Valid after [`Self::poll_action`] has returned `None`.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        if self.shutdown == Some(Shutdown::Finished) {
+            return None;
+        }
+
+        let timers = [
+            self.leases.holder_deadline(),
+            self.leases.query_deadline(),
+            self.addresses.next_deadline(),
+            self.links.next_deadline(),
+            self.peers.next_deadline(),
+            self.gate_options.next_deadline(),
+            self.reconfiguration.next_deadline(),
+            self.anycast_fallback.next_deadline(),
+            self.poll_keepalived_at,
+        ];
+        let timers = timers
+            .into_iter()
+            .chain(self.instances.next_deadlines())
+            .chain(self.conflicts.next_deadlines());
+        earliest(timers)
+    }
+
+    /// When the lease next needs attention. A caller that limits its CPU use must still poll by
+    /// then.
+    pub fn lease_deadline(&self) -> Option<LeaseInstant> {
+        let is_urgent =
+            |event: &Event| !matches!(event, Event::Tick | Event::Packet(_) | Event::Neighbour(_));
+        let busy = self.inputs.iter().any(is_urgent)
+            || self.cx.has_holder_events()
+            || self.phase == Phase::Holder;
+        if busy && !self.is_idle() {
+            Some(self.cx.now())
+        } else {
+            self.leases.holder_deadline()
+        }
+    }
+
+    /// The lease holder, for inspection.
+    pub fn holder(&self) -> &Holder {
+        self.leases.holder()
+    }
+
+    /// The director's knowledge of its LANs, for the tie-breaker.
+    pub fn lan_view(&self) -> LanView<'_> {
+        LanView {
+            instances: &self.instances,
+            peers: &self.peers,
+        }
+    }
+
+    /// Takes a snapshot. The cost is linear in the number of instances.
+    pub fn status(&self, now: LeaseInstant) -> DirectorStatus {
+        let lease = self.holder().status(now);
+        let lease_valid = lease
+            .remaining
+            .is_some_and(|remaining| !remaining.is_zero());
+
+        let instances = self.instances.iter().map(|instance| {
+            let name = instance.name();
+            let open = self.activations.is_open(instance.group());
+            let status = InstanceStatus {
+                gate_open: open && (lease_valid || instance.config().serves_without_quorum),
+                conflict: self.conflicts.last_conflict(name),
+                failed_removals: self.addresses.failed_removals(name),
+                ..instance.status()
+            };
+            (name.clone(), status)
+        });
+
+        let mut warnings = self.activations.warnings(now, &self.instances);
+        warnings.extend(
+            self.reconfiguration
+                .warnings(self.instances.config(), &self.cluster),
+        );
+        warnings.extend(
+            self.instances
+                .iter()
+                .filter_map(|instance| instance.rejection_warning()),
+        );
+
+        DirectorStatus {
+            session: lease.sid,
+            lease_remaining: lease.remaining,
+            instances: instances.collect(),
+            failovers: self.instances.failovers(),
+            warnings,
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        let has_work =
+            !self.inputs.is_empty() || self.cx.has_holder_events() || self.cx.has_router_events();
+        (self.phase == Phase::Idle && !has_work) || self.shutdown == Some(Shutdown::Finished)
+    }
+
+    /// Does one unit of work and returns the next phase.
+    fn step(&mut self) -> Phase {
+        match self.phase {
+            Phase::Idle | Phase::Inputs => {
+                if let Some(event) = self.inputs.pop_front() {
+                    self.dispatch(event);
+                    return Phase::Inputs;
+                }
+
+                self.leases.run_batch(&mut self.cx);
+                Phase::Holder
+            }
+            Phase::Holder => {
+                if let Some(action) = self.leases.next_action() {
+                    self.perform(action);
+                    return Phase::Holder;
+                }
+
+                self.cancel_claims();
+                Phase::OpenGate
+            }
+            Phase::OpenGate => {
+                self.activations.open_ready(&mut self.cx, &self.instances);
+                self.instances.poll_timers(&mut self.cx);
+                Phase::Routers {
+                    budget: ROUTER_BATCH,
+                }
+            }
+            Phase::Routers { budget: 0 } => Phase::Maintenance,
+            Phase::Routers { budget } => {
+                let Some((name, event)) = self.cx.pop_router_event() else {
+                    return Phase::Maintenance;
+                };
+                self.run_router(&name, event);
+                Phase::Routers { budget: budget - 1 }
+            }
+            Phase::Maintenance => {
+                // Each task can create work for the others, so they repeat until none has an
+                // action.
+                let tasks = [
+                    Self::poll_host,
+                    Self::poll_reload,
+                    Self::poll_anycast,
+                    Self::poll_lan,
+                ];
+                for task in tasks {
+                    task(self);
+                    if self.cx.has_actions() {
+                        return Phase::Maintenance;
+                    }
+                }
+                Phase::Idle
+            }
+        }
+    }
+
+    /// Cancels the unfinished claims of the groups that have resigned, or of all groups at a stop.
+    fn cancel_claims(&mut self) {
+        let resigned = self.leases.take_resigned();
+        let groups = if self.shutdown.is_some() {
+            self.activations.groups()
+        } else {
+            resigned
+        };
+
+        for group in groups {
+            self.activations
+                .cancel_claim(&mut self.cx, &self.instances, &group);
+        }
+    }
+
+    fn dispatch(&mut self, event: Event) {
+        let Self {
+            cx,
+            instances,
+            peers,
+            ..
+        } = self;
+        match event {
+            Event::Tick => {}
+            Event::Completed(id, result) => self.on_completed(id, &result),
+            Event::Rejections(changes) => instances.record_rejections(&changes),
+            Event::Applied(index, state, membership) => {
+                self.on_applied(&state);
+                self.cx
+                    .push_holder_event(holder::Event::Applied(index, state, membership));
+            }
+            Event::Message(from, message) => self.on_message(from, message),
+            Event::Peers(links) => {
+                peers.update(cx, links, &self.cluster);
+                self.gate_options.invalidate(cx);
+            }
+            Event::Packet(packet) => instances.receive(cx, &packet, peers.links()),
+            Event::Neighbour(packet) => {
+                self.conflicts.receive(cx, instances, peers, &packet);
+                peers.receive(packet);
+            }
+            Event::Link(interface, link) => {
+                self.links.update(cx, &interface, link);
+                self.on_link_changed(interface);
+            }
+            Event::Conflict(conflict) => self.conflicts.defend(cx, conflict),
+            Event::ProbeTargets(targets) => peers.set_probe_targets(targets),
+            Event::KeepalivedAdverts(adverts) => instances.follow_keepalived(cx, &adverts),
+            Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
+            Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
+            Event::ServicesReady(name) => instances.set_services_ready(cx, &name),
+            Event::Reload(config) => self.reconfiguration.request(cx, config),
+            Event::Revision(known) => {
+                self.outdated.set_known(known);
+                self.outdated
+                    .update(cx, instances, self.leases.holder(), &self.cluster);
+            }
+            Event::Stop => {
+                self.shutdown.get_or_insert(Shutdown::HandingOver);
+                instances.mute_notifications();
+                cx.push_holder_event(holder::Event::Stop);
+                self.with_anycast(|fallback, parts| fallback.release_unwanted(parts));
+            }
+        }
+    }
+
+    fn on_completed(&mut self, id: OperationId, result: &Result<(), HostError>) {
+        let Self {
+            cx,
+            instances,
+            activations,
+            addresses,
+            ..
+        } = self;
+        activations.on_completed(cx, instances, addresses, id, result);
+        addresses.on_completed(cx, id, result);
+        self.replays.on_completed(cx, id);
+        self.reconfiguration.on_completed(cx, id, result);
+        if let Some(shutdown) = &mut self.shutdown {
+            shutdown.on_completed(id);
+        }
+
+        if let Some(interface) = self.links.on_completed(cx, id, result) {
+            self.on_link_changed(interface);
+        }
+    }
+
+    fn on_applied(&mut self, state: &Arc<State>) {
+        let Self {
+            cx,
+            instances,
+            activations,
+            peers,
+            ..
+        } = self;
+        if !self.cluster.members.keys().eq(state.members.keys()) {
+            peers.forget_removed_nodes(state);
+            self.gate_options.invalidate(cx);
+        }
+
+        peers.invalidate();
+        self.incoming_routes.invalidate();
+        self.leases.schedule_holder_query(cx);
+        self.outdated
+            .update(cx, instances, self.leases.holder(), state);
+
+        replay_to_new_directors(cx, instances, activations, self.node, &self.cluster, state);
+        self.cluster = state.clone();
+    }
+
+    fn on_message(&mut self, from: NodeId, message: Message) {
+        let Self { cx, instances, .. } = self;
+        match message {
+            Message::Ack(ack) => cx.push_holder_event(holder::Event::AckReceived(from, ack)),
+            Message::TransferReady(token) => {
+                instances.on_transfer_ready(cx, token);
+                cx.push_holder_event(holder::Event::TransferReady(from, token));
+            }
+            Message::SessionReport(report) => {
+                self.leases
+                    .confirm_holders(cx, instances, self.peers.links(), &report);
+            }
+            Message::Renew(_)
+            | Message::SessionQuery(_)
+            | Message::Relay(_)
+            | Message::Ping(_)
+            | Message::Pong(_) => {}
+        }
+    }
+
+    fn on_link_changed(&mut self, interface: String) {
+        let changed = self
+            .instances
+            .update_link(&mut self.cx, &interface, &self.links);
+        for instance in changed.iter().filter_map(|name| self.instances.get(name)) {
+            self.addresses.update(&mut self.cx, instance);
+        }
+        self.addresses.verify(interface);
+    }
+
+    fn perform(&mut self, action: holder::Action) {
+        let Self {
+            cx,
+            instances,
+            activations,
+            addresses,
+            ..
+        } = self;
+        match action {
+            holder::Action::SendRenew(voters, renew) => {
+                cx.emit(Action::Send(voters, Message::Renew(renew)));
+            }
+            holder::Action::Relay(voters, proposals) => {
+                cx.emit(Action::Send(voters, Message::Relay(proposals)));
+            }
+            holder::Action::SendTransferReady(successor, token) => {
+                let message = Message::TransferReady(token);
+                cx.emit(Action::Send([successor].into(), message));
+            }
+            holder::Action::Propose(command) => cx.emit(Action::Propose(command)),
+            holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
+            holder::Action::Arm(deadline) => {
+                self.standalone.set_leased(cx, true);
+                addresses.set_current_lease(self.leases.holder().ttl());
+                Activations::arm(cx, deadline);
+            }
+            holder::Action::Claim(group, token, granted) => {
+                self.anycast_fallback.on_granted(&group);
+                activations.claim(cx, instances, addresses, &group, token, &granted);
+            }
+            holder::Action::Amend(group, _, allowed) => {
+                self.reconfigure(|reload, parts| reload.amend(parts, &group, &allowed));
+            }
+            holder::Action::Withdraw(group) => {
+                host_routes::withdraw(cx, instances, addresses, &group);
+                self.replays.on_withdraw(cx, instances, &group);
+            }
+            holder::Action::Unclaim(group, token) => {
+                let mut groups = vec![(group, token)];
+                groups.extend(self.leases.next_unclaims());
+                self.unclaim(groups);
+            }
+            holder::Action::CloseGate => {
+                if !activations.groups().is_empty() {
+                    tracing::warn!(
+                        "lease lost: no quorum renewed it in time, or the leader revoked it"
+                    );
+                }
+                activations.close_all(cx);
+                self.standalone.set_leased(cx, false);
+            }
+            holder::Action::Stopped => {
+                let guard_mode = instances.config().node.guard;
+                self.shutdown = Some(Shutdown::after_handover(cx, addresses, guard_mode));
+            }
+        }
+    }
+
+    fn unclaim(&mut self, groups: Vec<(GroupName, FencingToken)>) {
+        let mut released = Vec::new();
+        for (group, token) in groups {
+            let is_kept = self.with_anycast(|fallback, parts| fallback.take_over(parts, &group));
+            if !is_kept {
+                released.push((group, token));
+            }
+        }
+
+        if !released.is_empty() {
+            self.activations
+                .release_all(&mut self.cx, &self.instances, &released);
+        }
+    }
+
+    fn run_router(&mut self, name: &str, event: router::Event) {
+        let Self { cx, instances, .. } = self;
+        if matches!(event, router::Event::Granted) {
+            self.conflicts.start_probing(cx);
+        }
+
+        let effects = instances.handle(cx, name, event);
+        if effects.started_listening {
+            self.leases.schedule_holder_query(cx);
+        }
+        if effects.release_lease
+            && let Some(instance) = instances.get(name)
+        {
+            let group = instance.group().to_owned();
+            self.with_anycast(|fallback, parts| fallback.release(parts, &group));
+        }
+    }
+
+    fn poll_host(&mut self) {
+        let Self {
+            cx,
+            instances,
+            addresses,
+            activations,
+            ..
+        } = self;
+        let session = if self.shutdown.is_none() {
+            self.leases.holder().live_session()
+        } else {
+            None
+        };
+        self.incoming_routes.poll(
+            cx,
+            instances,
+            addresses,
+            activations,
+            &self.cluster,
+            session,
+        );
+
+        // Queued holder events may complete a handover, which is more urgent than removing
+        // addresses.
+        if !self.cx.has_holder_events() {
+            self.addresses.poll(&mut self.cx);
+        }
+        self.links.poll(&mut self.cx);
+    }
+
+    fn poll_reload(&mut self) {
+        if let Some(shutdown) = &mut self.shutdown {
+            self.reconfiguration.stop(&mut self.cx);
+            shutdown.poll(&mut self.cx, &self.addresses, &mut self.links);
+        } else if !self.cx.has_holder_events() {
+            self.reconfigure(Reconfiguration::poll);
+        }
+    }
+
+    fn poll_anycast(&mut self) {
+        self.with_anycast(AnycastFallback::poll);
+    }
+
+    fn poll_lan(&mut self) {
+        let Self {
+            cx,
+            instances,
+            peers,
+            ..
+        } = self;
+        if instances.take_changed() {
+            peers.invalidate();
+            self.gate_options.invalidate(cx);
+            self.leases.schedule_holder_query(cx);
+        }
+
+        self.gate_options.poll(cx, instances, peers);
+        self.leases.poll_holder_query(cx, instances);
+        peers.poll(cx, instances, &self.cluster);
+        self.conflicts.poll(cx, instances);
+
+        if cx.take_expired(&mut self.poll_keepalived_at) {
+            self.poll_keepalived_at = Some(cx.now() + instances.min_pass_interval());
+            cx.emit(Action::PollKeepalived);
+        }
+    }
+
+    fn with_anycast<T>(
+        &mut self,
+        step: impl FnOnce(&mut AnycastFallback, &mut anycast_fallback::Parts<'_>) -> T,
+    ) -> T {
+        let mut parts = anycast_fallback::Parts {
+            cx: &mut self.cx,
+            instances: &mut self.instances,
+            activations: &mut self.activations,
+            addresses: &mut self.addresses,
+            holder: self.leases.holder(),
+            cluster: &self.cluster,
+            node: self.node,
+            is_stopping: self.shutdown.is_some(),
+        };
+        step(&mut self.anycast_fallback, &mut parts)
+    }
+
+    fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {
+        let mut parts = Parts {
+            cx: &mut self.cx,
+            holder: self.leases.holder(),
+            instances: &mut self.instances,
+            links: &mut self.links,
+            addresses: &mut self.addresses,
+            activations: &mut self.activations,
+        };
+        step(&mut self.reconfiguration, &mut parts);
+    }
+}

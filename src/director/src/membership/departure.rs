@@ -1,0 +1,190 @@
+//! Decides when a stopping node may exit without ending the quorum. Performs no I/O and reads no
+//! clock.
+//!
+//! The node only announces its stop, and waits. The leader's [`Planner`](super::planner::Planner)
+//! changes the voters.
+
+use super::planner::ClusterSnapshot;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_state::voters;
+use std::time::Duration;
+
+/// The limit for a node that the quorum depends on. It allows for slow disks.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit for any other node. Its announcement matters only if another node stops at the same
+/// time.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+const ANNOUNCEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a stopping sole voter waits for another director to connect. This delays the last stop
+/// of a cluster.
+const SUCCESSOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it waits for a connected director to become ready.
+const SUCCESSOR_START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The last steps of a process, after it has released its VIPs.
+#[derive(Clone, Debug)]
+pub struct Departure {
+    started_at: LeaseInstant,
+    announce_at: LeaseInstant,
+}
+
+/// The next step of a [`Departure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DepartureStep {
+    /// Propose [`hamesh_state::command::Command::AnnounceStop`].
+    Announce,
+    /// Wait until this time, or until the snapshot changes.
+    Wait(LeaseInstant),
+    /// Exit. The quorum survives that, or nothing more can be done for it.
+    Done,
+}
+
+impl Departure {
+    /// Begins a departure at `now`. It ends within 10 s.
+    pub fn new(now: LeaseInstant) -> Self {
+        Self {
+            started_at: now,
+            announce_at: now,
+        }
+    }
+
+    /// Advances the departure. The local planner must keep running, because this node may be the
+    /// leader.
+    pub fn next_step(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> DepartureStep {
+        let is_needed = is_needed(cluster);
+        let timeout = if is_needed {
+            HANDOVER_TIMEOUT
+        } else {
+            ANNOUNCEMENT_TIMEOUT
+        };
+        let deadline = self.started_at + timeout;
+        if now.reached(deadline) || !cluster.view.effective.is_quorum(&cluster.connected()) {
+            return DepartureStep::Done;
+        }
+
+        // The log orders the announcements. Of two nodes that stop together, the second thus knows
+        // of the first.
+        let is_announced = cluster
+            .view
+            .state
+            .members
+            .get(&cluster.node)
+            .is_none_or(|member| member.stopping);
+        if is_announced {
+            return if is_needed {
+                DepartureStep::Wait(deadline)
+            } else {
+                DepartureStep::Done
+            };
+        }
+
+        if !now.reached(self.announce_at) {
+            return DepartureStep::Wait(deadline.earlier(self.announce_at));
+        }
+
+        self.announce_at = now + ANNOUNCEMENT_RETRY_INTERVAL;
+        DepartureStep::Announce
+    }
+}
+
+/// Whether the local node must stay for a change of the voters.
+fn is_needed(cluster: &ClusterSnapshot) -> bool {
+    let membership = &cluster.view.effective;
+    if !membership.is_voter(cluster.node) {
+        return false;
+    }
+
+    let is_changing = membership.voter_sets.len() > 1 || membership.voters().len() == 2;
+
+    let mut others = cluster.staying();
+    others.remove(&cluster.node);
+    let has_successor = others
+        .iter()
+        .any(|node| voters::may_succeed(&cluster.view.state, *node, cluster.node));
+
+    is_changing || (has_successor && !membership.is_quorum(&others))
+}
+
+/// Returns a deadline while the local node is the only voter, and a director that could succeed it
+/// may be starting.
+///
+/// The node keeps its VIPs meanwhile. The time limits count from `stop_requested`.
+pub fn successor_deadline(
+    stop_requested: LeaseInstant,
+    now: LeaseInstant,
+    cluster: &ClusterSnapshot,
+) -> Option<LeaseInstant> {
+    let state = &cluster.view.state;
+    if cluster.view.effective.voters() != [cluster.node].into() {
+        return None;
+    }
+
+    let ready = cluster.ready_to_vote();
+    let mut timeout = None;
+    for (&node, member) in &state.members {
+        if node == cluster.node || !voters::may_succeed(state, node, cluster.node) {
+            continue;
+        }
+        if ready.contains(&node) && state.has_live_session(node) {
+            return None;
+        }
+
+        let is_starting = cluster.mesh_peers.contains(&node) && !member.stopping;
+        let limit = if is_starting {
+            SUCCESSOR_START_TIMEOUT
+        } else {
+            SUCCESSOR_CONNECT_TIMEOUT
+        };
+        timeout = timeout.max(Some(limit));
+    }
+
+    let deadline = stop_requested + timeout?;
+    (!now.reached(deadline)).then_some(deadline)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DepartureStep::{Announce, Done, Wait};
+    use super::*;
+    use crate::membership::planner::tests::{announce_stop, at, cluster, disconnect, nodes};
+
+    #[test]
+    fn voter_of_a_healthy_cluster_only_announces_its_stop() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut departure = Departure::new(at(0));
+        assert_eq!(departure.next_step(at(0), &cluster), Announce);
+        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(200)));
+        assert_eq!(departure.next_step(at(200), &cluster), Announce);
+        assert_eq!(departure.next_step(at(1000), &cluster), Done);
+
+        announce_stop(&mut cluster, 1);
+        assert_eq!(departure.next_step(at(200), &cluster), Done);
+    }
+
+    #[test]
+    fn second_of_two_stopping_voters_waits_for_its_demotion() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut departure = Departure::new(at(0));
+        announce_stop(&mut cluster, 3);
+        announce_stop(&mut cluster, 1);
+        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(10_000)));
+
+        cluster.view.effective.voter_sets.push(nodes(&[2]));
+        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(10_000)));
+        cluster.view.effective.voter_sets.remove(0);
+        assert_eq!(departure.next_step(at(0), &cluster), Done);
+    }
+
+    #[test]
+    fn node_without_a_quorum_or_a_successor_does_not_wait() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        disconnect(&mut cluster, 3);
+        let mut alone = cluster.clone();
+        disconnect(&mut alone, 2);
+        assert_eq!(Departure::new(at(0)).next_step(at(0), &alone), Done);
+
+        announce_stop(&mut cluster, 1);
+        announce_stop(&mut cluster, 2);
+        assert_eq!(Departure::new(at(0)).next_step(at(0), &cluster), Done);
+    }
+}

@@ -1,0 +1,729 @@
+//! Decides which members vote and which of them leads. Performs no I/O and reads no clock.
+
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_state::ClusterView;
+use hamesh_state::command::{NodeId, Role};
+use hamesh_state::voters::{self, Availability};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A follower is reachable if it has responded to the leader within this time.
+pub const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
+/// A follower counts as caught up while it lacks at most this many log entries.
+const MAX_LAG: u64 = 100;
+/// A voter that is unavailable for this long is replaced, if another node is ready.
+const REPLACE_AFTER: Duration = Duration::from_secs(30);
+/// One of three voters loses its vote after this long, even without a replacement. A reboot takes
+/// less time.
+const ABSENCE_TIMEOUT: Duration = Duration::from_mins(10);
+/// After a demotion, the remaining voters keep their votes for this long, because the node is
+/// expected back.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// An action must stay necessary for this long. This lets elections and failovers finish first, and
+/// paces retries.
+const ACTION_DELAY: Duration = Duration::from_millis(250);
+/// The delay instead while a node waits to stop, or while the failure of either of two voters would
+/// end the quorum.
+const URGENT_ACTION_DELAY: Duration = Duration::from_millis(20);
+/// The minimum time before a leader yields to a better placed voter.
+const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
+/// The minimum time before a leader yields because its lease port is blocked. No VIP can fail over
+/// meanwhile.
+const MIN_BLOCKED_LEADERSHIP: Duration = Duration::from_secs(1);
+
+/// The cluster as seen from one node. The replication fields are empty unless that node is the
+/// leader.
+#[derive(Clone, Debug)]
+pub struct ClusterSnapshot {
+    /// The local node.
+    pub node: NodeId,
+    /// The replicated state and the Raft membership.
+    pub view: ClusterView,
+    /// Whether the local node is the Raft leader.
+    pub is_leader: bool,
+    /// The index of the leader's last log entry.
+    pub last_log_index: u64,
+    /// The followers that responded within [`REACHABLE_WINDOW`], each with its last replicated log
+    /// index.
+    pub reachable: BTreeMap<NodeId, u64>,
+    /// The followers that responded to one of the last few heartbeats.
+    pub responsive: BTreeSet<NodeId>,
+    /// The other members that are connected on the mesh port, in either direction.
+    pub mesh_peers: BTreeSet<NodeId>,
+    /// The other members that are connected on the lease port.
+    pub lease_peers: BTreeSet<NodeId>,
+}
+
+/// A Raft operation for the leader. Membership changes are relative to the snapshot's effective
+/// membership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Start replicating to a new member.
+    AddLearner(NodeId),
+    /// Stop replicating to a removed or rejoining member.
+    RemoveLearner(NodeId),
+    /// Replace the set of voters.
+    ChangeVoters(BTreeSet<NodeId>),
+    /// Make this voter the leader.
+    TransferLeadership(NodeId),
+}
+
+/// Whether the rejoining `node` is out of the Raft membership, according to the leader's `view`.
+///
+/// An entry that the leader appends from then on, and commits, allows the node to discard its log.
+pub fn is_demoted(view: &ClusterView, node: NodeId) -> bool {
+    let is_rejoining = view
+        .state
+        .members
+        .get(&node)
+        .is_some_and(|member| member.rejoining);
+    is_rejoining && !view.membership.has_member(node) && !view.effective.has_member(node)
+}
+
+impl ClusterSnapshot {
+    /// The transfer that a leader makes before it exits, so that the cluster does not wait for an
+    /// election.
+    pub fn resignation(&self) -> Option<Action> {
+        let voters = self.view.membership.voters();
+        let successor = self
+            .responsive
+            .iter()
+            .chain(self.reachable.keys())
+            .find(|node| voters.contains(node))?;
+
+        self.is_leader
+            .then_some(Action::TransferLeadership(*successor))
+    }
+
+    /// The members that can take part in a quorum with the local node now, including that node.
+    pub(super) fn connected(&self) -> BTreeSet<NodeId> {
+        let mut connected = &(&self.mesh_peers & &self.lease_peers) - &self.rejoining();
+        connected.insert(self.node);
+        connected
+    }
+
+    /// The [connected](Self::connected) members that are not stopping.
+    pub(super) fn staying(&self) -> BTreeSet<NodeId> {
+        let is_staying = |node: &NodeId| {
+            self.view
+                .state
+                .members
+                .get(node)
+                .is_some_and(|member| !member.stopping)
+        };
+        self.connected().into_iter().filter(is_staying).collect()
+    }
+
+    /// Whether the quorum depends on a node that is stopping.
+    fn is_stop_blocked(&self) -> bool {
+        self.view.effective.is_quorum(&self.connected())
+            && !self.view.effective.is_quorum(&self.staying())
+    }
+
+    /// The next step towards the `target` voters. A leader never demotes itself, but makes one of
+    /// them the leader first.
+    fn approach(&self, target: BTreeSet<NodeId>) -> Option<Action> {
+        let ClusterView {
+            state, effective, ..
+        } = &self.view;
+        let current = effective.voters();
+        let change_to = |voters| {
+            (state.may_change_voters() && voters != current).then_some(Action::ChangeVoters(voters))
+        };
+
+        if target.contains(&self.node) {
+            return change_to(target);
+        }
+
+        // A new leader does not know how long a node has been away, so the other voters go before
+        // the transfer.
+        let successor = *target.iter().max_by_key(|node| current.contains(node))?;
+        let interim = BTreeSet::from([self.node, successor]);
+        if current == interim || (target.len() > 1 && current.contains(&successor)) {
+            return Some(Action::TransferLeadership(successor));
+        }
+
+        change_to(interim)
+    }
+
+    fn other_members(&self) -> impl Iterator<Item = NodeId> {
+        self.view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != self.node)
+    }
+
+    fn is_caught_up(&self, node: NodeId) -> bool {
+        self.reachable
+            .get(&node)
+            .is_some_and(|matched| matched + MAX_LAG >= self.last_log_index)
+    }
+
+    fn rejoining(&self) -> BTreeSet<NodeId> {
+        self.other_members()
+            .filter(|node| self.view.state.members[node].rejoining)
+            .collect()
+    }
+
+    /// A voter also acknowledges renewals, so its lease port must be open. A node that has
+    /// discarded its log votes only once it has the current membership.
+    pub(super) fn ready_to_vote(&self) -> BTreeSet<NodeId> {
+        let has_membership = |node| {
+            self.reachable
+                .get(&node)
+                .is_some_and(|matched| *matched >= self.view.effective.index)
+        };
+        let is_ready = |node: &NodeId| {
+            *node == self.node || (self.is_caught_up(*node) && has_membership(*node))
+        };
+
+        self.staying()
+            .into_iter()
+            .filter(is_ready)
+            .filter(|node| !self.may_be_cut_off(*node))
+            .collect()
+    }
+
+    /// Whether a learner shows the first signs of a lost connection. Its promotion would then end
+    /// the quorum, which is worth the risk only if a stop ends it anyway.
+    fn may_be_cut_off(&self, node: NodeId) -> bool {
+        let ClusterView {
+            state, effective, ..
+        } = &self.view;
+        if node == self.node || effective.is_voter(node) || self.is_stop_blocked() {
+            return false;
+        }
+
+        // The only vote follows the groups, so it must not follow a grant that has not arrived.
+        let matched = self.reachable.get(&node).copied().unwrap_or(0);
+        let held = state
+            .groups
+            .keys()
+            .filter(|group| state.holder_node(group) == Some(node));
+        let lacks_grant = held
+            .filter_map(|group| state.holder(group))
+            .any(|grant| grant.since > matched);
+        lacks_grant || !self.responsive.contains(&node)
+    }
+
+    /// Prefers a witness, and then the director with the fewest leases, so that a failover rarely
+    /// needs an election.
+    fn better_leader(&self) -> Option<NodeId> {
+        let state = &self.view.state;
+        // A leader whose lease port is blocked receives no renewals, so it cannot choose a
+        // successor for any VIP.
+        let own_port_blocked = self.lease_peers.is_empty();
+        let cost = |node: NodeId| {
+            let member = state.members.get(&node);
+            let is_drained = member.is_some_and(|member| member.drained);
+            let is_witness = member.is_some_and(|member| member.role == Role::Witness);
+            let is_stopping = member.is_some_and(|member| member.stopping);
+            LeadershipCost {
+                is_port_blocked: node == self.node && own_port_blocked,
+                is_stopping,
+                is_drained,
+                is_director: !is_witness,
+                held_groups: state.count_held_groups(node),
+            }
+        };
+
+        self.other_members()
+            .filter(|node| self.view.membership.is_voter(*node) && self.is_caught_up(*node))
+            .filter(|node| {
+                self.responsive.contains(node)
+                    && (own_port_blocked || self.lease_peers.contains(node))
+            })
+            .min_by_key(|node| cost(*node))
+            .filter(|best| cost(*best) < cost(self.node))
+    }
+}
+
+/// The drawbacks of a node as the leader. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LeadershipCost {
+    is_port_blocked: bool,
+    is_stopping: bool,
+    is_drained: bool,
+    is_director: bool,
+    held_groups: usize,
+}
+
+/// Plans the leader's changes to the membership, one at a time.
+#[derive(Clone, Debug, Default)]
+pub struct Planner {
+    /// The start of this leadership, or the last attempt to transfer it.
+    leading_since: Option<LeaseInstant>,
+    unavailable_since: BTreeMap<NodeId, LeaseInstant>,
+    /// The next action and the time at which it is due.
+    pending: Option<(Action, LeaseInstant)>,
+    recheck_at: Option<LeaseInstant>,
+    /// When the last voter that lost its log was still a voter.
+    demoted_at: Option<LeaseInstant>,
+}
+
+impl Planner {
+    /// Returns the action that is due. Call it when the snapshot changes, after an action, and at
+    /// the next deadline.
+    pub fn poll_action(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) -> Option<Action> {
+        if !cluster.is_leader {
+            *self = Self::default();
+            return None;
+        }
+
+        let leading_since = *self.leading_since.get_or_insert(now);
+        self.track_unavailable(now, cluster);
+        self.track_demotion(now, cluster);
+
+        let min_leadership = if cluster.lease_peers.is_empty() {
+            MIN_BLOCKED_LEADERSHIP
+        } else {
+            MIN_LEADERSHIP
+        };
+        let may_yield = now.since(leading_since) >= min_leadership;
+
+        // No event announces that an unresponsive follower has left the reachable window.
+        let all_responsive = cluster
+            .other_members()
+            .all(|node| cluster.responsive.contains(&node));
+        let is_stable = may_yield
+            && all_responsive
+            && self.unavailable_since.is_empty()
+            && self.demoted_at.is_none();
+        self.recheck_at = (!is_stable).then(|| now + REACHABLE_WINDOW / 2);
+
+        let previous = self.pending.take();
+        let action = self.choose_action(now, cluster, may_yield)?;
+
+        let is_urgent = cluster.is_stop_blocked() || cluster.view.effective.voters().len() == 2;
+        let delay = if is_urgent {
+            URGENT_ACTION_DELAY
+        } else {
+            ACTION_DELAY
+        };
+        let due = match previous {
+            Some((pending, due)) if pending == action => due,
+            _ => now + delay,
+        };
+        if !now.reached(due) {
+            self.pending = Some((action, due));
+            return None;
+        }
+
+        if matches!(action, Action::TransferLeadership(_)) {
+            self.leading_since = Some(now);
+        }
+        Some(action)
+    }
+
+    fn track_unavailable(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) {
+        let is_unavailable = |node: &NodeId| {
+            !cluster.reachable.contains_key(node) || !cluster.lease_peers.contains(node)
+        };
+        let since = |node| self.unavailable_since.get(&node).copied().unwrap_or(now);
+
+        self.unavailable_since = cluster
+            .other_members()
+            .filter(is_unavailable)
+            .map(|node| (node, since(node)))
+            .collect();
+    }
+
+    fn track_demotion(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) {
+        let is_voter = |node: &NodeId| cluster.view.effective.is_voter(*node);
+        if cluster.rejoining().iter().any(is_voter) {
+            self.demoted_at = Some(now);
+        }
+
+        if let Some(demoted_at) = self.demoted_at
+            && now.since(demoted_at) >= REJOIN_TIMEOUT
+        {
+            self.demoted_at = None;
+        }
+    }
+
+    /// When to call [`Self::poll_action`] if nothing changes. A stable cluster has no deadline.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.pending
+            .as_ref()
+            .map(|(_, due)| *due)
+            .or(self.recheck_at)
+    }
+
+    fn choose_action(
+        &self,
+        now: LeaseInstant,
+        cluster: &ClusterSnapshot,
+        may_yield: bool,
+    ) -> Option<Action> {
+        let ClusterView {
+            state, effective, ..
+        } = &cluster.view;
+        let replicas = effective.members();
+        let rejoining = cluster.rejoining();
+
+        if let Some(joined) = state
+            .members
+            .keys()
+            .find(|node| !replicas.contains(node) && !rejoining.contains(node))
+        {
+            return Some(Action::AddLearner(*joined));
+        }
+
+        if let [_, target] = effective.voter_sets.as_slice() {
+            // Completes a change that an earlier leader started.
+            return Some(Action::ChangeVoters(target.clone()));
+        }
+
+        let current = effective.voters();
+        if !current.is_disjoint(&rejoining) {
+            return state
+                .may_change_voters()
+                .then(|| Action::ChangeVoters(&current - &rejoining));
+        }
+
+        // The removal also makes the leader forget which entries the node had.
+        if let Some(demoted) = effective.learners.intersection(&rejoining).next() {
+            return Some(Action::RemoveLearner(*demoted));
+        }
+
+        if let Some(target) = self.choose_voters(now, cluster) {
+            return cluster.approach(target);
+        }
+
+        if let Some(removed) = effective
+            .learners
+            .iter()
+            .find(|node| !state.members.contains_key(node))
+        {
+            return Some(Action::RemoveLearner(*removed));
+        }
+
+        if !may_yield {
+            return None;
+        }
+        cluster.better_leader().map(Action::TransferLeadership)
+    }
+
+    fn choose_voters(
+        &self,
+        now: LeaseInstant,
+        cluster: &ClusterSnapshot,
+    ) -> Option<BTreeSet<NodeId>> {
+        let unavailable_for = |time| {
+            let nodes = self
+                .unavailable_since
+                .iter()
+                .filter(|(_, since)| now.since(**since) >= time);
+            nodes.map(|(node, _)| *node).collect()
+        };
+        let nodes = Availability {
+            ready: cluster.ready_to_vote(),
+            failed: unavailable_for(REPLACE_AFTER),
+            absent: unavailable_for(ABSENCE_TIMEOUT),
+        };
+
+        let current = cluster.view.effective.voters();
+        if cluster.is_stop_blocked() {
+            return voters::without_stopping(&cluster.view.state, &current, &nodes, cluster.node);
+        }
+
+        let next = voters::next(&cluster.view.state, &current, &nodes, cluster.node)?;
+        let awaits_return = self.demoted_at.is_some();
+        (next.len() >= current.len() || !awaits_return).then_some(next)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use hamesh_state::command::{GateId, SessionId};
+    use hamesh_state::state::{Session, State};
+    use serde_json::json;
+    use std::sync::Arc;
+
+    pub fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(millis)
+    }
+
+    pub fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
+        ids.iter().copied().map(NodeId).collect()
+    }
+
+    /// A healthy cluster of directors, as seen from its leader, node 1.
+    pub fn cluster(size: u64, voters: &[u64]) -> ClusterSnapshot {
+        let mut state = State::default();
+        for node in (1..=size).map(NodeId) {
+            let member = json!({
+                "name": node.to_string(), "role": "director", "rack": "a",
+                "address": [{ "listen": "10.0.0.1:7112", "advertise": "10.0.0.1:7112" }],
+                "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false,
+                "rejoining": false,
+                "stopping": false,
+            });
+            let (ttl, gate) = (Duration::from_secs(1), GateId(1));
+            let session = Session {
+                node,
+                incarnation: 1,
+                attempt: 1,
+                ttl,
+                promise: ttl,
+                lengthened: false,
+                gate,
+                fenced: None,
+            };
+            state
+                .members
+                .insert(node, serde_json::from_value(member).unwrap());
+            state.sessions.insert(SessionId(node.0), session);
+        }
+        let peers: BTreeSet<NodeId> = (2..=size).map(NodeId).collect();
+        let mut view = ClusterView {
+            state: Arc::new(state),
+            ..ClusterView::default()
+        };
+        view.effective.voter_sets = vec![nodes(voters)];
+        view.effective.learners = &peers - &nodes(voters);
+        view.membership = view.effective.clone();
+        ClusterSnapshot {
+            node: NodeId(1),
+            view,
+            is_leader: true,
+            last_log_index: 0,
+            reachable: peers.iter().map(|node| (*node, 0)).collect(),
+            responsive: peers.clone(),
+            mesh_peers: peers.clone(),
+            lease_peers: peers,
+        }
+    }
+
+    /// Follows the planner's deadlines until it acts or has no deadline left.
+    fn first_action(cluster: &ClusterSnapshot) -> Option<(LeaseInstant, Action)> {
+        let (mut planner, mut now) = (Planner::default(), at(0));
+        loop {
+            if let Some(action) = planner.poll_action(now, cluster) {
+                return Some((now, action));
+            }
+            now = planner.next_deadline()?;
+            assert!(
+                !now.reached(at(0) + ABSENCE_TIMEOUT * 2),
+                "the planner neither acts nor becomes idle"
+            );
+        }
+    }
+
+    #[test]
+    fn ready_learners_are_promoted_and_a_stable_cluster_is_idle() {
+        assert_eq!(
+            first_action(&cluster(3, &[1])),
+            Some((at(250), Action::ChangeVoters(nodes(&[1, 2, 3]))))
+        );
+        assert_eq!(first_action(&cluster(3, &[1, 2, 3])), None);
+    }
+
+    #[test]
+    fn learner_that_misses_heartbeats_is_not_promoted() {
+        let mut cluster = cluster(3, &[1]);
+        cluster.responsive.remove(&NodeId(3));
+
+        let mut planner = Planner::default();
+        assert_eq!(planner.poll_action(at(0), &cluster), None);
+        assert_eq!(planner.poll_action(at(1000), &cluster), None);
+    }
+
+    fn set_rejoining(cluster: &mut ClusterSnapshot, node: u64, rejoining: bool) {
+        Arc::make_mut(&mut cluster.view.state)
+            .members
+            .get_mut(&NodeId(node))
+            .unwrap()
+            .rejoining = rejoining;
+    }
+
+    pub fn announce_stop(cluster: &mut ClusterSnapshot, node: u64) {
+        let state = Arc::make_mut(&mut cluster.view.state);
+        state.members.get_mut(&NodeId(node)).unwrap().stopping = true;
+        state.sessions.remove(&SessionId(node));
+    }
+
+    pub fn disconnect(cluster: &mut ClusterSnapshot, node: u64) {
+        cluster.reachable.remove(&NodeId(node));
+        for peers in [
+            &mut cluster.responsive,
+            &mut cluster.mesh_peers,
+            &mut cluster.lease_peers,
+        ] {
+            peers.remove(&NodeId(node));
+        }
+    }
+
+    /// Commits the planner's next action.
+    fn follow(
+        planner: &mut Planner,
+        now: &mut LeaseInstant,
+        cluster: &mut ClusterSnapshot,
+    ) -> Action {
+        let action = loop {
+            match planner.poll_action(*now, cluster) {
+                Some(action) => break action,
+                None => *now = planner.next_deadline().unwrap(),
+            }
+        };
+        let membership = &mut cluster.view.effective;
+        match &action {
+            Action::AddLearner(node) => drop(membership.learners.insert(*node)),
+            Action::RemoveLearner(node) => drop(membership.learners.remove(node)),
+            Action::ChangeVoters(voters) => {
+                membership.learners = &membership.members() - voters;
+                membership.voter_sets = vec![voters.clone()];
+            }
+            Action::TransferLeadership(_) => {}
+        }
+        cluster.view.membership = membership.clone();
+        action
+    }
+
+    #[test]
+    fn rejoining_voter_leaves_the_membership_and_is_promoted_after_catching_up() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut planner = Planner::default();
+        let mut now = at(0);
+        set_rejoining(&mut cluster, 3, true);
+
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::ChangeVoters(nodes(&[1, 2]))
+        );
+        assert!(!is_demoted(&cluster.view, NodeId(3)));
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::RemoveLearner(NodeId(3))
+        );
+        assert!(is_demoted(&cluster.view, NodeId(3)));
+
+        set_rejoining(&mut cluster, 3, false);
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::AddLearner(NodeId(3))
+        );
+        cluster.view.effective.index = 9;
+        assert_eq!(cluster.ready_to_vote(), nodes(&[1]));
+        cluster.reachable.insert(NodeId(3), 9);
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::ChangeVoters(nodes(&[1, 2, 3]))
+        );
+    }
+
+    #[test]
+    fn voters_shrink_only_if_demoted_node_does_not_return() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut planner = Planner::default();
+        let mut now = at(0);
+        set_rejoining(&mut cluster, 3, true);
+        follow(&mut planner, &mut now, &mut cluster);
+        follow(&mut planner, &mut now, &mut cluster);
+
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut cluster),
+            Action::ChangeVoters(nodes(&[1]))
+        );
+        assert!(now.since(at(0)) >= REJOIN_TIMEOUT);
+    }
+
+    #[test]
+    fn voter_with_blocked_lease_port_is_replaced_after_timeout() {
+        let cluster = ClusterSnapshot {
+            lease_peers: nodes(&[2, 4]),
+            ..cluster(4, &[1, 2, 3])
+        };
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(30_250), Action::ChangeVoters(nodes(&[1, 2, 4]))))
+        );
+    }
+
+    #[test]
+    fn leader_with_blocked_lease_port_yields_to_responsive_voter() {
+        let cluster = ClusterSnapshot {
+            lease_peers: nodes(&[]),
+            responsive: nodes(&[3]),
+            ..cluster(3, &[1, 2, 3])
+        };
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(1_250), Action::TransferLeadership(NodeId(3))))
+        );
+    }
+
+    #[test]
+    fn stopped_voter_keeps_its_vote_for_ten_minutes() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        announce_stop(&mut cluster, 3);
+        assert_eq!(first_action(&cluster), None);
+        disconnect(&mut cluster, 3);
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(600_250), Action::ChangeVoters(nodes(&[1]))))
+        );
+    }
+
+    #[test]
+    fn absent_voter_is_demoted_before_the_leadership_moves() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        disconnect(&mut cluster, 3);
+        let state = Arc::make_mut(&mut cluster.view.state);
+        state.members.get_mut(&NodeId(1)).unwrap().drained = true;
+        let nodes_away = Availability {
+            ready: nodes(&[1, 2]),
+            failed: nodes(&[3]),
+            absent: nodes(&[3]),
+        };
+        let target = voters::next(state, &nodes(&[1, 2, 3]), &nodes_away, NodeId(1)).unwrap();
+        assert_eq!(
+            cluster.approach(target.clone()),
+            Some(Action::ChangeVoters(nodes(&[1, 2])))
+        );
+
+        cluster.view.effective.voter_sets = vec![nodes(&[1, 2])];
+        assert_eq!(
+            cluster.approach(target),
+            Some(Action::TransferLeadership(NodeId(2)))
+        );
+    }
+
+    #[test]
+    fn voters_shrink_at_once_if_a_stop_would_end_the_quorum() {
+        for (stopping, voters) in [(2, nodes(&[1])), (1, nodes(&[1, 2]))] {
+            let mut cluster = cluster(3, &[1, 2, 3]);
+            disconnect(&mut cluster, 3);
+            announce_stop(&mut cluster, stopping);
+            assert_eq!(
+                first_action(&cluster),
+                Some((at(20), Action::ChangeVoters(voters)))
+            );
+        }
+    }
+
+    #[test]
+    fn sole_voter_hands_over_unless_its_successor_also_stops() {
+        let mut pair = cluster(2, &[1]);
+        let mut planner = Planner::default();
+        let mut now = at(0);
+        announce_stop(&mut pair, 1);
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut pair),
+            Action::ChangeVoters(nodes(&[1, 2]))
+        );
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut pair),
+            Action::TransferLeadership(NodeId(2))
+        );
+
+        announce_stop(&mut pair, 2);
+        assert_eq!(
+            follow(&mut planner, &mut now, &mut pair),
+            Action::ChangeVoters(nodes(&[1]))
+        );
+    }
+}

@@ -1,0 +1,74 @@
+//! Keeps a director with an outdated `cluster.toml` from bringing back a VIP that the cluster has
+//! removed.
+//!
+//! Until the director has the text of the current revision, it requests no group that lacks a
+//! holder. A group with a holder still exists, so the director remains its standby. Once it has the
+//! text, it only omits the removed groups, even if it cannot install that text.
+
+use super::context::Context;
+use super::event::KnownRevision;
+use super::instances::Instances;
+use hamesh_fencing::holder::Holder;
+use hamesh_model::InstanceName;
+use hamesh_state::command::GroupName;
+use hamesh_state::state::State;
+use std::collections::BTreeSet;
+
+#[derive(Default)]
+pub(super) struct OutdatedGroups {
+    /// `None` on a node that does not follow revisions.
+    known: Option<KnownRevision>,
+    is_behind: bool,
+}
+
+impl OutdatedGroups {
+    pub(super) fn set_known(&mut self, known: KnownRevision) {
+        self.known = Some(known);
+    }
+
+    /// Call this before the holder receives `state`.
+    pub(super) fn update(
+        &mut self,
+        cx: &mut Context,
+        instances: &mut Instances,
+        holder: &Holder,
+        state: &State,
+    ) {
+        let Some(known) = &self.known else { return };
+
+        let was_behind = self.is_behind;
+        self.is_behind = state
+            .revisions
+            .current()
+            .is_some_and(|current| current.number > known.number);
+
+        // Without a session the log may be replaying, so a holder in an earlier state proves
+        // nothing.
+        let mut withheld = if !self.is_behind {
+            removed_groups(instances, &known.removed)
+        } else if was_behind && holder.live_session().is_some() {
+            instances.withheld().clone()
+        } else {
+            instances
+                .iter()
+                .map(|instance| instance.group().to_owned())
+                .collect()
+        };
+        withheld.retain(|group| state.holder(group).is_none() && !holder.has_claim(group));
+        instances.set_withheld(cx, withheld);
+    }
+}
+
+/// The groups that consist of `removed` instances only.
+fn removed_groups(instances: &Instances, removed: &BTreeSet<InstanceName>) -> BTreeSet<GroupName> {
+    let affected = removed.iter().filter_map(|name| instances.get(name));
+    let emptied = affected.filter(|instance| {
+        instance
+            .group_members()
+            .iter()
+            .all(|member| removed.contains(member))
+    });
+    emptied
+        .map(|instance| instance.group().to_owned())
+        .collect()
+}

@@ -1,0 +1,563 @@
+//! Applies a new configuration to a running director.
+//!
+//! 1. Open the sockets of the new configuration, and extend the gate to guard both configurations.
+//!    A failure up to this point rejects the reload.
+//! 2. Change each instance according to its [`InstanceChange`]. Some changes wait until the lease
+//!    has been released.
+//! 3. Once the old addresses and devices are gone, restrict the gate to the new configuration.
+
+use super::action::{Action, FenceOp, Hold, HostError, Operation, OperationId, ReloadError};
+use super::activation::Activations;
+use super::addresses::Addresses;
+use super::context::{Context, earliest};
+use super::groups::{local_instances, localnode_addresses, merge_definitions};
+use super::instance::Instance;
+use super::instances::Instances;
+use super::links::Links;
+use super::status::DirectorWarning;
+use hamesh_config::{Config, InstanceConfig};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder::Holder;
+use hamesh_model::InstanceName;
+use hamesh_model::address::format_addresses;
+use hamesh_state::command::{Family, GroupDefinition, may_share_addresses};
+use hamesh_state::state::State;
+use std::cell::LazyCell;
+use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Limits step 1, including the wait for the previous reload.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How a reload affects an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InstanceChange {
+    /// The configuration is identical.
+    Unchanged,
+    /// The change does not affect the lease, and applies immediately.
+    InPlace,
+    /// Addresses are added or removed. The lease is kept, and the other addresses are not
+    /// interrupted.
+    Amend,
+    /// All addresses change, or one moves to another interface. The lease is released first.
+    Readdress,
+    /// The mode, the virtual router, its virtual MAC or its group changes. The lease is released
+    /// and the router restarts.
+    Replace,
+}
+
+impl InstanceChange {
+    /// Compares two configurations of one instance.
+    pub fn between(old: &InstanceConfig, new: &InstanceConfig) -> Self {
+        fn identity(config: &InstanceConfig) -> impl PartialEq {
+            // The virtual MAC device needs a socket for each family before it can announce an
+            // address.
+            let dual_stack_vmac = config.virtual_mac.is_some()
+                && config
+                    .addresses_on(&config.interface)
+                    .any(|vip| Family::of(vip.address) != config.family);
+            let router = (config.mode, &config.interface, config.family, config.vrid);
+            (
+                router,
+                config.macvlans(),
+                dual_stack_vmac,
+                &config.sync_group,
+            )
+        }
+
+        if old == new {
+            return Self::Unchanged;
+        }
+
+        let before = old.definition().addresses;
+        let after = new.definition().addresses;
+        let mut kept = after
+            .iter()
+            .filter(|address| before.binary_search(address).is_ok());
+        let has_moved = |address: &IpAddr| old.interface_of(*address) != new.interface_of(*address);
+
+        if identity(old) != identity(new) {
+            Self::Replace
+        } else if kept.clone().any(has_moved) {
+            Self::Readdress
+        } else if before == after {
+            Self::InPlace
+        } else if kept.next().is_some() {
+            Self::Amend
+        } else {
+            Self::Readdress
+        }
+    }
+
+    /// Compares a running instance with `config`. Creation and deletion count as [`Self::Replace`].
+    fn of(instances: &Instances, name: &str, config: &Config) -> Self {
+        match (instances.get(name), config.local_instance(name)) {
+            (Some(old), Some(new))
+                if old.group_members() == local_instances(config, old.group()) =>
+            {
+                Self::between(old.config(), new)
+            }
+            (None, None) => Self::Unchanged,
+            _ => Self::Replace,
+        }
+    }
+}
+
+/// The parts of the director that a reload acts on.
+pub(super) struct Parts<'a> {
+    pub(super) cx: &'a mut Context,
+    pub(super) holder: &'a Holder,
+    pub(super) instances: &'a mut Instances,
+    pub(super) links: &'a mut Links,
+    pub(super) addresses: &'a mut Addresses,
+    pub(super) activations: &'a mut Activations,
+}
+
+#[derive(Default)]
+pub(super) struct Reconfiguration {
+    requests: VecDeque<Request>,
+    stage: Stage,
+    /// Instances that run with a subset of their configured addresses until the cluster grants the
+    /// rest.
+    amending: BTreeSet<InstanceName>,
+    local_routes_update: Option<OperationId>,
+    update_local_routes_at: Option<LeaseInstant>,
+}
+
+struct Request {
+    config: Arc<Config>,
+    deadline: LeaseInstant,
+}
+
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Idle,
+    /// Step 1, for this new configuration.
+    Preparing(Arc<Config>),
+    /// Step 2. The gate still guards this old configuration.
+    Draining(Arc<Config>),
+}
+
+impl Reconfiguration {
+    pub(super) fn request(&mut self, cx: &Context, config: Arc<Config>) {
+        self.requests.push_back(Request {
+            config,
+            deadline: cx.now() + PREPARE_TIMEOUT,
+        });
+    }
+
+    /// Rejects all requests and abandons the reload in progress.
+    pub(super) fn stop(&mut self, cx: &mut Context) {
+        for _ in std::mem::take(self).requests {
+            cx.emit(Action::ReloadFinished(Err(ReloadError::Stopping)));
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        earliest([
+            self.requests.front().map(|request| request.deadline),
+            self.update_local_routes_at,
+        ])
+    }
+
+    /// Takes the next step. The holder must have no queued events, so that its claims are up to
+    /// date.
+    pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
+        if parts.cx.take_expired(&mut self.update_local_routes_at) {
+            let addresses = localnode_addresses(parts.instances.config());
+            self.local_routes_update = Some(parts.cx.start(Operation::SetLocalRoutes(addresses)));
+        }
+
+        let released = self.released_instances(parts);
+        if !released.is_empty() {
+            self.update_instances(parts, &released);
+        }
+
+        if matches!(self.stage, Stage::Draining(_)) && self.is_drained(parts) {
+            self.set_stage(parts, Stage::Idle);
+            let current = parts.instances.config().clone();
+            parts.cx.fence(FenceOp::Configure(vec![current]));
+        } else if !parts.cx.has_holder_events()
+            && let Err(error) = self.prepare(parts)
+        {
+            self.reject(parts, error);
+        }
+    }
+
+    /// The instances that wait for their new configuration and may now receive it.
+    fn released_instances(&self, parts: &Parts<'_>) -> Vec<InstanceName> {
+        let busy_groups = LazyCell::new(|| {
+            parts
+                .cx
+                .busy_routers()
+                .filter_map(|name| Some(parts.instances.get(name)?.group()))
+                .collect()
+        });
+
+        let waiting = parts.instances.retiring().union(&self.amending);
+        waiting
+            .filter(|name| is_released(parts, &busy_groups, name))
+            .cloned()
+            .collect()
+    }
+
+    /// Step 1.
+    fn prepare(&mut self, parts: &mut Parts<'_>) -> Result<(), ReloadError> {
+        let Some(request) = self.requests.front() else {
+            return Ok(());
+        };
+
+        let config = request.config.clone();
+        let timed_out = parts.cx.now().reached(request.deadline);
+        match self.stage {
+            Stage::Draining(_) if timed_out => return Err(ReloadError::CleanupPending),
+            Stage::Draining(_) => return Ok(()),
+            Stage::Idle | Stage::Preparing(_) if timed_out => return Err(ReloadError::Timeout),
+            Stage::Idle => self.set_stage(parts, Stage::Preparing(config.clone())),
+            Stage::Preparing(_) => {}
+        }
+
+        let Some(opened) = parts.links.open_result(&config) else {
+            return Ok(());
+        };
+        opened.map_err(ReloadError::Host)?;
+
+        let current = parts.instances.config().clone();
+        parts.cx.fence(FenceOp::Configure(vec![current, config]));
+        Ok(())
+    }
+
+    fn reject(&mut self, parts: &mut Parts<'_>, error: ReloadError) {
+        if matches!(self.stage, Stage::Preparing(_)) {
+            self.set_stage(parts, Stage::Idle);
+        }
+
+        self.requests.pop_front();
+        parts.cx.emit(Action::ReloadFinished(Err(error)));
+    }
+
+    pub(super) fn on_gate_configured(
+        &mut self,
+        parts: &mut Parts<'_>,
+        result: Result<(), HostError>,
+    ) {
+        match (&self.stage, result) {
+            (Stage::Preparing(config), Ok(())) => self.apply(parts, &config.clone()),
+            (Stage::Preparing(_), Err(error)) => self.reject(parts, ReloadError::Host(error)),
+            (_, Err(error)) => {
+                tracing::warn!(
+                    %error,
+                    "the gate blocks the removed addresses until the next reload"
+                );
+            }
+            (_, Ok(())) => {}
+        }
+    }
+
+    /// Step 2.
+    fn apply(&mut self, parts: &mut Parts<'_>, config: &Arc<Config>) {
+        let previous = parts.instances.set_config(config.clone());
+        update_services(parts, &previous, config);
+        if localnode_addresses(&previous) != localnode_addresses(config) {
+            self.update_local_routes_at = Some(parts.cx.now());
+        }
+        self.stage = Stage::Draining(previous);
+
+        self.change_instances(parts, config);
+        self.amend_open_groups(parts, config);
+
+        self.requests.pop_front();
+        parts.cx.emit(Action::ReloadFinished(Ok(())));
+    }
+
+    /// Updates, amends or retires each instance according to its [`InstanceChange`].
+    fn change_instances(&mut self, parts: &mut Parts<'_>, config: &Config) {
+        let names: BTreeSet<_> = parts
+            .instances
+            .iter()
+            .map(Instance::name)
+            .chain(config.instances.keys())
+            .cloned()
+            .collect();
+
+        let mut immediate = Vec::new();
+        for name in names {
+            let group = config.group_of(&name);
+            match InstanceChange::of(parts.instances, &name, config) {
+                InstanceChange::Unchanged if !self.amending.contains(&name) => {}
+                InstanceChange::Unchanged | InstanceChange::InPlace => immediate.push(name),
+                InstanceChange::Amend | InstanceChange::Readdress
+                    if !parts.holder.has_claim(group) =>
+                {
+                    immediate.push(name);
+                }
+                InstanceChange::Amend
+                    if parts
+                        .activations
+                        .active_hold(parts.instances, group)
+                        .is_some() =>
+                {
+                    self.amending.insert(name);
+                }
+                InstanceChange::Amend | InstanceChange::Readdress | InstanceChange::Replace => {
+                    parts.instances.retire(parts.cx, &name);
+                }
+            }
+        }
+
+        self.update_instances(parts, &immediate);
+    }
+
+    fn amend_open_groups(&mut self, parts: &mut Parts<'_>, config: &Config) {
+        let amended: BTreeSet<_> = self
+            .amending
+            .iter()
+            .map(|name| config.group_of(name).to_owned())
+            .collect();
+        for group in amended {
+            let hold = parts.activations.active_hold(parts.instances, &group);
+            if let Some(open) = hold.and_then(|hold| merge_definitions(hold.definitions)) {
+                self.amend(parts, &group, &open);
+            }
+        }
+    }
+
+    /// Gives the instances their full new configuration.
+    fn update_instances(&mut self, parts: &mut Parts<'_>, names: &[InstanceName]) {
+        let config = parts.instances.config().clone();
+        let old_groups: BTreeSet<_> = names
+            .iter()
+            .filter_map(|name| Some(parts.instances.get(name)?.group().to_owned()))
+            .collect();
+
+        for name in names {
+            self.amending.remove(name);
+            match config.local_instance(name) {
+                Some(new)
+                    if InstanceChange::of(parts.instances, name, &config)
+                        != InstanceChange::Replace =>
+                {
+                    parts.instances.reconfigure(parts.cx, name, new.clone());
+                }
+                Some(_) | None => parts.instances.replace(parts.cx, name, parts.links),
+            }
+        }
+
+        self.require_links(parts);
+        finish_update(parts, names);
+
+        // An instance that has left a sync group may have kept the remaining ones from requesting
+        // the lease.
+        for group in &old_groups {
+            parts.instances.update_group(parts.cx, group);
+        }
+    }
+
+    /// Changes an active group to those of its configured addresses that are in `allowed`. The gate
+    /// changes first.
+    pub(super) fn amend(&mut self, parts: &mut Parts<'_>, group: &str, allowed: &GroupDefinition) {
+        let Some(hold) = parts.activations.active_hold(parts.instances, group) else {
+            return;
+        };
+
+        let names = parts.instances.names_in_group(group);
+        let retiring = parts.instances.retiring();
+        if names.iter().any(|name| retiring.contains(name)) {
+            // The whole group is about to be released.
+            for name in &names {
+                parts.instances.retire(parts.cx, name);
+            }
+            return;
+        }
+
+        let configs = names
+            .iter()
+            .filter_map(|name| parts.instances.config().local_instance(name));
+        let definitions = configs
+            .map(|config| config.restricted_to(allowed).definition())
+            .collect();
+        let before = hold.definitions;
+        let after = Hold {
+            definitions,
+            ..hold
+        };
+
+        if before == after.definitions {
+            self.on_amended(parts, &after, &Ok(()));
+        } else {
+            parts.cx.fence(FenceOp::Amend { before, after });
+        }
+    }
+
+    pub(super) fn on_amended(
+        &mut self,
+        parts: &mut Parts<'_>,
+        hold: &Hold,
+        result: &Result<(), HostError>,
+    ) {
+        let names = parts.instances.names_in_group(&hold.group);
+        if let Err(error) = result {
+            tracing::error!(
+                group = %hold.group,
+                %error,
+                "cannot change the gate's addresses; letting the lease expire"
+            );
+            for name in &names {
+                parts.instances.retire(parts.cx, name);
+            }
+            return;
+        }
+
+        let mut changed = Vec::new();
+        for (name, open) in names.into_iter().zip(&hold.definitions) {
+            let Some(running) = parts.instances.get(&name).map(Instance::config) else {
+                continue;
+            };
+            let Some(target) = parts.instances.config().local_instance(&name) else {
+                continue;
+            };
+
+            let mut next = target.restricted_to(open);
+            if next == *target {
+                self.amending.remove(&name);
+            } else {
+                // A new route may need an address that has not been granted yet.
+                next.routing = running.routing.clone();
+                self.amending.insert(name.clone());
+            }
+
+            if next != *running {
+                tracing::info!(
+                    instance = %name,
+                    addresses = %format_addresses(&open.addresses),
+                    "addresses amended"
+                );
+                parts.instances.reconfigure(parts.cx, &name, next);
+                changed.push(name);
+            }
+        }
+
+        if !changed.is_empty() {
+            finish_update(parts, &changed);
+        }
+        parts.instances.campaign(parts.cx, &hold.group);
+    }
+
+    pub(super) fn on_completed(
+        &mut self,
+        cx: &Context,
+        id: OperationId,
+        result: &Result<(), HostError>,
+    ) {
+        if self.local_routes_update != Some(id) {
+            return;
+        }
+
+        self.local_routes_update = None;
+        if let Err(error) = result {
+            tracing::error!(%error, "cannot update the routes for `localnode`; retrying");
+            self.update_local_routes_at = Some(cx.now() + RETRY_INTERVAL);
+        }
+    }
+
+    /// The condition for step 3: nothing on the host would answer for the old configuration without
+    /// the gate.
+    fn is_drained(&self, parts: &Parts<'_>) -> bool {
+        parts.instances.retiring().is_empty()
+            && matches!(parts.addresses.removal_result(), Some(Ok(())))
+            && matches!(parts.links.delete_result(), Some(Ok(())))
+            && self.local_routes_update.is_none()
+            && self.update_local_routes_at.is_none()
+    }
+
+    fn set_stage(&mut self, parts: &mut Parts<'_>, stage: Stage) {
+        self.stage = stage;
+        self.require_links(parts);
+    }
+
+    fn require_links(&self, parts: &mut Parts<'_>) {
+        let current = parts.instances.config();
+        let configs: &[&Config] = match &self.stage {
+            Stage::Idle => &[current],
+            Stage::Preparing(other) | Stage::Draining(other) => &[other, current],
+        };
+        parts.links.require(
+            parts.cx,
+            configs,
+            parts.instances.iter().map(Instance::config),
+        );
+    }
+
+    pub(super) fn warnings(&self, config: &Config, state: &State) -> Vec<DirectorWarning> {
+        let mut warnings = Vec::new();
+        let holders = LazyCell::new(|| state.held_addresses());
+        for name in &self.amending {
+            let Some(instance) = config.local_instance(name) else {
+                continue;
+            };
+
+            for address in instance.definition().addresses {
+                if let Some(&holder) = holders.get(&address)
+                    && !may_share_addresses(holder, config.group_of(name))
+                {
+                    warnings.push(DirectorWarning::AddressInUse {
+                        address,
+                        instance: name.clone(),
+                        holder: holder.clone(),
+                    });
+                }
+            }
+        }
+        warnings
+    }
+}
+
+/// True if neither the old nor the new group of the instance is claimed, and their routers have no
+/// queued events.
+fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> bool {
+    let old_group = parts.instances.get(name).map(Instance::group);
+    let mut groups = old_group
+        .into_iter()
+        .chain([parts.instances.config().group_of(name)]);
+    // The holder does not know about an anycast group that is served without a lease.
+    let is_still_served =
+        |group| parts.instances.retiring().contains(name) && parts.activations.contains(group);
+    !groups.any(|group| {
+        parts.holder.has_claim(group) || is_still_served(group) || busy_groups.contains(group)
+    })
+}
+
+fn update_services(parts: &mut Parts<'_>, previous: &Config, config: &Config) {
+    for instance in parts.instances.iter() {
+        let has_services = config.uses_ipvs(instance.name());
+        // IPVS does not start until the first service is configured.
+        if has_services != previous.uses_ipvs(instance.name())
+            || (has_services && previous.services.is_empty())
+        {
+            parts
+                .activations
+                .update_services(parts.cx, instance, has_services);
+        }
+
+        if config.ipvs.sync.is_some() || previous.ipvs.sync.is_some() {
+            parts
+                .instances
+                .update_withdrawal_delay(parts.cx, instance.group());
+        }
+    }
+}
+
+fn finish_update(parts: &mut Parts<'_>, names: &[InstanceName]) {
+    let is_claimed = |group: &str| parts.holder.has_claim(group);
+    parts
+        .instances
+        .finish_update(parts.cx, names, parts.links, is_claimed);
+
+    for instance in names.iter().filter_map(|name| parts.instances.get(name)) {
+        parts.addresses.update(parts.cx, instance);
+    }
+}

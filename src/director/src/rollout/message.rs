@@ -1,0 +1,154 @@
+//! The requests that nodes exchange about revisions, and their replies.
+
+use super::progress::Progress;
+use crate::{DirectorStatus, InstanceStatus};
+use hamesh_model::address::Mac;
+use hamesh_model::digest::digest_of;
+use hamesh_state::command::{ConfigDigest, GroupName};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A request to a director.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Validates a text without keeping it. The reply is a [`NodeCheck`].
+    Check(String),
+    /// Delivers the text of the revision that the sender is about to propose. The reply is `()`.
+    Stage(String),
+    /// Requests the running text if it has this digest. The reply is a [`RunningText`].
+    Running(ConfigDigest),
+    /// Requests the text of any revision. The reply is an `Option<String>`.
+    Stored(ConfigDigest),
+    /// The reply is a [`NodeReport`].
+    Report,
+}
+
+/// The effect that a valid text would have on one director.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct NodeCheck {
+    /// Whether the director already runs exactly this text.
+    pub is_running: bool,
+    /// A summary, as `hamesh reload` prints it.
+    pub changes: String,
+    /// The instances of the new text, by name.
+    pub vips: BTreeMap<String, VipCheck>,
+    /// The addresses that the director serves, and that the new text lacks.
+    pub dropped: Vec<IpAddr>,
+    /// The served addresses that need a new lease, with the time for which their new router first
+    /// listens for a MASTER.
+    pub interrupted: BTreeMap<IpAddr, Duration>,
+    /// The new addresses for which another host has answered a probe.
+    pub in_use: BTreeMap<IpAddr, Mac>,
+    /// The services whose new checks fail for every server, by name.
+    pub failing_services: BTreeMap<String, ServiceFailure>,
+    /// The sync groups that the new text adds.
+    pub added_sync_groups: Vec<GroupName>,
+    /// The longest time in which an instance normally finds a new holder.
+    pub takeover_time: Duration,
+    /// The longest time in which a tracker detects a failure.
+    pub detection_time: Duration,
+}
+
+/// A service of a new text that would have no healthy server.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ServiceFailure {
+    /// Whether the director now serves a service of this name.
+    pub is_served: bool,
+    /// The first server and the reason why its check fails.
+    pub reason: String,
+}
+
+/// One instance of a new text on one director.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct VipCheck {
+    /// The name of its lease.
+    pub group: GroupName,
+    /// Whether the director now serves an instance of this name, or one of its addresses.
+    pub is_served: bool,
+    /// Whether the running configuration gives the director a priority.
+    pub had_priority: bool,
+    /// Includes the current weights of the trackers that remain.
+    pub priority: Option<u8>,
+    pub nopreempt: bool,
+    /// Why the instance would be in FAULT.
+    pub fault: Option<String>,
+}
+
+impl VipCheck {
+    /// Whether the director could serve the instance.
+    /// Whether the director can hold the VIP: it has a priority and no fault.
+    pub fn is_eligible(&self) -> bool {
+        self.priority.is_some() && self.fault.is_none()
+    }
+}
+
+/// A director's reply to a request for the text of a revision.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RunningText {
+    /// `None` if the director runs another text.
+    pub text: Option<String>,
+    /// The last confirmed revision that the director has installed, or 0 while it runs a text that
+    /// it may undo.
+    pub installed: u64,
+}
+
+impl RunningText {
+    /// The reply of a director that runs the text `running`, to a request for `digest`.
+    pub fn new(progress: Progress, running: &str, digest: ConfigDigest) -> Self {
+        // The recipient would take the text of a trial for a local edit, and skip the confirmed
+        // revision for good.
+        let installed = if progress.undo.is_some() {
+            0
+        } else {
+            progress.installed
+        };
+        Self {
+            text: (digest_of(running) == digest).then(|| running.to_owned()),
+            installed,
+        }
+    }
+}
+
+/// A director's state during a trial.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The last pending revision that the process has tried or given up.
+    pub attempt: Option<Attempt>,
+    /// The instances that this director or an external MASTER serves.
+    pub served: BTreeSet<String>,
+    /// The instances that this director cannot serve until something changes, with the reason.
+    pub faults: BTreeMap<String, String>,
+    /// A critical problem that the director did not have before the revision.
+    pub critical: Option<String>,
+}
+
+impl NodeReport {
+    /// `director` must be more recent than `attempt`.
+    pub fn new(attempt: Option<Attempt>, director: &DirectorStatus) -> Self {
+        let is_served = |instance: &InstanceStatus| {
+            instance.gate_open || instance.vrrp.state.followed_master().is_some()
+        };
+
+        let served = director
+            .instances
+            .iter()
+            .filter(|(_, instance)| is_served(instance));
+
+        Self {
+            attempt,
+            served: served.map(|(name, _)| name.clone()).collect(),
+            ..Self::default()
+        }
+    }
+}
+
+/// The result of installing a pending revision.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Attempt {
+    /// The number of the revision.
+    pub revision: u64,
+    /// Why the revision is not in effect on the node.
+    pub error: Option<String>,
+}

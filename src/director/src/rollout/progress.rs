@@ -1,0 +1,298 @@
+//! Selects the next step that brings one node to the current revision, without I/O.
+//!
+//! A node installs each revision once. Between revisions, its files can be edited and reloaded as
+//! usual.
+
+use hamesh_state::command::ConfigDigest;
+use hamesh_state::state::{Revision, RevisionStatus, Revisions};
+use serde::{Deserialize, Serialize};
+
+/// The persistent position of a node in the list of revisions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The last confirmed revision that the node has installed, or 0.
+    pub installed: u64,
+    /// The digest of that revision.
+    #[serde(default)]
+    pub digest: Option<ConfigDigest>,
+    /// Saved before a pending revision is installed, and cleared once its result has been applied.
+    pub undo: Option<Undo>,
+}
+
+/// The text that a rollback restores. It is the node's own, because the files of the nodes may have
+/// differed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Undo {
+    /// The pending revision.
+    pub revision: u64,
+    /// The text that ran before it.
+    pub replaced: ConfigDigest,
+}
+
+/// The node's contact with the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contact {
+    /// The state may be older than the node's [`Progress`], because the log is being replayed.
+    Starting,
+    Current,
+    /// The node has been without a quorum for a long time, perhaps because of the pending revision.
+    Isolated,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Step<'a> {
+    /// Install a pending revision.
+    Try(&'a Revision),
+    /// Install a confirmed revision.
+    Adopt(&'a Revision),
+    Restore(Undo),
+}
+
+impl Progress {
+    /// Forgets an installed revision that `revisions` do not confirm.
+    ///
+    /// A node that takes over or recovers may lack the end of the log, and then gives the same
+    /// numbers to other texts.
+    #[must_use]
+    pub fn within(self, revisions: &Revisions) -> Self {
+        let is_valid = match revisions.get(self.installed) {
+            Some(revision) => {
+                revision.status == RevisionStatus::Confirmed
+                    && self.digest.is_none_or(|own| own == revision.digest)
+            }
+            None => self.installed <= revisions.last_number(),
+        };
+
+        if is_valid {
+            self
+        } else {
+            Self {
+                installed: 0,
+                digest: None,
+                ..self
+            }
+        }
+    }
+
+    /// `attempted` is the last pending revision that this process has tried or given up.
+    pub(super) fn next_step<'a>(
+        &self,
+        revisions: &'a Revisions,
+        contact: Contact,
+        attempted: Option<u64>,
+    ) -> Option<Step<'a>> {
+        let current = revisions.current();
+        match contact {
+            Contact::Starting => None,
+            Contact::Isolated => self.unconfirmed_undo(revisions).map(Step::Restore),
+            Contact::Current => {
+                if let Some(undo) = self.undo
+                    && current.is_none_or(|new| new.number < undo.revision)
+                {
+                    return Some(Step::Restore(undo));
+                }
+
+                let current = current?;
+                if current.number <= self.within(revisions).installed {
+                    return None;
+                }
+
+                match current.trial() {
+                    Some(_) if attempted == Some(current.number) => None,
+                    Some(_) => Some(Step::Try(current)),
+                    None => Some(Step::Adopt(current)),
+                }
+            }
+        }
+    }
+
+    /// Returns the progress to save before the pending `revision` replaces the `running` text.
+    pub(super) fn before_trial(
+        self,
+        revisions: &Revisions,
+        revision: u64,
+        running: ConfigDigest,
+    ) -> Self {
+        // The running text is not worth restoring if it belongs to a trial itself.
+        let replaced = self
+            .unconfirmed_undo(revisions)
+            .map_or(running, |undo| undo.replaced);
+        Self {
+            undo: Some(Undo { revision, replaced }),
+            ..self
+        }
+    }
+
+    fn unconfirmed_undo(&self, revisions: &Revisions) -> Option<Undo> {
+        self.undo.filter(|undo| {
+            revisions
+                .get(undo.revision)
+                .is_none_or(|tried| tried.status != RevisionStatus::Confirmed)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_state::command::{Command, Leadership, NewRevision, Trial, WallTime};
+    use hamesh_state::state::State;
+
+    const OWN: ConfigDigest = ConfigDigest([0xaa; 32]);
+
+    /// Builds one revision per letter: confirmed, rolled back or pending.
+    fn revisions(outcomes: &str) -> Revisions {
+        let mut state = State::default();
+        for (previous, outcome) in (0..).zip(outcomes.chars()) {
+            let (digest, time, trial) = (
+                ConfigDigest([0; 32]),
+                WallTime::from_secs(previous),
+                Trial::default(),
+            );
+            let new = NewRevision {
+                previous,
+                local: None,
+                digest,
+                author: String::new(),
+                time,
+                trial,
+            };
+            state.apply(
+                0,
+                Leadership::default(),
+                &Command::StartTrial(Box::new(new)),
+            );
+            if outcome != 'p' {
+                let end = Command::EndTrial {
+                    revision: previous + 1,
+                    failure: (outcome == 'r').then(String::new),
+                };
+                state.apply(0, Leadership::default(), &end);
+            }
+        }
+        state.revisions
+    }
+
+    fn progress(installed: u64, tried: Option<u64>) -> Progress {
+        Progress {
+            installed,
+            digest: None,
+            undo: tried.map(|revision| Undo {
+                revision,
+                replaced: OWN,
+            }),
+        }
+    }
+
+    fn step(
+        progress: Progress,
+        outcomes: &str,
+        contact: Contact,
+        attempted: Option<u64>,
+    ) -> String {
+        match progress.next_step(&revisions(outcomes), contact, attempted) {
+            None => "none".to_owned(),
+            Some(Step::Try(revision)) => format!("try {}", revision.number),
+            Some(Step::Adopt(revision)) => format!("adopt {}", revision.number),
+            Some(Step::Restore(undo)) => format!("undo {}", undo.revision),
+        }
+    }
+
+    #[test]
+    fn node_reaches_the_current_revision_from_every_position() {
+        for (installed, tried, outcomes, attempted, expected) in [
+            (0, None, "", None, "none"),
+            (1, None, "cp", None, "try 2"),
+            (1, Some(2), "cp", Some(2), "none"),
+            // The node was restarted during the trial.
+            (1, Some(2), "cp", None, "try 2"),
+            (1, Some(2), "cc", Some(2), "adopt 2"),
+            (1, Some(2), "cr", Some(2), "undo 2"),
+            (0, Some(1), "r", Some(1), "undo 1"),
+            // The node was down.
+            (1, None, "cr", None, "none"),
+            (1, None, "cccr", None, "adopt 3"),
+            (1, Some(2), "crc", None, "adopt 3"),
+            (1, Some(2), "crp", None, "try 3"),
+            (1, Some(2), &format!("c{}", "r".repeat(40)), None, "undo 2"),
+        ] {
+            let found = step(
+                progress(installed, tried),
+                outcomes,
+                Contact::Current,
+                attempted,
+            );
+            assert_eq!(found, expected, "{installed} {tried:?} {outcomes}");
+        }
+    }
+
+    #[test]
+    fn revision_from_a_discarded_log_does_not_hide_later_ones() {
+        let lost = Progress {
+            digest: Some(OWN),
+            ..progress(3, None)
+        };
+        for (outcomes, expected) in [
+            ("c", "adopt 1"),
+            ("cp", "try 2"),
+            ("ccp", "try 3"),
+            ("ccc", "adopt 3"),
+        ] {
+            assert_eq!(
+                step(lost, outcomes, Contact::Current, None),
+                expected,
+                "{outcomes}"
+            );
+        }
+        let kept = Progress {
+            digest: Some(ConfigDigest([0; 32])),
+            ..lost
+        };
+        assert_eq!(step(kept, "ccc", Contact::Current, None), "none");
+    }
+
+    #[test]
+    fn replayed_log_changes_nothing() {
+        assert_eq!(
+            step(progress(1, None), "cp", Contact::Starting, None),
+            "none"
+        );
+        assert_eq!(
+            step(progress(1, Some(2)), "c", Contact::Starting, None),
+            "none"
+        );
+    }
+
+    #[test]
+    fn isolated_node_undoes_only_an_unconfirmed_revision() {
+        assert_eq!(
+            step(progress(1, Some(2)), "cp", Contact::Isolated, Some(2)),
+            "undo 2"
+        );
+        assert_eq!(
+            step(progress(1, Some(2)), "cc", Contact::Isolated, Some(2)),
+            "none"
+        );
+        assert_eq!(
+            step(progress(1, None), "cp", Contact::Isolated, None),
+            "none"
+        );
+    }
+
+    #[test]
+    fn unconfirmed_text_is_never_saved_for_a_rollback() {
+        let running = ConfigDigest([0xbb; 32]);
+        for (outcomes, revision, expected) in [("cp", 2, OWN), ("crp", 3, OWN), ("ccp", 3, running)]
+        {
+            let saved = progress(1, Some(2)).before_trial(&revisions(outcomes), revision, running);
+            assert_eq!(
+                saved.undo,
+                Some(Undo {
+                    revision,
+                    replaced: expected
+                }),
+                "{outcomes}"
+            );
+        }
+    }
+}

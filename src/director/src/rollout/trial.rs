@@ -1,0 +1,351 @@
+//! Decides whether a pending revision is confirmed or rolled back, without I/O.
+
+use super::message::NodeReport;
+use hamesh_model::text::list_first;
+use hamesh_state::command::Trial;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const MAX_LISTED_VIPS: usize = 4;
+/// Bounds the size of the Raft entry.
+const MAX_ERROR_CHARS: usize = 500;
+
+/// The report of each director of a trial, by node name. `None` if the director did not respond.
+pub type Reports = BTreeMap<String, Option<NodeReport>>;
+
+/// The state of a trial at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// All directors run the revision, and all VIPs of the trial are served.
+    Healthy,
+    /// Normal for a moment, for example while a VIP moves.
+    Impaired(String),
+    /// A director has rejected the revision, or the revision does lasting harm.
+    Failed(String),
+}
+
+impl Condition {
+    /// Combines the reports about the pending `revision`.
+    pub fn assess(revision: u64, trial: &Trial, reports: &Reports) -> Self {
+        let mut impairment = None;
+        for (node, report) in reports {
+            let Some(report) = report else {
+                impairment.get_or_insert_with(|| format!("{node} does not respond"));
+                continue;
+            };
+
+            let attempt = report
+                .attempt
+                .as_ref()
+                .filter(|tried| tried.revision == revision);
+            let Some(attempt) = attempt else {
+                impairment.get_or_insert_with(|| format!("{node} has not applied it"));
+                continue;
+            };
+
+            if let Some(error) = &attempt.error {
+                let error = truncate_error(error);
+                return Self::Failed(format!("{node} could not apply it: {error}"));
+            }
+        }
+
+        if let Some(harm) = find_harm(revision, trial, reports) {
+            return Self::Failed(truncate_error(&harm));
+        }
+
+        let is_served = |vip: &String| {
+            reports
+                .values()
+                .flatten()
+                .any(|report| report.served.contains(vip))
+        };
+        let unserved = list_first(
+            MAX_LISTED_VIPS,
+            trial.vips.iter().filter(|vip| !is_served(vip)),
+        );
+        if !unserved.is_empty() {
+            impairment.get_or_insert_with(|| format!("vip.{unserved} has no holder"));
+        }
+
+        impairment.map_or(Self::Healthy, Self::Impaired)
+    }
+}
+
+fn truncate_error(error: &str) -> String {
+    error.chars().take(MAX_ERROR_CHARS).collect()
+}
+
+/// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors
+/// can serve with it.
+fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> {
+    let runs_revision = |report: &&NodeReport| {
+        report
+            .attempt
+            .as_ref()
+            .is_some_and(|tried| tried.revision == revision)
+    };
+    let running = reports
+        .iter()
+        .filter_map(|(node, report)| Some((node, report.as_ref().filter(runs_revision)?)))
+        .collect::<Vec<_>>();
+
+    for (node, report) in &running {
+        if let Some(problem) = &report.critical {
+            return Some(format!("{node} reported that {problem}"));
+        }
+    }
+
+    if running.is_empty() || running.len() < reports.len() {
+        return None;
+    }
+
+    trial.vips.iter().find_map(|vip| {
+        let faults = running
+            .iter()
+            .map(|(node, report)| Some(format!("{node}: {}", report.faults.get(vip)?)))
+            .collect::<Option<Vec<_>>>()?;
+
+        Some(format!(
+            "no director can serve vip.{vip} ({})",
+            faults.join("; ")
+        ))
+    })
+}
+
+/// The end of a trial.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The revision stays in effect.
+    Confirm,
+    /// All nodes undo the revision, for this reason.
+    RollBack(String),
+}
+
+/// Accumulates the conditions that one node observes while it leads. Times count from the start of
+/// the trial.
+#[derive(Debug, Default)]
+pub struct TrialTimer {
+    /// The time of the previous sample, and whether it was healthy.
+    previous: Option<(Duration, bool)>,
+    /// Since the last impairment.
+    healthy_for: Duration,
+    /// The sum of all impairments, so that a flapping VIP also ends the trial.
+    impaired_for: Duration,
+}
+
+impl TrialTimer {
+    /// Ends the healthy period, because this node does not lead. The impairments still count if it
+    /// leads again, so that frequent elections cannot keep a bad revision in effect.
+    pub fn interrupt(&mut self) {
+        self.previous = None;
+    }
+
+    /// Returns `None` while the trial continues.
+    pub fn observe(
+        &mut self,
+        trial: &Trial,
+        elapsed: Duration,
+        condition: Condition,
+    ) -> Option<Verdict> {
+        let is_healthy = condition == Condition::Healthy;
+        let previous = self.previous.replace((elapsed, is_healthy));
+        match previous {
+            Some((time, true)) if is_healthy => self.healthy_for += elapsed.saturating_sub(time),
+            Some((time, false)) => self.impaired_for += elapsed.saturating_sub(time),
+            Some(_) | None => self.healthy_for = Duration::ZERO,
+        }
+
+        match (condition, trial.confirm_within) {
+            (Condition::Failed(reason), _) => Some(Verdict::RollBack(reason)),
+            (Condition::Impaired(reason), _) if self.impaired_for >= trial.tolerance => {
+                Some(Verdict::RollBack(reason))
+            }
+            (_, Some(limit)) if elapsed >= limit => Some(Verdict::RollBack(format!(
+                "it was not confirmed within {}",
+                humantime::format_duration(limit)
+            ))),
+            (Condition::Healthy, None) if self.healthy_for >= trial.settle_time => {
+                Some(Verdict::Confirm)
+            }
+            (Condition::Healthy | Condition::Impaired(_), _) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rollout::message::Attempt;
+
+    fn trial(confirm_within: Option<u64>) -> Trial {
+        let (tolerance, settle_time) = (Duration::from_secs(4), Duration::from_secs(3));
+        let confirm_within = confirm_within.map(Duration::from_secs);
+        Trial {
+            directors: Vec::new(),
+            vips: vec!["web".into()],
+            tolerance,
+            settle_time,
+            confirm_within,
+        }
+    }
+
+    fn report(revision: u64, error: Option<&str>, served: &str) -> Option<NodeReport> {
+        let attempt = Some(Attempt {
+            revision,
+            error: error.map(str::to_owned),
+        });
+        Some(NodeReport {
+            attempt,
+            served: served.split_whitespace().map(str::to_owned).collect(),
+            ..NodeReport::default()
+        })
+    }
+
+    #[test]
+    fn every_director_and_every_vip_counts() {
+        let impaired = |reason: &str| Condition::Impaired(reason.to_owned());
+        for (lb1, lb2, expected) in [
+            (
+                report(2, None, ""),
+                report(2, None, "web"),
+                Condition::Healthy,
+            ),
+            (
+                report(2, None, "db"),
+                report(2, None, ""),
+                impaired("vip.web has no holder"),
+            ),
+            (
+                report(2, None, "web"),
+                report(1, Some("old"), ""),
+                impaired("lb2 has not applied it"),
+            ),
+            (
+                None,
+                report(2, None, "web"),
+                impaired("lb1 does not respond"),
+            ),
+            (
+                None,
+                report(2, Some("full"), "web"),
+                Condition::Failed("lb2 could not apply it: full".into()),
+            ),
+        ] {
+            let reports = Reports::from([("lb1".into(), lb1), ("lb2".into(), lb2)]);
+            assert_eq!(Condition::assess(2, &trial(None), &reports), expected);
+        }
+    }
+
+    #[test]
+    fn critical_problem_or_fault_on_all_directors_fails_at_once() {
+        let faults = BTreeMap::from([("web".to_owned(), "down".to_owned())]);
+        let faulty = |revision| {
+            report(revision, None, "").map(|report| NodeReport {
+                faults: faults.clone(),
+                ..report
+            })
+        };
+        let critical = |revision| {
+            faulty(revision).map(|report| NodeReport {
+                critical: Some("x".into()),
+                ..report
+            })
+        };
+        for (lb1, lb2, expected) in [
+            (
+                faulty(2),
+                faulty(2),
+                Some("no director can serve vip.web (lb1: down; lb2: down)"),
+            ),
+            (faulty(2), report(2, None, ""), None),
+            (faulty(2), faulty(1), None),
+            (faulty(2), None, None),
+            (critical(2), None, Some("lb1 reported that x")),
+            (critical(1), report(2, None, "web"), None),
+        ] {
+            let condition = Condition::assess(
+                2,
+                &trial(None),
+                &[("lb1".into(), lb1), ("lb2".into(), lb2)].into(),
+            );
+            let failure = if let Condition::Failed(reason) = &condition {
+                Some(reason.as_str())
+            } else {
+                None
+            };
+            assert_eq!(failure, expected);
+        }
+    }
+
+    /// Feeds one sample per second: `+` is healthy, `-` impaired, `!` failed and `.` a follower.
+    /// Returns the first verdict.
+    fn first_verdict(trial: &Trial, samples: &str) -> Option<(u64, Verdict)> {
+        let mut timer = TrialTimer::default();
+        (0..).zip(samples.chars()).find_map(|(second, sample)| {
+            let condition = match sample {
+                '+' => Condition::Healthy,
+                '-' => Condition::Impaired("impaired".into()),
+                '.' => {
+                    timer.interrupt();
+                    return None;
+                }
+                _ => Condition::Failed("failed".into()),
+            };
+            Some((
+                second,
+                timer.observe(trial, Duration::from_secs(second), condition)?,
+            ))
+        })
+    }
+
+    #[test]
+    fn revision_is_confirmed_after_an_uninterrupted_healthy_period() {
+        assert_eq!(
+            first_verdict(&trial(None), "++++"),
+            Some((3, Verdict::Confirm))
+        );
+        assert_eq!(
+            first_verdict(&trial(None), "-+++--+++++"),
+            Some((9, Verdict::Confirm))
+        );
+    }
+
+    #[test]
+    fn failure_and_lasting_or_repeated_impairment_roll_back() {
+        for (samples, second, reason) in [
+            ("+!", 1, "failed"),
+            ("++-----", 6, "impaired"),
+            ("-+-+-+-+-", 8, "impaired"),
+        ] {
+            assert_eq!(
+                first_verdict(&trial(None), samples),
+                Some((second, Verdict::RollBack(reason.into())))
+            );
+        }
+    }
+
+    #[test]
+    fn lost_leadership_restarts_only_the_healthy_period() {
+        assert_eq!(
+            first_verdict(&trial(None), "+++.++++"),
+            Some((7, Verdict::Confirm))
+        );
+        assert_eq!(
+            first_verdict(&trial(None), "---..---"),
+            Some((7, Verdict::RollBack("impaired".into())))
+        );
+    }
+
+    #[test]
+    fn healthy_revision_is_rolled_back_without_the_requested_confirmation() {
+        let expected = Verdict::RollBack("it was not confirmed within 6s".into());
+        assert_eq!(
+            first_verdict(&trial(Some(6)), "++++++++"),
+            Some((6, expected))
+        );
+        assert_eq!(
+            first_verdict(&trial(Some(60)), "-----"),
+            Some((4, Verdict::RollBack("impaired".into())))
+        );
+    }
+}

@@ -1,0 +1,160 @@
+//! A snapshot of the director for `hamesh status` and the metrics.
+
+use super::action::HostError;
+use hamesh_config::Config;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::InstanceName;
+use hamesh_model::histogram::Histogram;
+use hamesh_state::command::{GroupName, NodeId, SessionId};
+use hamesh_vrrp::advert::Discard;
+use hamesh_vrrp::conflict::Conflict;
+use hamesh_vrrp::log_limiter::RecentSenders;
+use hamesh_vrrp::router::{self, ExternalMaster, StateKind};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The state of a director.
+#[derive(Clone, Debug, Default)]
+pub struct DirectorStatus {
+    /// The current lease session.
+    pub session: Option<SessionId>,
+    /// The time until the lease expires, once a quorum has acknowledged it.
+    pub lease_remaining: Option<Duration>,
+    /// The VRRP instances that have a priority on this node.
+    pub instances: BTreeMap<InstanceName, InstanceStatus>,
+    /// The takeovers by this node, one per instance.
+    pub failovers: FailoverDurations,
+    /// Problems that need an operator's attention.
+    pub warnings: Vec<DirectorWarning>,
+}
+
+impl DirectorStatus {
+    /// Whether this director could serve an instance that no other router has advertised for two
+    /// intervals.
+    pub fn could_restore_vip(&self, now: LeaseInstant, config: &Config) -> bool {
+        self.instances.iter().any(|(name, status)| {
+            let vrrp = &status.vrrp;
+            let interval = config
+                .instances
+                .get(name)
+                .map(|instance| instance.interval)
+                .unwrap_or_default();
+            let is_served = vrrp
+                .advertised_at
+                .is_some_and(|time| now.since(time) < interval * 2);
+            matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming) && !is_served
+        })
+    }
+}
+
+/// The time from the previous holder's last packet until this node was MASTER.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FailoverDurations {
+    /// The last packet reported that the holder had stopped serving.
+    pub resigned: Histogram,
+    /// The last packet was an ordinary advertisement.
+    pub silent: Histogram,
+}
+
+/// How often an instance has entered each state. CLAIMING counts as BACKUP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are the VRRP states")]
+pub struct TransitionCounts {
+    pub backup: u64,
+    pub master: u64,
+    pub fault: u64,
+}
+
+/// The state of one VRRP instance.
+#[derive(Clone, Debug)]
+pub struct InstanceStatus {
+    /// The VRRP state and counters.
+    pub vrrp: router::Status,
+    /// The state changes since the process started.
+    pub transitions: TransitionCounts,
+    /// True if the gate passes the instance's traffic.
+    pub gate_open: bool,
+    /// True if this director fails to reach real servers that other directors reach.
+    pub path_degraded: bool,
+    /// True while an anycast instance is in FAULT because its real servers have no check results
+    /// yet.
+    pub services_pending: bool,
+    /// The state of its primary interface.
+    pub interface: InterfaceStatus,
+    /// A director on the VIPs' LAN, if this one is known to be on another. The instance is then in
+    /// FAULT.
+    pub off_lan: Option<NodeId>,
+    /// Tracked secondary interfaces that are down or missing.
+    pub unavailable_interfaces: Vec<String>,
+    /// Discarded packets by reason.
+    pub discard_counts: BTreeMap<&'static str, u64>,
+    /// The senders of recently discarded packets.
+    pub recent_discards: RecentSenders<Discard>,
+    /// Routers outside the cluster that recently advertised as MASTER.
+    pub external_masters: RecentSenders<ExternalMaster>,
+    /// The last address conflict.
+    pub conflict: Option<Conflict>,
+    /// The number of addresses whose removal has failed and is being retried.
+    pub failed_removals: usize,
+}
+
+/// The state of an instance's primary interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InterfaceStatus {
+    /// The interface is usable.
+    Up,
+    /// The interface has no carrier or no source address.
+    Down,
+    /// The interface or the virtual MAC device does not exist.
+    Absent,
+}
+
+/// A problem in the director.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum DirectorWarning {
+    /// The last renewal did not reach the kernel.
+    #[error("cannot extend the gate's deadline: {0}. hamesh retries at the next renewal")]
+    ArmFailed(HostError),
+    /// A recent claim of this group failed.
+    #[error("{0} could not be claimed here: {1}. hamesh will retry")]
+    ClaimFailed(GroupName, ClaimError),
+    /// The kernel rejects some of an instance's addresses.
+    #[error(
+        "cannot serve {count} of the addresses of vip.{instance}: {error}. It serves the others \
+         unless another director can add more. Check the interface's settings, such as \
+         disable_ipv6"
+    )]
+    AddressesRejected {
+        /// The instance.
+        instance: InstanceName,
+        /// The number of rejected addresses.
+        count: usize,
+        /// The error for the lowest of them.
+        error: HostError,
+    },
+    /// A reload has moved an address between groups, and the old group still holds it.
+    #[error(
+        "{address} of vip.{instance} is held as vip.{holder}. vip.{instance} cannot serve that \
+         address or fail over until it is released: reload the node that holds vip.{holder}"
+    )]
+    AddressInUse {
+        /// The address.
+        address: IpAddr,
+        /// The instance that is waiting for it.
+        instance: InstanceName,
+        /// The group that holds it.
+        holder: GroupName,
+    },
+}
+
+/// Why a granted group could not be brought up.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ClaimError {
+    /// The configuration changed after the grant.
+    #[error("the granted addresses differ from this node's configuration")]
+    DefinitionMismatch,
+    /// The kernel rejected a step.
+    #[error(transparent)]
+    Host(HostError),
+}

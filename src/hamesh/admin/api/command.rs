@@ -1,0 +1,218 @@
+//! The request and response bodies of `POST /v1/commands`.
+
+use hamesh_state::command::{RealServerOverride, Role};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+/// An operator's command. Those that change the cluster go through the Raft log, so they work on
+/// any node and need a quorum.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum AdminCommand {
+    /// Creates a join token for `count` nodes, by default one. `ttl` must be more than zero and at
+    /// most a year. Not permitted over TCP.
+    CreateToken {
+        #[schema(value_type = String, pattern = "^(director|witness)$")]
+        role: Role,
+        #[schema(value_type = DurationSchema)]
+        ttl: Duration,
+        #[schema(value_type = Option<u16>, minimum = 1, maximum = 65535)]
+        count: Option<NonZeroU16>,
+    },
+    /// Revokes a join token that can still admit a node, by its ID in `GET /v1/tokens`. Not
+    /// permitted over TCP.
+    RevokeToken { id: String },
+    /// Replaces this node's key and certificate. Not permitted over TCP.
+    RotateCertificate,
+    /// Replaces the CA and all certificates. Needs a director, and every node must be reachable.
+    /// Not permitted over TCP.
+    RotateCa,
+    /// Reloads this node's configuration.
+    Reload,
+    /// Restarts this node's daemon in place, with the binary on disk. The response precedes the
+    /// restart. Not permitted over TCP.
+    Upgrade,
+    /// Raises the cluster to the newest format level of this node, which every member must support.
+    /// Older versions cannot run afterwards. Not permitted over TCP.
+    FinalizeUpgrade,
+    /// Continues the cluster with this director as its only voter, after the quorum is lost for
+    /// good. The response precedes the restart that does so. `force` ignores VRRP advertisements
+    /// and FAULT. The other members can rejoin, unless `exclude` names them. Not permitted over
+    /// TCP.
+    Recover {
+        #[serde(default)]
+        force: bool,
+        #[serde(default)]
+        exclude: BTreeSet<String>,
+    },
+    /// Returns the replicated state for a backup, in an internal format. Not permitted over TCP.
+    ExportState,
+    /// Pins a VIP group to a node, until that node loses the group.
+    MoveVip { vip: String, to: String },
+    /// Places a VIP group by priority again.
+    UnpinVip { vip: String },
+    /// Moves VIPs and leadership away from a node. Without `force`, the quorum and the last standby
+    /// must remain.
+    DrainNode {
+        node: String,
+        #[serde(default)]
+        force: bool,
+    },
+    /// Returns a drained node to service.
+    UndrainNode { node: String },
+    /// Removes a stopped node permanently. Without `force`, each VIP must have a standby.
+    RemoveNode {
+        node: String,
+        #[serde(default)]
+        force: bool,
+    },
+    /// Connects to the member at a new `address`, and gives it this node's address. Needs no
+    /// quorum. Not permitted over TCP.
+    ConnectNode {
+        #[schema(value_type = String, example = "10.0.0.12:7112")]
+        address: SocketAddr,
+    },
+    /// Chooses the tie-breaker of a pair, by default the gateway. Without `force`, both directors
+    /// must be connected. Not permitted over TCP.
+    SetTieBreaker {
+        #[schema(value_type = Option<String>, example = "10.0.0.1")]
+        address: Option<IpAddr>,
+        #[serde(default)]
+        force: bool,
+    },
+    /// Removes the tie-breaker. Without `force`, both directors must be connected. Not permitted
+    /// over TCP.
+    RemoveTieBreaker {
+        #[serde(default)]
+        force: bool,
+    },
+    /// Overrides the configuration of a real server. A null `setting` clears the override.
+    OverrideServer {
+        service: String,
+        #[schema(value_type = String, example = "10.0.5.11:80")]
+        server: SocketAddr,
+        // A missing field must not clear the override.
+        #[serde(deserialize_with = "Option::deserialize")]
+        #[schema(required, value_type = Option<OverrideSchema>)]
+        setting: Option<RealServerOverride>,
+    },
+}
+
+impl AdminCommand {
+    /// Whether the command needs the admin socket, because it manages credentials, restarts the
+    /// daemon, changes the guarantee or is final.
+    ///
+    /// The holder of an API token must not become a member: replacing that token would not undo it.
+    pub(super) fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateToken { .. }
+                | Self::RevokeToken { .. }
+                | Self::RotateCertificate
+                | Self::RotateCa
+                | Self::Upgrade
+                | Self::FinalizeUpgrade
+                | Self::Recover { .. }
+                | Self::ExportState
+                | Self::ConnectNode { .. }
+                | Self::SetTieBreaker { .. }
+                | Self::RemoveTieBreaker { .. }
+        )
+    }
+}
+
+/// The JSON form of a `Duration`.
+#[derive(ToSchema)]
+#[schema(as = Lifetime)]
+#[expect(dead_code, reason = "only describes a type of another crate")]
+struct DurationSchema {
+    secs: u64,
+    nanos: u32,
+}
+
+/// Replaces the weight of a real server, stops new connections to it, or removes it from the pool.
+#[derive(ToSchema)]
+#[schema(as = ServerOverride, rename_all = "lowercase")]
+#[expect(dead_code, reason = "only describes a type of another crate")]
+enum OverrideSchema {
+    Weight(u32),
+    Drain,
+    Disable,
+}
+
+/// Writes the equivalent command line.
+impl fmt::Display for AdminCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flag = |force: &bool| if *force { " --force" } else { "" };
+        match self {
+            Self::CreateToken { role, ttl, count } => {
+                write!(
+                    f,
+                    "token --role {role} --ttl {}",
+                    humantime::format_duration(*ttl)
+                )?;
+                if let Some(count) = count {
+                    write!(f, " --count {count}")?;
+                }
+                Ok(())
+            }
+            Self::RevokeToken { id } => write!(f, "token revoke {id}"),
+            Self::RotateCertificate => write!(f, "cert rotate"),
+            Self::RotateCa => write!(f, "ca rotate"),
+            Self::Reload => write!(f, "reload"),
+            Self::Upgrade => write!(f, "upgrade"),
+            Self::FinalizeUpgrade => write!(f, "upgrade --finalize"),
+            Self::Recover { force, exclude } => {
+                write!(f, "recover{}", flag(force))?;
+                for name in exclude {
+                    write!(f, " --exclude {name}")?;
+                }
+                Ok(())
+            }
+            Self::ExportState => write!(f, "backup"),
+            Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),
+            Self::UnpinVip { vip } => write!(f, "vip unpin {vip}"),
+            Self::DrainNode { node, force } => write!(f, "node drain {node}{}", flag(force)),
+            Self::UndrainNode { node } => write!(f, "node undrain {node}"),
+            Self::RemoveNode { node, force } => write!(f, "node remove {node}{}", flag(force)),
+            Self::ConnectNode { address } => write!(f, "node connect {address}"),
+            Self::SetTieBreaker {
+                address: Some(address),
+                force,
+            } => {
+                write!(f, "pair tie-breaker {address}{}", flag(force))
+            }
+            Self::SetTieBreaker {
+                address: None,
+                force,
+            } => write!(f, "pair tie-breaker{}", flag(force)),
+            Self::RemoveTieBreaker { force } => write!(f, "pair none{}", flag(force)),
+            Self::OverrideServer {
+                service,
+                server,
+                setting,
+            } => match setting {
+                Some(RealServerOverride::Weight(weight)) => {
+                    write!(f, "service weight {service} {server} {weight}")
+                }
+                Some(RealServerOverride::Drain) => write!(f, "service drain {service} {server}"),
+                Some(RealServerOverride::Disable) => {
+                    write!(f, "service disable {service} {server}")
+                }
+                None => write!(f, "service enable {service} {server}"),
+            },
+        }
+    }
+}
+
+/// Sent once the command has taken effect.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct CommandResponse {
+    /// The join token for `create_token`, and otherwise a message for the operator.
+    pub output: String,
+}

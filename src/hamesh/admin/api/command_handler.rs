@@ -1,0 +1,678 @@
+//! Executes admin commands and waits for their effect.
+
+use super::command::AdminCommand;
+use super::error::NotFound;
+use crate::admin::rollout::Rollout;
+use crate::admin::status::collector::StatusCollector;
+use crate::admin::status::maintenance::{Risk, check_drain, check_removal};
+use crate::admin::status::recovery::{self, Obstacle};
+use crate::admin::status::report::Status;
+use crate::admin::status::snapshot::Snapshot;
+use crate::cluster::admission::Admission;
+use crate::cluster::ca_rotation::{self, CaRotationError};
+use crate::cluster::certificate::{CertificateError, KeyRotationError};
+use crate::cluster::history::summarize_names;
+use crate::cluster::leases::public_name;
+use crate::cluster::membership::relocation::{RelocationError, Relocations};
+use crate::cluster::proposer::{ProposalError, Proposer};
+use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
+use axum::http::StatusCode;
+use hamesh_config::{Config, VipMode};
+use hamesh_mesh::wall_now;
+use hamesh_model::ipvs::MAX_WEIGHT;
+use hamesh_raft::{Raft, RaftStatus};
+use hamesh_state::ClusterView;
+use hamesh_state::codec::LEVELS;
+use hamesh_state::command::{Command, GroupName, InvitationId, NodeId, RealServerOverride, Role};
+use hamesh_state::state::State;
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Allows for a leadership transfer, which can be deferred for five seconds.
+const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
+
+/// Requests a reload from the daemon, which replies with a summary of the changes.
+pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + Sync>>>;
+
+/// Requests a restart in place from the daemon, which replies once it has accepted or rejected it.
+pub struct RestartRequest {
+    /// If set, the new process continues the cluster as its only voter, and excludes the members
+    /// with these names.
+    pub recover_without: Option<BTreeSet<String>>,
+    pub reply: oneshot::Sender<Result<(), String>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    #[error(transparent)]
+    NotFound(#[from] NotFound),
+    #[error(
+        "token lifetime {} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h",
+        humantime::format_duration(*.0)
+    )]
+    TtlOutOfRange(Duration),
+    #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
+    WeightOutOfRange(u32),
+    #[error("cannot create a join token: {0}")]
+    Token(CertificateError),
+    #[error(transparent)]
+    KeyRotation(#[from] KeyRotationError),
+    #[error(transparent)]
+    CaRotation(#[from] CaRotationError),
+    #[error(
+        "cannot revoke join token {id}: {node} has joined with it. To exclude that node, \
+         use `hamesh node remove`"
+    )]
+    TokenUsed { id: InvitationId, node: String },
+    #[error(transparent)]
+    Proposal(#[from] ProposalError),
+    #[error("reload rejected: {0}")]
+    ReloadRejected(Box<dyn Error + Send + Sync>),
+    #[error("restart rejected: {0}. The daemon keeps running")]
+    RestartRejected(String),
+    #[error("the daemon is stopping or restarting")]
+    Stopping,
+    #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
+    Unsafe { node: String, risk: Risk },
+    #[error(
+        "vip.{0} is an anycast VIP, so it cannot be moved or pinned: every healthy director \
+         announces it. To take a director out of service, run `hamesh node drain NODE`"
+    )]
+    NotMovable(String),
+    #[error("recovery refused: {0}")]
+    Recovery(#[from] Obstacle),
+    #[error(transparent)]
+    TieBreaker(#[from] TieBreakerError),
+    #[error(
+        "{0} is unreachable, and would keep following the previous choice. Reconnect it. If it is \
+         off and will be connected when it starts, add --force"
+    )]
+    PeerUnreachable(String),
+    #[error(transparent)]
+    Relocation(#[from] RelocationError),
+    #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
+    MoveTimedOut { vip: GroupName, reason: String },
+    #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
+    DrainTimedOut { node: String, reason: String },
+    #[error("{0} was removed, but the leader has not updated the voters yet. See `hamesh status`")]
+    RemovalTimedOut(String),
+}
+
+impl AdminError {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::NotFound(_) => StatusCode::NOT_FOUND,
+            Self::TtlOutOfRange(_)
+            | Self::WeightOutOfRange(_)
+            | Self::ReloadRejected(_)
+            | Self::RestartRejected(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Proposal(ProposalError::Refused(_))
+            | Self::TokenUsed { .. }
+            | Self::Unsafe { .. }
+            | Self::NotMovable(_)
+            | Self::Recovery(_)
+            | Self::TieBreaker(_)
+            | Self::PeerUnreachable(_)
+            | Self::Token(_)
+            | Self::KeyRotation(KeyRotationError::Certificate(_))
+            | Self::CaRotation(_) => StatusCode::CONFLICT,
+            Self::Proposal(_) | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Relocation(_)
+            | Self::MoveTimedOut { .. }
+            | Self::DrainTimedOut { .. }
+            | Self::RemovalTimedOut(_) => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+}
+
+pub struct CommandHandler {
+    pub config: watch::Receiver<Arc<Config>>,
+    pub raft: Raft,
+    pub proposer: Proposer,
+    pub admission: Admission,
+    pub relocations: Relocations,
+    pub collector: Arc<StatusCollector>,
+    pub reloads: mpsc::Sender<ReloadRequest>,
+    pub restarts: mpsc::Sender<RestartRequest>,
+    pub rollout: Arc<Rollout>,
+}
+
+impl CommandHandler {
+    /// Returns the text for the CLI to print.
+    pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
+        match command {
+            AdminCommand::CreateToken { role, ttl, count } => {
+                let count = count.map_or(1, |count| count.get().into());
+                self.create_token(role, ttl, count).await
+            }
+            AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
+            AdminCommand::RotateCertificate => self.rotate_certificate().await,
+            AdminCommand::RotateCa => self.rotate_ca().await,
+            AdminCommand::Reload => self.reload().await,
+            AdminCommand::Upgrade => {
+                self.restart(None).await?;
+                Ok("restarting in place".to_owned())
+            }
+            AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
+            AdminCommand::Recover { force, exclude } => {
+                recovery::check(&self.collector, force).await?;
+                self.restart(Some(exclude)).await?;
+                Ok("restarting as the only voter".to_owned())
+            }
+            AdminCommand::ExportState => {
+                let view = self.raft.view().borrow().clone();
+                Ok(recovery::export_state(view.applied, &view.state))
+            }
+            AdminCommand::MoveVip { vip, to } => self.move_vip(vip, &to).await,
+            AdminCommand::UnpinVip { vip } => {
+                let group = self.find_group(&vip)?;
+                self.propose(Command::Pin { group, node: None }).await?;
+                Ok(format!("{vip} is unpinned; priorities apply again"))
+            }
+            AdminCommand::DrainNode { node, force } => self.drain_node(node, force).await,
+            AdminCommand::UndrainNode { node } => {
+                self.propose(Command::Drain {
+                    node: self.find_node(&node)?,
+                    drained: false,
+                })
+                .await?;
+                Ok(format!("{node} is back in service"))
+            }
+            AdminCommand::RemoveNode { node, force } => self.remove_node(node, force).await,
+            AdminCommand::ConnectNode { address } => {
+                let own = self.config.borrow().node.address.clone();
+                let name = self
+                    .relocations
+                    .connect(&self.collector.rpc, address, &own)
+                    .await?;
+                Ok(format!("connected to {name} at {address}"))
+            }
+            AdminCommand::SetTieBreaker { address, force } => {
+                self.set_tie_breaker(address, force).await
+            }
+            AdminCommand::RemoveTieBreaker { force } => {
+                self.replace_tie_breaker(None, force).await?;
+                Ok("the cluster has no tie-breaker".to_owned())
+            }
+            AdminCommand::OverrideServer {
+                service,
+                server,
+                setting,
+            } => self.override_server(service, server, setting).await,
+        }
+    }
+
+    async fn create_token(
+        &self,
+        role: Role,
+        ttl: Duration,
+        count: u32,
+    ) -> Result<String, AdminError> {
+        if ttl.is_zero() || ttl > Duration::from_hours(MAX_TOKEN_TTL_HOURS) {
+            return Err(AdminError::TtlOutOfRange(ttl));
+        }
+
+        let expires_at = wall_now() + ttl;
+        let token = self
+            .admission
+            .generate_token(role, expires_at)
+            .map_err(AdminError::Token)?;
+
+        let id = token.invitation;
+        self.propose(Command::Invite {
+            id,
+            secret_hash: token.secret_hash(),
+            role,
+            expires_at,
+            count,
+        })
+        .await?;
+
+        // The joining node contacts this node first.
+        self.wait_until(|view, _| view.state.invitations.contains_key(&id))
+            .await;
+
+        Ok(token.encode())
+    }
+
+    async fn revoke_token(&self, text: &str) -> Result<String, AdminError> {
+        let state = self.state();
+        let Some((&id, invitation)) = state
+            .invitations
+            .iter()
+            .find(|(id, _)| id.to_string() == text)
+        else {
+            let open = state.open_invitations(wall_now()).map(|(id, _)| id);
+            return Err(NotFound::new("join token", text, open).into());
+        };
+
+        if let (0, Some(&node)) = (invitation.remaining(), invitation.used_by.last()) {
+            return Err(AdminError::TokenUsed {
+                id,
+                node: state.node_name(node),
+            });
+        }
+
+        self.revoke_invitation(id).await?;
+        Ok(format!("join token {id} was revoked"))
+    }
+
+    async fn revoke_invitation(&self, id: InvitationId) -> Result<(), ProposalError> {
+        self.propose(Command::RevokeInvitation { id }).await?;
+        self.wait_until(|view, _| !view.state.invitations.contains_key(&id))
+            .await;
+        Ok(())
+    }
+
+    async fn rotate_certificate(&self) -> Result<String, AdminError> {
+        let expiry = self
+            .admission
+            .certificates
+            .rotate_key(&self.proposer)
+            .await?;
+
+        let name = &self.admission.identity.record.name;
+        let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry);
+        Ok(format!(
+            "{name} has a new key, and a certificate that is valid until {expiry}"
+        ))
+    }
+
+    async fn rotate_ca(&self) -> Result<String, AdminError> {
+        ca_rotation::rotate(&self.admission.certificates).await?;
+
+        // The secrets of director tokens are derived from the old CA key.
+        let open: Vec<_> = self
+            .state()
+            .open_invitations(wall_now())
+            .map(|(id, _)| *id)
+            .collect();
+        for id in &open {
+            self.revoke_invitation(*id).await?;
+        }
+
+        Ok(format!(
+            "all nodes have certificates from a new CA and refuse the old one; \
+             join tokens revoked: {}",
+            open.len()
+        ))
+    }
+
+    async fn reload(&self) -> Result<String, AdminError> {
+        let (request, reply) = oneshot::channel();
+        self.reloads
+            .send(request)
+            .await
+            .map_err(|_| AdminError::Stopping)?;
+
+        let changes = reply
+            .await
+            .map_err(|_| AdminError::Stopping)?
+            .map_err(AdminError::ReloadRejected)?;
+        Ok(format!("reloaded: {changes}"))
+    }
+
+    async fn restart(&self, recover_without: Option<BTreeSet<String>>) -> Result<(), AdminError> {
+        let (reply, response) = oneshot::channel();
+        let request = RestartRequest {
+            recover_without,
+            reply,
+        };
+        self.restarts
+            .send(request)
+            .await
+            .map_err(|_| AdminError::Stopping)?;
+
+        response
+            .await
+            .map_err(|_| AdminError::Stopping)?
+            .map_err(AdminError::RestartRejected)
+    }
+
+    async fn finalize_upgrade(&self) -> Result<String, AdminError> {
+        let level = LEVELS.newest;
+        if self.state().format_level() >= level {
+            return Ok(format!("the cluster already uses format level {level}"));
+        }
+
+        self.propose(Command::RaiseFormatLevel(level)).await?;
+        self.wait_until(|view, _| view.state.format_level() >= level)
+            .await;
+
+        Ok(format!(
+            "the cluster now uses format level {level}; older versions can no longer run in it"
+        ))
+    }
+
+    async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
+        let node = self.find_node(to)?;
+        let group = self.find_group(&vip)?;
+        self.propose(Command::Pin {
+            group: group.clone(),
+            node: Some(node),
+        })
+        .await?;
+
+        let has_moved = self
+            .wait_until(|view, _| view.state.holder_node(&group) == Some(node))
+            .await;
+        if has_moved {
+            let suffix = if group == vip {
+                String::new()
+            } else {
+                format!(", with the rest of sync group {group}")
+            };
+            return Ok(format!("{vip} is on {to}{suffix}"));
+        }
+
+        let state = self.state();
+        let reason = match state.candidate_on(&group, node) {
+            Some(sid) => match state.ineligible_reason(&group, sid) {
+                Some(reason) => reason.to_string(),
+                None => format!("{to} did not take over"),
+            },
+            None => format!("{to} is no longer a candidate"),
+        };
+        Err(AdminError::MoveTimedOut { vip, reason })
+    }
+
+    /// Without a quorum the status is out of date, and the command fails for that reason instead.
+    async fn ensure_safe(
+        &self,
+        node: &str,
+        check: fn(&Status, &str) -> Result<(), Risk>,
+    ) -> Result<(), AdminError> {
+        let status = self.collector.collect(false).await;
+        if !status.cluster.quorum {
+            return Ok(());
+        }
+
+        check(&status, node).map_err(|risk| AdminError::Unsafe {
+            node: node.to_owned(),
+            risk,
+        })
+    }
+
+    async fn drain_node(&self, name: String, force: bool) -> Result<String, AdminError> {
+        let node = self.find_node(&name)?;
+        if !force {
+            self.ensure_safe(&name, check_drain).await?;
+        }
+
+        self.propose(Command::Drain {
+            node,
+            drained: true,
+        })
+        .await?;
+
+        let is_drained = |view: &ClusterView, status: &RaftStatus| {
+            let voters = view.effective.voters();
+            let is_needed_for_quorum = voters.len() <= 2 && voters.contains(&node);
+            held_groups(&view.state, node).is_empty()
+                && status.leader != Some(node)
+                && !is_needed_for_quorum
+        };
+        if self.wait_until(is_drained).await {
+            return Ok(format!(
+                "{name} is drained: it holds no VIP and is not the leader"
+            ));
+        }
+
+        let held = summarize_names(&held_groups(&self.state(), node));
+        let reason = if held.is_empty() {
+            "it is still the leader or the only voter, because no other node is ready".to_owned()
+        } else if self.config.borrow().node.guard {
+            format!(
+                "it still holds {held}, because no other keepalived is MASTER. \
+                 Stop keepalived on {name}"
+            )
+        } else {
+            format!("it still holds {held}, because no other node is eligible")
+        };
+        Err(AdminError::DrainTimedOut { node: name, reason })
+    }
+
+    async fn remove_node(&self, name: String, force: bool) -> Result<String, AdminError> {
+        let node = self.find_node(&name)?;
+
+        // The leader would take this for the request of a node that is stopping.
+        if node == self.admission.identity.record.id {
+            let reason = format!("{name} is running; drain and stop it before removing it");
+            return Err(ProposalError::Refused(reason).into());
+        }
+
+        if !self.proposer.is_running(node) {
+            // A node that has just failed keeps its session until its lease expires.
+            self.wait_until(|view, _| !view.state.has_session(node))
+                .await;
+            if !force {
+                self.ensure_safe(&name, check_removal).await?;
+            }
+        }
+
+        let is_director = self
+            .state()
+            .members
+            .get(&node)
+            .is_some_and(|member| member.role == Role::Director);
+        let result = self.propose(Command::Remove { node }).await;
+        // A retry is refused if the first attempt succeeded and its reply was lost.
+        if self.state().members.contains_key(&node) {
+            result?;
+        }
+
+        let has_left = self
+            .wait_until(|view, _| !view.effective.members().contains(&node))
+            .await;
+        if !has_left {
+            return Err(AdminError::RemovalTimedOut(name));
+        }
+
+        let advice = if is_director {
+            ". All unused join tokens are revoked. It still has the CA key: \
+             run `hamesh ca rotate` on a director"
+        } else {
+            ""
+        };
+        Ok(format!(
+            "{name} was removed; its name and address can be reused{advice}"
+        ))
+    }
+
+    async fn set_tie_breaker(
+        &self,
+        requested: Option<IpAddr>,
+        force: bool,
+    ) -> Result<String, AdminError> {
+        let snapshot = self.collector.snapshot().await;
+        let members = collect_member_addresses(&snapshot);
+        let address = choose_tie_breaker(&snapshot.config, requested, &members).await?;
+
+        self.replace_tie_breaker(Some(address), force).await?;
+
+        let condition = if self.state().is_pair() {
+            ""
+        } else {
+            ", but has no effect until the cluster has exactly two members, both directors"
+        };
+        Ok(format!("{address} is the tie-breaker{condition}"))
+    }
+
+    async fn replace_tie_breaker(
+        &self,
+        address: Option<IpAddr>,
+        force: bool,
+    ) -> Result<(), AdminError> {
+        let snapshot = self.collector.snapshot().await;
+        if snapshot.state.tie_breaker == address {
+            return Ok(());
+        }
+
+        if let Some(peer) = snapshot.state.peer_of(snapshot.local)
+            && !snapshot.participating.contains(&peer)
+            && !force
+        {
+            return Err(AdminError::PeerUnreachable(snapshot.state.node_name(peer)));
+        }
+
+        self.propose(Command::SetTieBreaker { address }).await?;
+        self.wait_until(|view, _| view.state.tie_breaker == address)
+            .await;
+        Ok(())
+    }
+
+    async fn override_server(
+        &self,
+        service: String,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result<String, AdminError> {
+        let effect = match setting {
+            Some(RealServerOverride::Weight(weight)) if weight > MAX_WEIGHT => {
+                return Err(AdminError::WeightOutOfRange(weight));
+            }
+            Some(RealServerOverride::Weight(weight)) => &format!("has weight {weight}"),
+            Some(RealServerOverride::Drain) => "receives no new connections",
+            Some(RealServerOverride::Disable) => "is disabled",
+            None => "is enabled",
+        };
+
+        let config = self.config.borrow().clone();
+        let Some(servers) = config
+            .services
+            .get(&service)
+            .map(|service| &service.servers)
+        else {
+            return Err(NotFound::new("service", service, config.services.keys()).into());
+        };
+        if !servers.iter().any(|known| known.address == server) {
+            let addresses = servers.iter().map(|known| known.address);
+            return Err(NotFound::new("server", server, addresses).into());
+        }
+
+        let output = format!("server {server} of {service} {effect}");
+        self.propose(Command::OverrideRealServer {
+            service,
+            server,
+            setting,
+        })
+        .await?;
+        Ok(output)
+    }
+
+    /// Returns whether `condition` became true before the timeout.
+    async fn wait_until(&self, condition: impl Fn(&ClusterView, &RaftStatus) -> bool) -> bool {
+        let mut views = self.raft.view();
+        let mut statuses = self.raft.status();
+        let satisfied = async {
+            loop {
+                // A borrow blocks Raft, so the condition is evaluated on copies.
+                let view = views.borrow_and_update().clone();
+                let status = statuses.borrow_and_update().clone();
+                if condition(&view, &status) {
+                    return true;
+                }
+
+                tokio::select! {
+                    Ok(()) = views.changed() => {}
+                    Ok(()) = statuses.changed() => {}
+                    else => return false,
+                }
+            }
+        };
+
+        // Replacing a holder that cannot follow the log takes up to two lease durations.
+        let lease = self
+            .state()
+            .sessions
+            .values()
+            .map(|session| session.ttl)
+            .max()
+            .unwrap_or_default();
+        timeout(BASE_COMPLETION_TIMEOUT + lease * 2, satisfied)
+            .await
+            .unwrap_or(false)
+    }
+
+    async fn propose(&self, command: Command) -> Result<(), ProposalError> {
+        self.proposer
+            .propose(command, QUORUM_TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    fn find_node(&self, name: &str) -> Result<NodeId, AdminError> {
+        let state = self.state();
+        let names = state.members.values().map(|member| &member.name);
+        state
+            .member_named(name)
+            .ok_or_else(|| NotFound::new("node", name, names).into())
+    }
+
+    /// Returns the lease that moves with `name`. A member of a sync group resolves to that group.
+    fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
+        let state = self.state();
+        let config = self.config.borrow().clone();
+        let vip = public_name(name);
+
+        let is_configured_as_anycast = config
+            .instances
+            .get(vip)
+            .is_some_and(|vip| vip.mode == VipMode::Anycast);
+        if is_configured_as_anycast || state.anycast_groups(vip).next().is_some() {
+            return Err(AdminError::NotMovable(vip.to_owned()));
+        }
+
+        let group = config.group_of(name).to_owned();
+        if !state.groups.contains_key(&group) {
+            let names: BTreeSet<_> = state
+                .groups
+                .keys()
+                .map(|group| public_name(group))
+                .collect();
+            return Err(NotFound::new("VIP group", name, names.into_iter()).into());
+        }
+
+        Ok(group)
+    }
+
+    fn state(&self) -> Arc<State> {
+        self.raft.view().borrow().state.clone()
+    }
+}
+
+fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
+    let mut members = MemberAddresses::default();
+    for member in snapshot.state.members.values() {
+        members
+            .ips
+            .extend(member.address.listen().map(|listen| listen.ip()));
+    }
+
+    for peers in snapshot.peer_links().groups.values() {
+        for link in peers.values() {
+            members.ips.extend(link.address);
+            members.ips.extend(link.probe_address);
+            members.macs.extend(link.mac);
+        }
+    }
+
+    members
+}
+
+fn held_groups(state: &State, node: NodeId) -> Vec<String> {
+    state
+        .groups
+        .keys()
+        .filter(|group| state.holder_node(group) == Some(node))
+        .map(|group| public_name(group).to_owned())
+        .collect()
+}

@@ -1,0 +1,104 @@
+//! The error responses of the API.
+
+use axum::Json;
+use axum::body::to_bytes;
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
+use axum::response::{IntoResponse, Response};
+use hamesh_model::text::list_first;
+use serde::{Deserialize, Serialize};
+use std::fmt::Display;
+use utoipa::ToSchema;
+
+const MAX_LISTED_NAMES: usize = 20;
+
+/// The body of every response with a status of 400 or more.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ErrorResponse {
+    /// The reason, for a person to read.
+    pub error: String,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct ApiError {
+    pub(super) status: StatusCode,
+    pub(super) reason: String,
+}
+
+impl ApiError {
+    pub(super) fn new(status: StatusCode, reason: impl Display) -> Self {
+        Self {
+            status,
+            reason: reason.to_string(),
+        }
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let challenge =
+            (self.status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        let body = Json(ErrorResponse { error: self.reason });
+        (self.status, challenge, body).into_response()
+    }
+}
+
+/// A name in a request that refers to nothing.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no {kind} `{name}`; available: {available}")]
+pub struct NotFound {
+    kind: &'static str,
+    name: String,
+    available: String,
+}
+
+impl NotFound {
+    pub fn new(
+        kind: &'static str,
+        name: impl ToString,
+        available: impl Iterator<Item: ToString>,
+    ) -> Self {
+        let listed = list_first(MAX_LISTED_NAMES, available);
+        let available = if listed.is_empty() {
+            "none".to_owned()
+        } else {
+            listed
+        };
+
+        Self {
+            kind,
+            name: name.to_string(),
+            available,
+        }
+    }
+}
+
+impl From<NotFound> for ApiError {
+    fn from(error: NotFound) -> Self {
+        Self::new(StatusCode::NOT_FOUND, error)
+    }
+}
+
+/// Converts the plain text with which axum rejects a path, a query or a body to an
+/// [`ErrorResponse`].
+pub(super) async fn convert_rejection(response: Response) -> Response {
+    let is_json = response
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value == "application/json");
+    if is_json || !response.status().is_client_error() {
+        return response;
+    }
+
+    let (mut head, body) = response.into_parts();
+    let text = to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let error = if text.is_empty() {
+        head.status.to_string()
+    } else {
+        String::from_utf8_lossy(&text).into_owned()
+    };
+
+    head.headers.remove(CONTENT_TYPE);
+    head.headers.remove(CONTENT_LENGTH);
+    (head, Json(ErrorResponse { error })).into_response()
+}

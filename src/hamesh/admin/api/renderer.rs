@@ -1,0 +1,283 @@
+//! Renders expensive responses within bounds of CPU time and memory, for any number of clients.
+//!
+//! There is no cache. A page is always rendered after its request has arrived, so it shows the
+//! effect of every command that has returned. Equal requests that wait at the same time share one
+//! page.
+
+use super::error::ApiError;
+use axum::body::{Body, Bytes};
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
+use futures_util::stream;
+use hamesh_kernel::thread;
+use rustix::time::{ClockId, clock_gettime};
+use serde::Serialize;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// Under sustained load, a renderer uses one part in this many of a CPU.
+const CPU_SHARE_DIVISOR: u32 = 4;
+/// CPU time that was not used within this period can be spent at once, so that a single client does
+/// not wait.
+const BURST_PERIOD: Duration = Duration::from_secs(2);
+/// Rendering pauses while the pages that clients still receive exceed this size.
+const MAX_SENDING_BYTES: usize = 32 << 20;
+/// After this time, a page that keeps rendering paused is freed, and its remaining clients are
+/// disconnected.
+const SEND_TIMEOUT: Duration = Duration::from_secs(3);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CHUNK_BYTES: usize = 64 << 10;
+
+type Rendered = Result<Vec<u8>, ApiError>;
+
+struct Job {
+    key: String,
+    render: BoxFuture<'static, Rendered>,
+    reply: oneshot::Sender<Result<Page, ApiError>>,
+}
+
+/// A client's reference to a page. The renderer owns the bytes, so a stalled client cannot keep
+/// them in memory.
+#[derive(Clone)]
+struct Page {
+    bytes: Weak<Vec<u8>>,
+    length: usize,
+}
+
+impl Page {
+    fn into_body(self) -> Body {
+        let chunks = (0..self.length).step_by(CHUNK_BYTES).map(move |start| {
+            let bytes = self.bytes.upgrade().ok_or(io::ErrorKind::TimedOut)?;
+            let end = bytes.len().min(start + CHUNK_BYTES);
+            io::Result::Ok(Bytes::copy_from_slice(&bytes[start..end]))
+        });
+        Body::from_stream(stream::iter(chunks))
+    }
+}
+
+/// A handle to a thread that renders one page at a time. The thread exits when the last clone is
+/// dropped.
+#[derive(Clone)]
+pub(super) struct Renderer(mpsc::UnboundedSender<Job>);
+
+impl Renderer {
+    pub(super) fn start(thread_name: &str) -> io::Result<Self> {
+        let (jobs, receiver) = mpsc::unbounded_channel();
+        thread::spawn(thread_name, move || run(receiver))?;
+        Ok(Self(jobs))
+    }
+
+    /// Responds with the output of `render`, or of another caller's `render` that has the same
+    /// `key`.
+    pub(super) async fn respond(
+        &self,
+        key: String,
+        content_type: &'static str,
+        render: impl Future<Output = Rendered> + Send + 'static,
+    ) -> Result<Response, ApiError> {
+        let (reply, response) = oneshot::channel();
+        let job = Job {
+            key,
+            render: Box::pin(render),
+            reply,
+        };
+        self.0.send(job).ok();
+
+        let page = response
+            .await
+            .map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "rendering failed"))??;
+        let type_header = [(CONTENT_TYPE, content_type)];
+        let length_header = [(CONTENT_LENGTH, page.length)];
+        Ok((type_header, length_header, page.into_body()).into_response())
+    }
+
+    /// Like [`Self::respond`], with the output serialised as JSON.
+    pub(super) async fn json(
+        &self,
+        key: String,
+        collect: impl Future<Output = Result<impl Serialize, ApiError>> + Send + 'static,
+    ) -> Result<Response, ApiError> {
+        let render = async move {
+            serde_json::to_vec(&collect.await?)
+                .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))
+        };
+        self.respond(key, "application/json", render).await
+    }
+}
+
+async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
+    let mut waiting = VecDeque::<Job>::new();
+    let mut sending = PagesInFlight::default();
+    let mut next_start = Instant::now();
+
+    loop {
+        while waiting.is_empty() {
+            let poll_interval = if sending.release_sent() == 0 {
+                Duration::MAX
+            } else {
+                RELEASE_POLL_INTERVAL
+            };
+            match timeout(poll_interval, jobs.recv()).await {
+                Ok(Some(job)) => waiting.push_back(job),
+                Ok(None) => return,
+                Err(_) => {}
+            }
+        }
+
+        sleep_until(next_start).await;
+        sending.make_room().await;
+
+        while let Ok(job) = jobs.try_recv() {
+            waiting.push_back(job);
+        }
+        waiting.retain(|job| !job.reply.is_closed());
+        let Some(Job { key, render, reply }) = waiting.pop_front() else {
+            continue;
+        };
+
+        let cpu_before = thread_cpu_time();
+        // In a task of its own, a panic fails only this page.
+        let Ok(rendered) = tokio::spawn(render).await else {
+            continue;
+        };
+
+        let cost = thread_cpu_time().saturating_sub(cpu_before);
+        let now = Instant::now();
+        let burst_start = now.checked_sub(BURST_PERIOD + cost).unwrap_or(now);
+        next_start = next_start.max(burst_start) + cost * CPU_SHARE_DIVISOR;
+
+        let page = rendered.map(|bytes| sending.insert(bytes));
+        let (equal, others): (VecDeque<_>, _) = waiting.into_iter().partition(|job| job.key == key);
+        waiting = others;
+        for reply in equal.into_iter().map(|job| job.reply).chain([reply]) {
+            reply.send(page.clone()).ok();
+        }
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
+}
+
+/// The pages that clients are receiving, oldest first, with the time at which each was rendered.
+#[derive(Default)]
+struct PagesInFlight(VecDeque<(Instant, Arc<Vec<u8>>)>);
+
+impl PagesInFlight {
+    fn insert(&mut self, bytes: Vec<u8>) -> Page {
+        let bytes = Arc::new(bytes);
+        let page = Page {
+            bytes: Arc::downgrade(&bytes),
+            length: bytes.len(),
+        };
+        self.0.push_back((Instant::now(), bytes));
+        page
+    }
+
+    /// Frees the pages that have no client left. Returns the size of the others.
+    fn release_sent(&mut self) -> usize {
+        self.0.retain(|(_, bytes)| Arc::weak_count(bytes) > 0);
+        self.0.iter().map(|(_, bytes)| bytes.len()).sum()
+    }
+
+    async fn make_room(&mut self) {
+        while self.release_sent() > MAX_SENDING_BYTES {
+            let oldest = self.0.front();
+            if oldest.is_some_and(|(rendered, _)| rendered.elapsed() >= SEND_TIMEOUT) {
+                self.0.pop_front();
+            } else {
+                sleep(RELEASE_POLL_INTERVAL).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::body::to_bytes;
+    use futures_util::FutureExt;
+    use std::sync::atomic::{AtomicU8, Ordering};
+
+    async fn read(response: Result<Response, ApiError>) -> Result<Bytes, axum::Error> {
+        to_bytes(response.unwrap().into_body(), usize::MAX).await
+    }
+
+    #[tokio::test]
+    async fn waiting_requests_share_a_page_that_is_newer_than_all_of_them() {
+        let (renderer, renders) = (Renderer::start("test").unwrap(), Arc::new(AtomicU8::new(0)));
+        let request = |key: &str| {
+            let renders = renders.clone();
+            let render = async move { Ok(vec![renders.fetch_add(1, Ordering::Relaxed) + 1]) };
+            let mut response = Box::pin(renderer.respond(key.to_owned(), "", render));
+            assert!((&mut response).now_or_never().is_none());
+            response
+        };
+        let ((started, has_started), (finish, may_finish)) =
+            (oneshot::channel(), oneshot::channel());
+        let slow = renderer.respond("a".to_owned(), "", async {
+            started.send(()).unwrap();
+            may_finish.await.unwrap();
+            Ok(vec![0])
+        });
+        let later = async {
+            has_started.await.unwrap();
+            drop(request("disconnected"));
+            let responses = [request("a"), request("b"), request("a")];
+            finish.send(()).unwrap();
+            let mut pages = Vec::new();
+            for response in responses {
+                pages.push(read(response.await).await.unwrap()[0]);
+            }
+            pages
+        };
+        let (slow, later) = tokio::join!(slow, later);
+        assert_eq!((read(slow).await.unwrap()[0], later), (0, vec![1, 2, 1]));
+    }
+
+    #[tokio::test]
+    async fn flood_uses_a_share_of_a_cpu() {
+        let (start, renderer, cost) = (
+            Instant::now(),
+            Renderer::start("test").unwrap(),
+            Duration::from_millis(50),
+        );
+        for _ in 0..5 {
+            let render = async move {
+                let end = thread_cpu_time() + cost;
+                while thread_cpu_time() < end {}
+                Ok(Vec::new())
+            };
+            renderer.respond(String::new(), "", render).await.unwrap();
+        }
+        assert!(start.elapsed() >= 4 * cost * CPU_SHARE_DIVISOR);
+    }
+
+    #[tokio::test]
+    async fn stalled_client_loses_its_page_only_if_memory_is_needed() {
+        let renderer = Renderer::start("test").unwrap();
+        let request = async |size| {
+            renderer
+                .respond(String::new(), "", async move { Ok(vec![0; size]) })
+                .await
+        };
+        let size = MAX_SENDING_BYTES * 2 / 3;
+        let (oldest, second, third) = (request(size).await, request(size).await, request(1).await);
+        read(oldest).await.unwrap_err();
+        assert_eq!(
+            (
+                read(second).await.unwrap().len(),
+                read(third).await.unwrap().len()
+            ),
+            (size, 1)
+        );
+    }
+}

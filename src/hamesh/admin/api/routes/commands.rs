@@ -1,0 +1,169 @@
+//! The route that changes the cluster, and the record of its use.
+
+use super::context::{Api, NoParameters};
+use crate::admin::api::access::Peer;
+use crate::admin::api::command::{AdminCommand, CommandResponse};
+use crate::admin::api::command_handler::AdminError;
+use crate::admin::api::error::{ApiError, ErrorResponse};
+use crate::admin::api::http::Connection;
+use crate::cluster::history::{EventKind, NewEvent, Severity};
+use axum::extract::{FromRequestParts, Query, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
+use chrono::Utc;
+use hamesh_config::Config;
+use serde::Serialize;
+use tokio::task::spawn_blocking;
+use utoipa::ToSchema;
+
+/// Whether the client may send commands.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Access {
+    /// Whether a request with the same credentials may send commands.
+    write: bool,
+    /// Whether the right bearer token would permit commands on this listener.
+    token_accepted: bool,
+}
+
+/// Reports whether this client may send commands. A wrong token is not an error here.
+#[utoipa::path(
+    get,
+    path = "/v1/access",
+    security((), ("token" = [])),
+    responses((status = OK, description = "The permissions", body = Access))
+)]
+pub(super) async fn get_access(
+    State(api): State<Api>,
+    Extension(peer): Extension<Peer>,
+    _: Query<NoParameters>,
+    headers: HeaderMap,
+) -> Json<Access> {
+    let token = &api.config().admin.token;
+    let write = peer.authorize_command(&headers, token.as_ref()).is_ok();
+    Json(Access {
+        write,
+        token_accepted: peer.accepts_token(token.as_ref()),
+    })
+}
+
+/// A client that may send commands. The request is rejected before its body is read otherwise.
+pub(super) struct Operator(pub(super) Peer);
+
+impl FromRequestParts<Api> for Operator {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(request: &mut Parts, api: &Api) -> Result<Self, ApiError> {
+        let unknown = || ApiError::new(StatusCode::FORBIDDEN, "the client is unknown");
+        let peer = *request.extensions.get::<Peer>().ok_or_else(unknown)?;
+        peer.authorize_command(&request.headers, api.config().admin.token.as_ref())?;
+        Ok(Self(peer))
+    }
+}
+
+/// Executes a command, and responds once it has taken effect.
+#[utoipa::path(
+    post,
+    path = "/v1/commands",
+    security(("token" = [])),
+    request_body = AdminCommand,
+    responses(
+        (status = OK, description = "The command has taken effect", body = CommandResponse),
+        (status = SERVICE_UNAVAILABLE, description = "There is no quorum", body = ErrorResponse),
+        (
+            status = GATEWAY_TIMEOUT,
+            description = "Accepted, but not complete in time",
+            body = ErrorResponse
+        ),
+    )
+)]
+pub(super) async fn send_command(
+    State(api): State<Api>,
+    Operator(peer): Operator,
+    Extension(connection): Extension<Connection>,
+    _: Query<NoParameters>,
+    Json(command): Json<AdminCommand>,
+) -> Result<Json<CommandResponse>, ApiError> {
+    if command.is_local() {
+        peer.ensure_local(&command)?;
+    }
+
+    let _exemption = connection.exempt();
+    // In a task of its own, the command is completed and recorded even if the client disconnects.
+    match tokio::spawn(execute_and_record(api, peer, command)).await {
+        Ok(Ok(output)) => Ok(Json(CommandResponse { output })),
+        Ok(Err(error)) => Err(ApiError::new(error.status(), error)),
+        Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
+    }
+}
+
+async fn execute_and_record(
+    api: Api,
+    peer: Peer,
+    command: AdminCommand,
+) -> Result<String, AdminError> {
+    let received = Utc::now();
+    let sender = spawn_blocking(move || peer.look_up_name());
+
+    tracing::info!(command = command.to_string(), "command received");
+    let result = api.commands.execute(command.clone()).await;
+
+    let sender = sender.await.unwrap_or_default();
+    // The time of receipt places the command before the events that it causes.
+    api.history()
+        .record(describe(&command, &sender, &result, &api.config()).at(received));
+    result
+}
+
+fn describe(
+    command: &AdminCommand,
+    sender: &str,
+    result: &Result<String, AdminError>,
+    config: &Config,
+) -> NewEvent {
+    let (code, severity) = match result {
+        Ok(_) => ("command_succeeded", Severity::Info),
+        Err(_) => ("command_failed", Severity::Warning),
+    };
+    let outcome = match result {
+        // The output is the secret.
+        Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => {
+            "created a join token".to_owned()
+        }
+        Ok(_) if matches!(command, AdminCommand::ExportState) => "exported the state".to_owned(),
+        Ok(output) => output.clone(),
+        Err(error) => format!("failed: {error}"),
+    };
+
+    let local = &config.node.name;
+    let (subject, vips) = match command {
+        AdminCommand::MoveVip { vip, .. } | AdminCommand::UnpinVip { vip } => {
+            (vip, config.instances_of(config.group_of(vip)))
+        }
+        AdminCommand::DrainNode { node, .. }
+        | AdminCommand::UndrainNode { node }
+        | AdminCommand::RemoveNode { node, .. } => (node, Vec::new()),
+        AdminCommand::OverrideServer { service, .. } => {
+            let vip = config
+                .services
+                .get(service)
+                .and_then(|service| service.vip.clone());
+            (service, vip.into_iter().collect())
+        }
+        AdminCommand::CreateToken { .. }
+        | AdminCommand::RevokeToken { .. }
+        | AdminCommand::RotateCertificate
+        | AdminCommand::RotateCa
+        | AdminCommand::Reload
+        | AdminCommand::Upgrade
+        | AdminCommand::FinalizeUpgrade
+        | AdminCommand::Recover { .. }
+        | AdminCommand::ConnectNode { .. }
+        | AdminCommand::SetTieBreaker { .. }
+        | AdminCommand::RemoveTieBreaker { .. }
+        | AdminCommand::ExportState => (local, Vec::new()),
+    };
+
+    let message = format!("command `{command}` from {sender} on {local}: {outcome}");
+    NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips)
+}

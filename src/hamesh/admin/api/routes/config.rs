@@ -1,0 +1,171 @@
+//! The routes of the replicated configuration.
+
+#![expect(
+    unused_qualifications,
+    reason = "in the code that utoipa generates for query parameters"
+)]
+
+use super::commands::Operator;
+use super::context::{Api, NoParameters};
+use crate::admin::api::access::Peer;
+use crate::admin::api::error::{ApiError, ErrorResponse};
+use crate::admin::api::http::Connection;
+use crate::admin::api::revisions::{ConfigText, Decision, RevisionEntry, RevisionList};
+use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, RolloutError};
+use crate::cluster::proposer::ProposalError;
+use axum::body::{Body, to_bytes};
+use axum::extract::{FromRequestParts, Query, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::{Extension, Json};
+use serde::Deserialize;
+use tokio::task::spawn_blocking;
+use utoipa::IntoParams;
+
+/// JSON escapes can double the size of a valid text. The rest leaves room for the other fields.
+const MAX_CHANGE_BYTES: usize = 3 * MAX_TEXT_BYTES;
+
+/// An operator on the admin socket. `cluster.toml` can contain secrets, and names scripts that run
+/// as root.
+pub(super) struct LocalOperator(Peer);
+
+impl FromRequestParts<Api> for LocalOperator {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(request: &mut Parts, api: &Api) -> Result<Self, ApiError> {
+        if let Some(peer) = request.extensions.get::<Peer>() {
+            peer.ensure_local("config")?;
+        }
+
+        let Operator(peer) = Operator::from_request_parts(request, api).await?;
+        Ok(Self(peer))
+    }
+}
+
+impl LocalOperator {
+    async fn name(self) -> String {
+        spawn_blocking(move || self.0.look_up_name())
+            .await
+            .unwrap_or_default()
+    }
+}
+
+impl From<RolloutError> for ApiError {
+    fn from(error: RolloutError) -> Self {
+        let status = match error {
+            RolloutError::Witness => StatusCode::FORBIDDEN,
+            RolloutError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            RolloutError::UnknownRevision(_) | RolloutError::TextUnavailable(_) => {
+                StatusCode::NOT_FOUND
+            }
+            RolloutError::Rejected(_) | RolloutError::Proposal(ProposalError::Refused(_)) => {
+                StatusCode::CONFLICT
+            }
+            RolloutError::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, error)
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct TextParameters {
+    /// The number of a revision. Defaults to the text that this node runs.
+    revision: Option<u64>,
+}
+
+/// Returns the text of a `cluster.toml`. Not permitted over TCP.
+#[utoipa::path(
+    get,
+    path = "/v1/config",
+    params(TextParameters),
+    responses((status = OK, description = "The text", body = ConfigText))
+)]
+pub(super) async fn get_config(
+    State(api): State<Api>,
+    _: LocalOperator,
+    Query(query): Query<TextParameters>,
+) -> Result<Json<ConfigText>, ApiError> {
+    let text = api.commands.rollout.text(query.revision).await?;
+    Ok(Json(ConfigText { text }))
+}
+
+/// Validates a `cluster.toml` on all reachable directors, and commits it as a pending revision. Not
+/// permitted over TCP.
+#[utoipa::path(
+    post,
+    path = "/v1/config",
+    request_body = Change,
+    responses(
+        (status = OK, description = "The expected effect", body = Plan),
+        (status = SERVICE_UNAVAILABLE, description = "There is no quorum", body = ErrorResponse),
+    )
+)]
+pub(super) async fn apply_config(
+    State(api): State<Api>,
+    operator: LocalOperator,
+    Extension(connection): Extension<Connection>,
+    _: Query<NoParameters>,
+    body: Body,
+) -> Result<Json<Plan>, ApiError> {
+    let _exemption = connection.exempt();
+    let body = to_bytes(body, MAX_CHANGE_BYTES)
+        .await
+        .map_err(|_| RolloutError::TooLarge)?;
+    let change = serde_json::from_slice(&body)
+        .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
+
+    let author = operator.name().await;
+    let plan = api.commands.rollout.apply(change, &author).await?;
+    Ok(Json(plan))
+}
+
+/// Lists the recent revisions. Not permitted over TCP.
+#[utoipa::path(
+    get,
+    path = "/v1/config/revisions",
+    responses((status = OK, description = "The revisions", body = RevisionList))
+)]
+pub(super) async fn list_revisions(
+    State(api): State<Api>,
+    _: LocalOperator,
+    _: Query<NoParameters>,
+) -> Json<RevisionList> {
+    let rollout = &api.commands.rollout;
+    let mut revisions = Vec::new();
+    for revision in rollout.state().revisions.iter() {
+        let mut entry = RevisionEntry::from(revision);
+        if let Some(trial) = revision.trial() {
+            entry.reason = rollout.impairment(revision.number, trial).await;
+        }
+        revisions.push(entry);
+    }
+
+    Json(RevisionList { revisions })
+}
+
+/// Confirms a pending revision or rolls it back. Not permitted over TCP.
+#[utoipa::path(
+    post,
+    path = "/v1/config/decision",
+    request_body = Decision,
+    responses(
+        (status = OK, description = "The decision is committed", body = Decision),
+        (status = SERVICE_UNAVAILABLE, description = "There is no quorum", body = ErrorResponse),
+    )
+)]
+pub(super) async fn decide_revision(
+    State(api): State<Api>,
+    operator: LocalOperator,
+    Extension(connection): Extension<Connection>,
+    _: Query<NoParameters>,
+    Json(decision): Json<Decision>,
+) -> Result<Json<Decision>, ApiError> {
+    let _exemption = connection.exempt();
+    api.commands
+        .rollout
+        .decide(decision.revision, decision.confirm, &operator.name().await)
+        .await?;
+    Ok(Json(decision))
+}

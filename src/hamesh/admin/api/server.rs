@@ -1,0 +1,241 @@
+//! The two listeners of the API: the admin socket and the TCP port.
+
+use super::access::Peer;
+use super::command_handler::CommandHandler;
+use super::http::{HttpServer, Limits, Transport};
+use super::renderer::Renderer;
+use super::routes::{Api, router};
+use crate::admin::status::collector::StatusCollector;
+use crate::host::privsep::{self, Request};
+use futures_util::future::join_all;
+use hamesh_config::{AdminConfig, DEFAULT_API_ADDRESS, ServerCertificate};
+use hamesh_kernel::thread;
+use rustls::ServerConfig;
+use rustls::crypto::ring;
+use rustls::sign::SingleCertAndKey;
+use std::future::pending;
+use std::io;
+use std::net::{Shutdown, SocketAddr};
+use std::os::unix::net::UnixStream as SupervisorConnection;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio_rustls::TlsAcceptor;
+
+const ADMIN_LIMITS: Limits = Limits {
+    connections: 64,
+    evict_after: Duration::from_secs(2),
+    single_request_timeout: None,
+};
+const TCP_LIMITS: Limits = Limits {
+    single_request_timeout: Some(Duration::from_secs(30)),
+    ..ADMIN_LIMITS
+};
+/// For each listener, in addition to its connections.
+const MAX_EVENT_STREAMS: usize = 64;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    #[error("cannot listen on the admin socket {0}: {1}")]
+    Admin(PathBuf, io::Error),
+    #[error("cannot listen on admin.metrics {0}: {1}")]
+    Tcp(SocketAddr, io::Error),
+    #[error("cannot start a thread of the API: {0}")]
+    Thread(#[from] io::Error),
+}
+
+pub struct ApiServer {
+    socket_keeper: SupervisorConnection,
+    listeners: Vec<HttpServer>,
+}
+
+impl ApiServer {
+    /// Serves the admin socket on `admin_thread`, and TCP on a new thread, so that neither delays
+    /// the other.
+    pub fn start(
+        admin_thread: &Handle,
+        collector: Arc<StatusCollector>,
+        commands: Arc<CommandHandler>,
+    ) -> Result<Self, ListenError> {
+        let config = collector.config.clone();
+        let AdminConfig {
+            socket, metrics, ..
+        } = config.borrow().admin.clone();
+
+        let listings = Renderer::start("render-servers")?;
+        let readiness = Renderer::start("render-ready")?;
+        let surveys = Renderer::start("render-survey")?;
+        let new_router = |renderer_name| {
+            io::Result::Ok(router(Api {
+                collector: collector.clone(),
+                commands: commands.clone(),
+                readiness: readiness.clone(),
+                surveys: surveys.clone(),
+                listings: listings.clone(),
+                summaries: Renderer::start(renderer_name)?,
+                streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
+            }))
+        };
+
+        let _context = admin_thread.enter();
+        let identify = |stream, _| async move { identify_user(stream) };
+        let (admin_listener, socket_keeper) = bind_admin(&socket)?;
+        let mut listeners = vec![HttpServer::start(
+            admin_listener,
+            ADMIN_LIMITS,
+            new_router("render-admin")?,
+            identify,
+        )];
+
+        if let Some(address) = metrics {
+            let tcp_thread = thread::spawn("http", pending)?;
+            let _context = tcp_thread.enter();
+            let loopback = address.ip().to_canonical().is_loopback();
+            // Each connection uses the current certificate, so that a reload replaces it.
+            let handshake = move |stream, client| {
+                accept_tcp(
+                    stream,
+                    client,
+                    loopback,
+                    config.borrow().admin.certificate.clone(),
+                )
+            };
+            if let Some(listener) = bind_tcp(address)? {
+                listeners.push(HttpServer::start(
+                    listener,
+                    TCP_LIMITS,
+                    new_router("render-http")?,
+                    handshake,
+                ));
+            }
+        }
+
+        Ok(Self {
+            socket_keeper,
+            listeners,
+        })
+    }
+
+    /// Removes the socket, ends the event streams, and waits briefly for requests in progress.
+    pub async fn shut_down(&self) {
+        self.socket_keeper.shutdown(Shutdown::Both).ok();
+        join_all(self.listeners.iter().map(HttpServer::shut_down)).await;
+    }
+}
+
+fn identify_user(stream: UnixStream) -> io::Result<(Box<dyn Transport>, Peer)> {
+    let peer = Peer::Unix(stream.peer_cred()?.uid().into());
+    Ok((Box::new(stream), peer))
+}
+
+async fn accept_tcp(
+    stream: TcpStream,
+    address: SocketAddr,
+    loopback: bool,
+    certificate: Option<ServerCertificate>,
+) -> io::Result<(Box<dyn Transport>, Peer)> {
+    stream.set_nodelay(true)?;
+    let peer = Peer::Tcp {
+        address,
+        loopback,
+        tls: certificate.is_some(),
+    };
+    let Some(ServerCertificate(certificate)) = certificate else {
+        return Ok((Box::new(stream), peer));
+    };
+
+    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?;
+    let mut tls = builder
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
+    // No later connection shares this configuration, so none could resume the session.
+    tls.send_tls13_tickets = 0;
+
+    let stream = TlsAcceptor::from(Arc::new(tls)).accept(stream).await?;
+    Ok((Box::new(stream), peer))
+}
+
+/// Checks that the TCP listener of `next` can be bound once that of `running` is closed.
+pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(), ListenError> {
+    let Some(configured) = next.metrics else {
+        return Ok(());
+    };
+    if configured == DEFAULT_API_ADDRESS {
+        return Ok(());
+    }
+
+    let mut address = configured;
+    // This process has the port, so only the IP address can be tested.
+    if running
+        .metrics
+        .is_some_and(|current| current.port() == address.port())
+    {
+        address.set_port(0);
+    }
+
+    std::net::TcpListener::bind(address).map_err(|error| ListenError::Tcp(configured, error))?;
+    Ok(())
+}
+
+/// The supervisor removes the socket when the returned connection is closed.
+fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), ListenError> {
+    let bind = || {
+        let (descriptor, connection) = privsep::request_descriptor(&Request::BindAdminSocket)?;
+        let listener = std::os::unix::net::UnixListener::from(descriptor);
+        listener.set_nonblocking(true)?;
+        Ok((UnixListener::from_std(listener)?, connection))
+    };
+    bind().map_err(|error| ListenError::Admin(socket.to_owned(), error))
+}
+
+/// Returns `None` if the default address is unavailable. The operator may not even know that hamesh
+/// listens there, so it must not keep the daemon from serving its VIPs.
+fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
+    let listener = std::net::TcpListener::bind(address).and_then(|listener| {
+        listener.set_nonblocking(true)?;
+        TcpListener::from_std(listener)
+    });
+
+    match listener {
+        Ok(listener) => Ok(Some(listener)),
+        Err(error) if address == DEFAULT_API_ADDRESS => {
+            tracing::warn!(
+                %address,
+                %error,
+                "no dashboard, metrics or API over TCP; free the port or set admin.metrics"
+            );
+            Ok(None)
+        }
+        Err(error) => Err(ListenError::Tcp(address, error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn listener_check_detects_unusable_addresses() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let taken = listener.local_addr().unwrap();
+        let admin = |metrics| AdminConfig {
+            metrics,
+            ..AdminConfig::default()
+        };
+        let (running, with_metrics) = (admin(None), admin(Some(taken)));
+        check_tcp_listener(&running, &running).unwrap();
+        check_tcp_listener(&with_metrics, &with_metrics).unwrap();
+        let error = check_tcp_listener(&running, &with_metrics).unwrap_err();
+        assert!(
+            error.to_string().contains("cannot listen on admin.metrics"),
+            "{error}"
+        );
+        check_tcp_listener(&running, &admin(Some((taken.ip(), 0).into()))).unwrap();
+    }
+}

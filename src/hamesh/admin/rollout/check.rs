@@ -1,0 +1,313 @@
+//! Determines the effect of a new configuration on this director.
+
+use super::inputs::Checked;
+use super::rehearsal::{
+    Outcome, find_address_users, running_position, test_services, test_trackers,
+};
+use crate::checks::track::{TrackHandle, priority_delta};
+use hamesh_config::{Config, InstanceConfig, TrackTarget, diff, missing_interfaces};
+use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
+use hamesh_director::{DirectorStatus, InstanceChange};
+use hamesh_state::state::State;
+use hamesh_vrrp::OWNER_PRIORITY;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// `director` and `trackers` describe the `old` configuration.
+pub async fn check_node(
+    old: &Config,
+    Checked {
+        config: new,
+        scripts,
+    }: &Checked,
+    state: &State,
+    director: &DirectorStatus,
+    trackers: &TrackHandle,
+) -> NodeCheck {
+    let (outcomes, failing_services, in_use) = tokio::join!(
+        test_trackers(old, new, scripts),
+        test_services(old, new),
+        find_address_users(old, new, state)
+    );
+
+    let served: BTreeMap<_, _> = director
+        .instances
+        .iter()
+        .filter(|(_, instance)| instance.gate_open)
+        .filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?)))
+        .collect();
+    let served_addresses: BTreeSet<_> = served
+        .values()
+        .flat_map(|instance| instance.definition().addresses)
+        .collect();
+
+    let failing_services = failing_services.into_iter().map(|(name, reason)| {
+        let running = old.services.get(&name);
+        let is_served = running.is_some_and(|service| {
+            service
+                .vip
+                .as_deref()
+                .is_none_or(|vip| served.contains_key(vip))
+        });
+        (name, ServiceFailure { is_served, reason })
+    });
+
+    let mut vips = check_vips(old, new, trackers, &outcomes);
+    for (name, vip) in &mut vips {
+        let mut addresses = new.instances[name].all_addresses();
+        vip.is_served = served.contains_key(name.as_str())
+            || addresses.any(|net| served_addresses.contains(&net.addr()));
+    }
+
+    let added_sync_groups = new
+        .sync_groups
+        .keys()
+        .filter(|name| !old.sync_groups.contains_key(*name));
+
+    NodeCheck {
+        is_running: old.cluster_text() == new.cluster_text(),
+        changes: diff::summary(old, new),
+        dropped: served_addresses.difference(&new.vips()).copied().collect(),
+        interrupted: find_interruptions(old, &served, new),
+        in_use,
+        failing_services: failing_services.collect(),
+        added_sync_groups: added_sync_groups.cloned().collect(),
+        takeover_time: takeover_time(old, new),
+        detection_time: detection_time(old, new),
+        vips,
+    }
+}
+
+/// Predicts the priority or FAULT of each instance. `outcomes` are those of the trackers that do
+/// not run yet.
+fn check_vips(
+    old: &Config,
+    new: &Config,
+    trackers: &TrackHandle,
+    outcomes: &[(TrackTarget, Outcome)],
+) -> BTreeMap<String, VipCheck> {
+    // A fault of one instance affects its whole sync group.
+    let mut faults = BTreeMap::new();
+    for (name, interface) in missing_interfaces(new) {
+        faults.insert(
+            new.group_of(name),
+            format!("interface {interface} does not exist"),
+        );
+    }
+
+    let mut vips = BTreeMap::new();
+    for (name, instance) in &new.instances {
+        let group = instance.group_name(name);
+        let statuses = trackers.status(name);
+        let tracks = match instance.priority {
+            Some(_) => instance.track.as_slice(),
+            None => &[],
+        };
+
+        let mut delta = 0;
+        for track in tracks {
+            let position = running_position(old, new, name, track);
+            if let Some(status) = position.and_then(|index| statuses.get(index)) {
+                delta += status.priority_delta;
+                if status.fault {
+                    faults.insert(group, format!("{} is {}", status.object, status.state));
+                }
+            } else if let Some((_, outcome)) =
+                outcomes.iter().find(|(target, _)| *target == track.target)
+            {
+                match priority_delta(track, outcome.is_ok().into()) {
+                    Some(weight) => delta += weight,
+                    None => {
+                        let reason = outcome
+                            .clone()
+                            .err()
+                            .unwrap_or_else(|| "a tracker with `reverse` is up".to_owned());
+                        faults.insert(group, reason);
+                    }
+                }
+            }
+        }
+
+        let check = VipCheck {
+            group: group.to_owned(),
+            had_priority: old.local_instance(name).is_some(),
+            priority: instance.priority.map(|base| adjust_priority(base, delta)),
+            nopreempt: instance.nopreempt,
+            ..VipCheck::default()
+        };
+
+        vips.insert(name.clone(), check);
+    }
+
+    for vip in vips.values_mut() {
+        vip.fault = faults.get(vip.group.as_str()).cloned();
+    }
+
+    vips
+}
+
+fn adjust_priority(base: u8, delta: i64) -> u8 {
+    if base == OWNER_PRIORITY {
+        return base;
+    }
+
+    u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base)
+}
+
+/// Finds the `served` addresses that `new` keeps, but under a new lease. See
+/// [`NodeCheck::interrupted`].
+fn find_interruptions(
+    old: &Config,
+    served: &BTreeMap<&str, &InstanceConfig>,
+    new: &Config,
+) -> BTreeMap<IpAddr, Duration> {
+    // One instance that needs a new lease interrupts its whole group.
+    let mut delays = BTreeMap::<&str, Duration>::new();
+    for (name, instance) in &new.instances {
+        let change = served
+            .get(name.as_str())
+            .map(|old| InstanceChange::between(old, instance));
+        let delay = match change {
+            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
+                continue;
+            }
+            Some(InstanceChange::Readdress) => Duration::ZERO,
+            None if old.instances.contains_key(name) => Duration::ZERO,
+            Some(InstanceChange::Replace) | None => listening_time(instance),
+        };
+
+        let longest = delays.entry(instance.group_name(name)).or_default();
+        *longest = delay.max(*longest);
+    }
+
+    let mut holders = BTreeMap::new();
+    for (name, instance) in served {
+        for net in instance.all_addresses() {
+            holders.insert(net.addr(), instance.group_name(name));
+        }
+    }
+
+    let mut interrupted = BTreeMap::new();
+    for (name, instance) in &new.instances {
+        let group = instance.group_name(name);
+        for address in instance.definition().addresses {
+            let Some(holder) = holders.get(&address) else {
+                continue;
+            };
+
+            if let Some(delay) = delays.get(group) {
+                interrupted.insert(address, *delay);
+            } else if *holder != group {
+                interrupted.insert(address, Duration::ZERO);
+            }
+        }
+    }
+
+    interrupted
+}
+
+/// How long a new router waits for an external MASTER before it requests the lease, without the
+/// skew time.
+fn listening_time(instance: &InstanceConfig) -> Duration {
+    if !instance.uses_vrrp()
+        || instance.legacy_peers.is_empty()
+        || instance.priority == Some(OWNER_PRIORITY)
+    {
+        return Duration::ZERO;
+    }
+
+    instance.interval * u32::from(instance.timing.down_timer_adverts)
+}
+
+/// A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may
+/// have to expire.
+fn takeover_time(old: &Config, new: &Config) -> Duration {
+    let interval = new
+        .instances
+        .values()
+        .map(|instance| instance.interval)
+        .max()
+        .unwrap_or_default();
+    let withdrawal = old
+        .instances
+        .values()
+        .map(|instance| instance.withdrawal_delay)
+        .max()
+        .unwrap_or_default();
+
+    interval * 3 + withdrawal + new.lease.ttl * 2
+}
+
+/// The longest time until a script or check that `new` adds or changes has failed often enough to
+/// count as down.
+fn detection_time(old: &Config, new: &Config) -> Duration {
+    let scripts = new
+        .scripts
+        .iter()
+        .filter(|(name, script)| old.scripts.get(*name) != Some(*script))
+        .map(|(_, script)| {
+            script
+                .interval
+                .max(script.timeout)
+                .saturating_mul(script.fall)
+        });
+
+    let checks = new.instances.iter().flat_map(|(name, instance)| {
+        let known = old
+            .instances
+            .get(name)
+            .map(|old| old.track.as_slice())
+            .unwrap_or_default();
+        instance
+            .track
+            .iter()
+            .filter(move |track| !known.contains(track))
+    });
+    // The first result of a new check counts at once.
+    let checks = checks.filter_map(|track| {
+        if let TrackTarget::Check(tracked) = &track.target {
+            Some(tracked.check.timeout)
+        } else {
+            None
+        }
+    });
+
+    scripts.chain(checks).max().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::resolve_config;
+
+    fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
+        let addresses = hosts
+            .iter()
+            .map(|host| format!("10.7.0.{host}/24"))
+            .collect::<Vec<_>>();
+        format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
+    }
+
+    #[test]
+    fn address_is_interrupted_only_if_it_needs_a_new_lease() {
+        let old = resolve_config(&(vip("a", 1, &[1, 2]) + &vip("b", 2, &[3])));
+        let served = BTreeMap::from([("a", &old.instances["a"])]);
+        for (text, expected) in [
+            (vip("a", 1, &[1, 4]) + "priority = 7", vec![]),
+            (vip("a", 9, &[1]), vec![(1, 3)]),
+            (vip("renamed", 1, &[1, 2]), vec![(1, 3), (2, 3)]),
+            (vip("renamed", 1, &[1]) + "legacy_peers = []", vec![(1, 0)]),
+            (vip("a", 1, &[1]) + &vip("b", 2, &[2, 3]), vec![(2, 0)]),
+        ] {
+            let expected = expected
+                .into_iter()
+                .map(|(host, secs)| ([10, 7, 0, host].into(), Duration::from_secs(secs)));
+            assert_eq!(
+                find_interruptions(&old, &served, &resolve_config(&text)),
+                expected.collect(),
+                "{text}"
+            );
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The state that the parts of a rollout share, and the replies to other nodes.
+
+use super::check::check_node;
+use super::harm::{Baseline, find_faults};
+use super::inputs::RolloutInputs;
+use super::store::{Store, check_writable};
+use crate::cluster::history::{EventKind, NewEvent, Severity};
+use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcError};
+use hamesh_config::Config;
+use hamesh_director::KnownRevision;
+use hamesh_director::rollout::message::{NodeCheck, NodeReport, Request, RunningText};
+use hamesh_director::rollout::reconciler::Reconciler;
+use hamesh_kernel::thread::lock;
+use hamesh_mesh::transport::HandlerError;
+use hamesh_state::codec::WIRE;
+use hamesh_state::command::{NodeId, Role};
+use hamesh_state::state::State;
+use serde::de::DeserializeOwned;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+/// A node that has no quorum for this long undoes a pending revision by itself.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// This node's part in the replicated configuration.
+pub struct Rollout {
+    pub(super) inputs: RolloutInputs,
+    /// Only the installer changes it.
+    pub(super) store: watch::Sender<Arc<Store>>,
+    pub(super) reconciler: Mutex<Reconciler>,
+    /// Taken before the last pending revision was installed.
+    pub(super) baseline: Mutex<Option<Baseline>>,
+    /// The last value that the director has received.
+    published: Mutex<KnownRevision>,
+}
+
+impl Rollout {
+    pub async fn load(inputs: RolloutInputs) -> Self {
+        let data_dir = inputs.config.borrow().node.data_dir.clone();
+        let store = spawn_blocking(move || Store::load(&data_dir))
+            .await
+            .unwrap_or_default();
+        let reconciler = Mutex::new(Reconciler::new(ISOLATION_TIMEOUT));
+
+        // The director needs this before the node registers.
+        let known = KnownRevision {
+            number: store.progress.installed,
+            ..KnownRevision::default()
+        };
+        inputs.failover.set_known_revision(known.clone());
+
+        Self {
+            inputs,
+            store: watch::Sender::new(Arc::new(store)),
+            reconciler,
+            baseline: Mutex::default(),
+            published: Mutex::new(known),
+        }
+    }
+
+    pub(super) fn publish_known_revision(&self) {
+        let known = lock(&self.reconciler).known_revision().clone();
+        let previous = std::mem::replace(&mut *lock(&self.published), known.clone());
+        if previous != known {
+            self.inputs.failover.set_known_revision(known);
+        }
+    }
+
+    /// Answers the request of another member.
+    pub async fn respond(
+        self: Arc<Self>,
+        from: NodeId,
+        body: Vec<u8>,
+    ) -> Result<Vec<u8>, HandlerError> {
+        self.serve(from, body).await
+    }
+
+    async fn serve(&self, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
+        let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
+
+        Ok(match request {
+            Request::Check(_) | Request::Stage(_) | Request::Stored(_)
+                if !self.is_director(from) =>
+            {
+                return Err(format!("{} is not a director", self.state().node_name(from)).into());
+            }
+            Request::Check(text) => WIRE.encode(level, &self.check(text).await?),
+            Request::Stage(text) => {
+                lock(&self.reconciler).stage(text);
+                WIRE.encode(level, &())
+            }
+            Request::Running(digest) => {
+                // The text is read last, so that it is at least as new as the revision.
+                let progress = self.store().progress.within(&self.state().revisions);
+                let reply = RunningText::new(progress, &self.running_text(), digest);
+                WIRE.encode(level, &reply)
+            }
+            Request::Stored(digest) => WIRE.encode(level, &self.store().text(digest)),
+            Request::Report => WIRE.encode(level, &self.report().await),
+        })
+    }
+
+    async fn check(&self, text: String) -> Result<NodeCheck, HandlerError> {
+        let old = self.config();
+        check_writable(&old).await?;
+        let new = self.inputs.reload.check(text).await?;
+        let status = self.inputs.failover.status().await;
+
+        let state = self.state();
+        Ok(check_node(&old, &new, &state, &status.director, &self.inputs.trackers).await)
+    }
+
+    async fn report(&self) -> NodeReport {
+        // The attempt is read first, so that the VIPs are those after it.
+        let attempt = lock(&self.reconciler).attempt();
+        let status = self.inputs.failover.status().await;
+
+        let baseline = lock(&self.baseline);
+        NodeReport {
+            faults: find_faults(&self.config(), &self.inputs.trackers),
+            critical: baseline
+                .as_ref()
+                .and_then(|before| before.find_critical_problem(&self.inputs, &status.director)),
+            ..NodeReport::new(attempt, &status.director)
+        }
+    }
+
+    /// Sends `request` to a director, which may be this node. Nothing that a witness sends is used.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        to: NodeId,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<T, HandlerError> {
+        if !self.is_director(to) {
+            return Err("it is not connected as a director".into());
+        }
+
+        let body = WIRE.encode(self.inputs.rpc.mesh.format_level(to), request);
+        let reply = if to == self.inputs.node {
+            self.serve(to, body).await?
+        } else {
+            let request = rpc::Request::Rollout(body);
+            let Reply::Rollout(reply) = self.inputs.rpc.request(to, &request, timeout).await?
+            else {
+                return Err(RpcError::UnexpectedMessage.into());
+            };
+            reply
+        };
+
+        Ok(WIRE.decode(&reply, MAX_MESSAGE_BYTES)?)
+    }
+
+    pub(super) fn is_director(&self, node: NodeId) -> bool {
+        if node == self.inputs.node {
+            return self.config().node.role == Role::Director;
+        }
+
+        self.inputs.rpc.mesh.is_director(node)
+    }
+
+    /// Includes this node if it is a director.
+    pub(super) fn reachable_directors(&self) -> Vec<NodeId> {
+        let is_reachable =
+            |node: &NodeId| self.inputs.proposer.is_running(*node) && self.is_director(*node);
+        self.state()
+            .members
+            .keys()
+            .copied()
+            .filter(is_reachable)
+            .collect()
+    }
+
+    pub fn state(&self) -> Arc<State> {
+        self.inputs.raft.view().borrow().state.clone()
+    }
+
+    pub(super) fn config(&self) -> Arc<Config> {
+        self.inputs.config.borrow().clone()
+    }
+
+    pub(super) fn store(&self) -> Arc<Store> {
+        self.store.borrow().clone()
+    }
+
+    pub(super) fn running_text(&self) -> String {
+        self.config().cluster_text().unwrap_or_default().to_owned()
+    }
+
+    pub(super) fn record(&self, code: &str, severity: Severity, subject: &str, message: String) {
+        let event = NewEvent::new(EventKind::Config, code, severity, subject, message);
+        self.inputs.history.record(event);
+    }
+}

@@ -1,0 +1,353 @@
+//! The operator's commands: apply a text, end a trial, and read a revision.
+
+use super::context::Rollout;
+use super::plan::{Checks, Plan, define_trial};
+use crate::cluster::history::Severity;
+use crate::cluster::proposer::ProposalError;
+use futures_util::future::join_all;
+use hamesh_config::sections::priority_names;
+use hamesh_director::rollout::message::Request;
+use hamesh_director::rollout::trial::{Condition, Reports};
+use hamesh_mesh::wall_now;
+use hamesh_model::digest::digest_of;
+use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Trial};
+use hamesh_state::state::{CommandError, Revision, RevisionStatus, Revisions};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::timeout;
+use utoipa::ToSchema;
+
+/// The text must fit into one request on the mesh.
+pub const MAX_TEXT_BYTES: usize = 1000 << 10;
+/// Allows for the largest text on a slow link.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The subject of the events that concern all nodes.
+const EVENT_SUBJECT: &str = "cluster.toml";
+
+/// A new `cluster.toml` for all nodes.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Change {
+    /// The contents of the file, at most 1,000 KiB.
+    pub text: String,
+    /// Only returns the plan.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Applies the text despite the risks in the plan. It can still be rolled back automatically.
+    #[serde(default)]
+    pub force: bool,
+    /// Rolls the revision back unless an operator confirms it within this many seconds.
+    pub confirm_within_secs: Option<u32>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RolloutError {
+    #[error("this node is a witness. Run the command on a director")]
+    Witness,
+    #[error(
+        "the file has more than {} KiB. Copy it to each node and run `hamesh reload`",
+        MAX_TEXT_BYTES >> 10
+    )]
+    TooLarge,
+    #[error("nothing was changed:\n{}", .0.join("\n"))]
+    Rejected(Vec<String>),
+    #[error("there is no revision {0}. See `hamesh config history`")]
+    UnknownRevision(u64),
+    #[error("no reachable director has the text of revision {0}")]
+    TextUnavailable(u64),
+    #[error(transparent)]
+    Proposal(#[from] ProposalError),
+}
+
+impl Rollout {
+    /// Validates a text on all reachable directors, and starts its trial. Repeating the call
+    /// returns the same revision.
+    pub async fn apply(&self, change: Change, user: &str) -> Result<Plan, RolloutError> {
+        self.ensure_director()?;
+
+        let Change {
+            text,
+            dry_run,
+            force,
+            confirm_within_secs,
+        } = change;
+        if text.len() > MAX_TEXT_BYTES {
+            return Err(RolloutError::TooLarge);
+        }
+
+        let state = self.state();
+        let directors = self.reachable_directors();
+        let digest = digest_of(&text);
+        let running = self.running_text();
+        let revisions = &state.revisions;
+
+        if let Some((pending, _)) = revisions.pending() {
+            if pending.digest != digest {
+                let reason = CommandError::RevisionPending(pending.number).to_string();
+                return Err(ProposalError::Refused(reason).into());
+            }
+
+            return Ok(Plan {
+                running,
+                revision: (!dry_run).then_some(pending.number),
+                ..Plan::default()
+            });
+        }
+
+        let checks: Checks = self
+            .call_each(&directors, &Request::Check(text.clone()), TRANSFER_TIMEOUT)
+            .await;
+        let is_return = revisions
+            .iter()
+            .any(|old| has_run(old) && old.digest == digest);
+        let plan = Plan {
+            running,
+            ..Plan::new(&state, &checks, &priority_names(&text), is_return)
+        };
+
+        if dry_run {
+            return Ok(plan);
+        }
+        if !plan.is_acceptable(force) {
+            return Err(RolloutError::Rejected([plan.errors, plan.risks].concat()));
+        }
+
+        let is_running_everywhere = checks.values().flatten().all(|check| check.is_running);
+        if let Some(current) = revisions.current()
+            && current.digest == digest
+            && is_running_everywhere
+        {
+            return Ok(Plan {
+                revision: Some(current.number),
+                ..plan
+            });
+        }
+
+        self.stage(&directors, text).await?;
+
+        let confirm_within = confirm_within_secs.map(|seconds| Duration::from_secs(seconds.into()));
+        let new = NewRevision {
+            previous: revisions.last_number(),
+            local: unrecorded_digest(revisions, &plan.running, digest),
+            digest,
+            author: format!("{user}@{}", self.inputs.history.node_name()),
+            time: wall_now(),
+            trial: define_trial(&checks, confirm_within),
+        };
+        let number = self.start_trial(new).await?;
+
+        Ok(Plan {
+            revision: Some(number),
+            ..plan
+        })
+    }
+
+    async fn stage(&self, directors: &[NodeId], text: String) -> Result<(), RolloutError> {
+        let replies = self
+            .call_each::<()>(directors, &Request::Stage(text), TRANSFER_TIMEOUT)
+            .await;
+
+        let state = self.state();
+        let mut errors = Vec::new();
+        for (node, reply) in replies {
+            if let Err(error) = reply {
+                errors.push(format!("{}: {error}", state.node_name(node)));
+            }
+        }
+
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(RolloutError::Rejected(errors))
+        }
+    }
+
+    /// Returns the number of the pending revision.
+    async fn start_trial(&self, new: NewRevision) -> Result<u64, ProposalError> {
+        let number = new.previous + u64::from(new.local.is_some()) + 1;
+        let message = format!("{} applied revision {number}", new.author);
+
+        self.commit(Command::StartTrial(Box::new(new)), number, |_| true)
+            .await?;
+        self.record("config_applied", Severity::Info, EVENT_SUBJECT, message);
+        Ok(number)
+    }
+
+    /// Ends a trial at the request of `user`.
+    pub async fn decide(
+        &self,
+        revision: u64,
+        confirm: bool,
+        user: &str,
+    ) -> Result<(), RolloutError> {
+        self.ensure_director()?;
+
+        let failure =
+            (!confirm).then(|| format!("{user}@{} requested it", self.inputs.history.node_name()));
+        Ok(self.end_trial(revision, failure).await?)
+    }
+
+    pub(super) async fn end_trial(
+        &self,
+        revision: u64,
+        failure: Option<String>,
+    ) -> Result<(), ProposalError> {
+        let has_ended = |status: &RevisionStatus| !matches!(status, RevisionStatus::Pending(_));
+        let command = Command::EndTrial {
+            revision,
+            failure: failure.clone(),
+        };
+        self.commit(command, revision, has_ended).await?;
+
+        match failure {
+            None => {
+                let message = format!("revision {revision} is confirmed");
+                self.record("config_confirmed", Severity::Info, EVENT_SUBJECT, message);
+            }
+            Some(reason) => {
+                let message = format!("revision {revision} was rolled back: {reason}");
+                self.record(
+                    "config_rolled_back",
+                    Severity::Warning,
+                    EVENT_SUBJECT,
+                    message,
+                );
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Proposes `command`, and waits until this node's state shows a status of `revision` that
+    /// `is_applied` accepts.
+    async fn commit(
+        &self,
+        command: Command,
+        revision: u64,
+        is_applied: fn(&RevisionStatus) -> bool,
+    ) -> Result<(), ProposalError> {
+        self.inputs
+            .proposer
+            .propose(command, QUORUM_TIMEOUT)
+            .await?;
+
+        let mut views = self.inputs.raft.view();
+        let applied = views.wait_for(|view| {
+            view.state
+                .revisions
+                .get(revision)
+                .is_some_and(|new| is_applied(&new.status))
+        });
+        // The command is committed even if this node lags.
+        timeout(QUORUM_TIMEOUT, applied).await.ok();
+        Ok(())
+    }
+
+    /// Returns the text of a revision, or else the text that this node runs.
+    pub async fn text(&self, revision: Option<u64>) -> Result<String, RolloutError> {
+        let Some(number) = revision else {
+            return Ok(self.running_text());
+        };
+
+        self.ensure_director()?;
+        let digest = self
+            .state()
+            .revisions
+            .get(number)
+            .ok_or(RolloutError::UnknownRevision(number))?
+            .digest;
+
+        self.find_text(digest)
+            .await
+            .ok_or(RolloutError::TextUnavailable(number))
+    }
+
+    pub(super) async fn find_text(&self, digest: ConfigDigest) -> Option<String> {
+        for director in self.reachable_directors() {
+            let reply = self
+                .call::<Option<String>>(director, &Request::Stored(digest), TRANSFER_TIMEOUT)
+                .await;
+            if let Ok(Some(text)) = reply
+                && digest_of(&text) == digest
+            {
+                return Some(text);
+            }
+        }
+
+        None
+    }
+
+    /// Returns the reason why the pending `revision` is not in full effect, if there is one.
+    pub async fn impairment(&self, revision: u64, trial: &Trial) -> Option<String> {
+        match self.assess(revision, trial).await {
+            Condition::Healthy => None,
+            Condition::Impaired(reason) | Condition::Failed(reason) => Some(reason),
+        }
+    }
+
+    pub(super) async fn assess(&self, revision: u64, trial: &Trial) -> Condition {
+        let replies = self
+            .call_each(&trial.directors, &Request::Report, REPORT_TIMEOUT)
+            .await;
+
+        let state = self.state();
+        let reports: Reports = replies
+            .into_iter()
+            .map(|(node, reply)| (state.node_name(node), reply.ok()))
+            .collect();
+
+        Condition::assess(revision, trial, &reports)
+    }
+
+    async fn call_each<T: DeserializeOwned>(
+        &self,
+        directors: &[NodeId],
+        request: &Request,
+        timeout: Duration,
+    ) -> BTreeMap<NodeId, Result<T, String>> {
+        let calls = directors
+            .iter()
+            .map(|node| self.call(*node, request, timeout));
+        let replies = join_all(calls).await;
+
+        let results = replies
+            .into_iter()
+            .map(|reply| reply.map_err(|error| error.to_string()));
+        directors.iter().copied().zip(results).collect()
+    }
+
+    fn ensure_director(&self) -> Result<(), RolloutError> {
+        if self.is_director(self.inputs.node) {
+            Ok(())
+        } else {
+            Err(RolloutError::Witness)
+        }
+    }
+}
+
+fn has_run(revision: &Revision) -> bool {
+    matches!(
+        revision.status,
+        RevisionStatus::Local | RevisionStatus::Confirmed
+    )
+}
+
+/// Returns the digest of the `running` text, unless that is the `new` text or the last revision
+/// that has run.
+fn unrecorded_digest(
+    revisions: &Revisions,
+    running: &str,
+    new: ConfigDigest,
+) -> Option<ConfigDigest> {
+    let local = digest_of(running);
+    let last = revisions.iter().rfind(|old| has_run(old));
+    if local == new || last.is_some_and(|last| last.digest == local) {
+        return None;
+    }
+
+    Some(local)
+}

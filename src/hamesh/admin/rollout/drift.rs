@@ -1,0 +1,49 @@
+//! Publishes the digests of a director's running settings, and detects edits that have not been
+//! reloaded.
+
+use super::context::Rollout;
+use crate::cluster::facts::publish_digests;
+use crate::host::privsep::{self, Request};
+use hamesh_kernel::main_thread;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// This also gives an installation or an operator time to complete the file and the reload.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+pub async fn run(rollout: &Rollout) {
+    if !rollout.is_director(rollout.inputs.node) {
+        return;
+    }
+
+    let mut configs = rollout.inputs.config.clone();
+    loop {
+        let config = configs.borrow_and_update().clone();
+        rollout
+            .inputs
+            .status
+            .send_modify(|status| status.edited_file = None);
+
+        let gossip = rollout.inputs.gossip.clone();
+        main_thread::run(move || publish_digests(&gossip, &config))
+            .await
+            .ok();
+
+        let watch_file = async {
+            loop {
+                sleep(FILE_POLL_INTERVAL).await;
+                let edited = privsep::call(&Request::FindEditedFile)
+                    .await
+                    .unwrap_or_default();
+                rollout
+                    .inputs
+                    .status
+                    .send_modify(|status| status.edited_file = edited);
+            }
+        };
+        tokio::select! {
+            () = watch_file => {}
+            changed = configs.changed() => if changed.is_err() { return },
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Finds the problems of this director that end a trial at once, because waiting would not cure
+//! them.
+
+use super::inputs::RolloutInputs;
+use crate::checks::health::{NodeNames, ServiceStatus};
+use crate::checks::track::TrackHandle;
+use hamesh_config::{Config, TrackTarget, missing_interfaces};
+use hamesh_director::{DirectorStatus, PeerLinks};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gate::lease_now;
+use hamesh_gossip::live_facts;
+use hamesh_model::InstanceName;
+use hamesh_model::address::Mac;
+use hamesh_vrrp::neighbour::format_mac;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The state of a director before it installed a pending revision. Problems that it already had do
+/// not count.
+pub struct Baseline {
+    taken_at: LeaseInstant,
+    vips: BTreeSet<IpAddr>,
+    working_services: BTreeSet<String>,
+}
+
+impl Baseline {
+    pub fn take(inputs: &RolloutInputs) -> Self {
+        let working = services(inputs)
+            .into_iter()
+            .filter(|service| service.quorum);
+
+        Self {
+            taken_at: lease_now(),
+            working_services: working.map(|service| service.name).collect(),
+            vips: inputs.config.borrow().vips(),
+        }
+    }
+
+    /// Describes a critical problem that has begun since the baseline.
+    pub fn find_critical_problem(
+        &self,
+        inputs: &RolloutInputs,
+        director: &DirectorStatus,
+    ) -> Option<String> {
+        let config = inputs.config.borrow().clone();
+        self.find_conflict(inputs, director)
+            .or_else(|| self.find_failed_service(inputs, &config, director))
+    }
+
+    fn find_conflict(&self, inputs: &RolloutInputs, director: &DirectorStatus) -> Option<String> {
+        let now = lease_now();
+        director.instances.values().find_map(|instance| {
+            let conflict = instance.conflict?;
+            let is_new =
+                conflict.last_seen.reached(self.taken_at) && !self.vips.contains(&conflict.address);
+            // A keepalived answers for the address until it has yielded.
+            let has_other_router = instance
+                .external_masters
+                .within(now, now.since(self.taken_at))
+                .next()
+                .is_some();
+            if !is_new || has_other_router || is_director_mac(inputs, conflict.mac) {
+                return None;
+            }
+
+            let mac = format_mac(conflict.mac);
+            Some(format!(
+                "the host with MAC {mac} also uses {}",
+                conflict.address
+            ))
+        })
+    }
+
+    fn find_failed_service(
+        &self,
+        inputs: &RolloutInputs,
+        config: &Config,
+        director: &DirectorStatus,
+    ) -> Option<String> {
+        let is_served = |vip: &String| {
+            director
+                .instances
+                .get(vip)
+                .is_some_and(|instance| instance.gate_open)
+        };
+        // With `alpha`, a new server is down until its checks have passed.
+        let starts_down = |name: &String| {
+            config
+                .services
+                .get(name)
+                .is_none_or(|service| service.servers.iter().any(|server| server.alpha))
+        };
+
+        let failed = services(inputs).into_iter().find(|service| {
+            let has_failed = !service.quorum && service.server_counts.down > 0;
+            has_failed
+                && self.working_services.contains(&service.name)
+                && service.vip.as_ref().is_none_or(is_served)
+                && !starts_down(&service.name)
+        })?;
+
+        Some(format!(
+            "service.{} has too few healthy real servers",
+            failed.name
+        ))
+    }
+}
+
+fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
+    inputs
+        .health
+        .as_ref()
+        .map(|health| health.status(&NodeNames::new(), false))
+        .unwrap_or_default()
+}
+
+/// The director mistakes a member for a stranger until gossip has delivered that member's link
+/// state for a new instance.
+fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
+    let facts = live_facts(&inputs.gossip.facts().borrow());
+    let links = PeerLinks::from_gossip(facts.iter().map(|(node, values)| (*node, &**values)));
+
+    links
+        .groups
+        .values()
+        .flat_map(BTreeMap::values)
+        .any(|link| link.mac == Some(mac))
+}
+
+/// Returns the instances that this director cannot serve, with the reason. One that is only
+/// starting is not included.
+pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<InstanceName, String> {
+    // A fault of one instance affects its whole sync group.
+    let mut faults = BTreeMap::new();
+    for (name, interface) in missing_interfaces(config) {
+        faults.insert(
+            config.group_of(name),
+            format!("interface {interface} does not exist"),
+        );
+    }
+
+    // A script with `init_fail` is down until it has run often enough.
+    let starts_down = |target: &TrackTarget| {
+        let TrackTarget::Script(name) = target else {
+            return false;
+        };
+        config
+            .scripts
+            .get(name)
+            .is_some_and(|script| script.init_fail)
+    };
+
+    for (name, instance) in &config.instances {
+        if instance.priority.is_none() {
+            faults.insert(config.group_of(name), "it has no priority".to_owned());
+        }
+
+        for (track, status) in instance.track.iter().zip(trackers.status(name)) {
+            if status.fault && !starts_down(&track.target) {
+                faults.insert(
+                    config.group_of(name),
+                    format!("{} is {}", status.object, status.state),
+                );
+            }
+        }
+    }
+
+    config
+        .instances
+        .keys()
+        .filter_map(|name| Some((name.clone(), faults.get(config.group_of(name))?.clone())))
+        .collect()
+}

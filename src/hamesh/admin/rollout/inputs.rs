@@ -1,0 +1,63 @@
+//! What a rollout needs from the rest of the daemon, and the status that it reports back.
+
+use super::rehearsal::Outcome;
+use crate::checks::health::HealthChecker;
+use crate::checks::track::TrackHandle;
+use crate::cluster::history::History;
+use crate::cluster::proposer::Proposer;
+use crate::cluster::rpc::RpcClient;
+use crate::failover::Failover;
+use futures_util::future::BoxFuture;
+use hamesh_config::Config;
+use hamesh_gossip::Gossip;
+use hamesh_mesh::transport::HandlerError;
+use hamesh_raft::Raft;
+use hamesh_state::command::NodeId;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no
+/// file.
+pub trait Reload: Send + Sync {
+    /// Returns the configuration, or the reason why a reload would reject it. Runs its new tracking
+    /// scripts once.
+    fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>>;
+    /// Puts the configuration into effect, and returns a summary of the changes.
+    fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;
+}
+
+/// A valid configuration that is not in effect.
+pub struct Checked {
+    pub config: Arc<Config>,
+    /// The outcomes of the tracking scripts that it adds or changes, by name.
+    pub scripts: BTreeMap<String, Outcome>,
+}
+
+/// The connections of a rollout to the rest of the daemon.
+pub struct RolloutInputs {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub config: watch::Receiver<Arc<Config>>,
+    pub raft: Raft,
+    pub rpc: RpcClient,
+    pub proposer: Proposer,
+    pub gossip: Gossip,
+    pub failover: Failover,
+    pub trackers: TrackHandle,
+    /// `None` on a witness.
+    pub health: Option<HealthChecker>,
+    pub history: History,
+    pub reload: Arc<dyn Reload>,
+    pub status: watch::Sender<LocalStatus>,
+}
+
+/// How this node's configuration differs from the intended one.
+#[derive(Clone, Debug, Default)]
+pub struct LocalStatus {
+    /// A configuration file that has changed since it was loaded.
+    pub edited_file: Option<PathBuf>,
+    /// The operation that the node keeps retrying, and the reason for its failure.
+    pub behind: Option<String>,
+}

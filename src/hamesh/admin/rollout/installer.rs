@@ -1,0 +1,243 @@
+//! Performs the operations that bring this node to the current revision.
+
+use super::context::Rollout;
+use super::harm::Baseline;
+use super::store::{Store, check_writable, write_cluster_file};
+use crate::cluster::history::Severity;
+use hamesh_director::rollout::message::{Request, RunningText};
+use hamesh_director::rollout::progress::Progress;
+use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Task};
+use hamesh_kernel::thread::lock;
+use hamesh_mesh::transport::HandlerError;
+use hamesh_state::state::{Revision, Revisions};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay after a failed step doubles within these limits.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Quicker retries are normal, because the directors need a moment to install a text before they
+/// can provide it.
+const MIN_REPORTED_DELAY: Duration = Duration::from_secs(1);
+
+pub async fn run(rollout: &Rollout) {
+    let mut views = rollout.inputs.raft.view();
+    let start = Instant::now();
+    let mut retry_delay = MIN_RETRY_DELAY;
+
+    loop {
+        let view = views.borrow_and_update().clone();
+        let store = rollout.store();
+        let config = rollout.config();
+        let revisions = &view.state.revisions;
+        let progress = store.progress;
+        let replaced = find_replaced_text(rollout, &store).await;
+
+        let reachable = view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| rollout.inputs.proposer.is_running(*node));
+        let registered = view
+            .state
+            .members
+            .get(&rollout.inputs.node)
+            .map(|member| member.incarnation);
+        let node = NodeState {
+            revisions,
+            progress,
+            running: config.cluster_text().unwrap_or_default(),
+            replaced: replaced.as_deref(),
+            is_registered: registered == Some(rollout.inputs.incarnation),
+            has_quorum: view.effective.is_quorum(&reachable.collect()),
+        };
+
+        let task = lock(&rollout.reconciler).next_task(start.elapsed(), &node);
+        rollout.publish_known_revision();
+        // A reload must be able to free the configuration during the wait.
+        drop(config);
+
+        let Some(task) = task else {
+            retry_delay = MIN_RETRY_DELAY;
+            set_behind(rollout, None);
+            tokio::select! {
+                Ok(()) = views.changed() => {}
+                () = sleep(QUORUM_POLL_INTERVAL), if progress.undo.is_some() => {}
+                else => return,
+            }
+            continue;
+        };
+
+        let installer = Installer { rollout, revisions };
+        let is_overdue = retry_delay >= MIN_REPORTED_DELAY;
+        if let Err(message) = installer.run_task(task, is_overdue).await {
+            set_behind(rollout, is_overdue.then_some(message));
+
+            // The end of a trial must not wait for the delay.
+            let revisions_changed = async {
+                views
+                    .wait_for(|view| view.state.revisions != *revisions)
+                    .await
+                    .is_ok()
+            };
+            tokio::select! {
+                () = sleep(retry_delay) => retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2),
+                true = revisions_changed => retry_delay = MIN_RETRY_DELAY,
+            }
+        }
+    }
+}
+
+fn set_behind(rollout: &Rollout, behind: Option<String>) {
+    rollout
+        .inputs
+        .status
+        .send_modify(|status| status.behind = behind);
+}
+
+/// Returns the text that a rollback restores. If this node's copy was damaged, another director may
+/// have one.
+async fn find_replaced_text(rollout: &Rollout, store: &Store) -> Option<String> {
+    let digest = store.progress.undo?.replaced;
+    match store.text(digest) {
+        Some(text) => Some(text.clone()),
+        None => rollout.find_text(digest).await,
+    }
+}
+
+struct Installer<'a> {
+    rollout: &'a Rollout,
+    revisions: &'a Revisions,
+}
+
+impl Installer<'_> {
+    /// `is_overdue` is true once the retry delay has reached [`MIN_REPORTED_DELAY`].
+    async fn run_task(&self, task: Task, is_overdue: bool) -> Result<(), String> {
+        match task {
+            Task::Fetch(revision) => {
+                let number = revision.number;
+                let result = self.fetch(&revision).await;
+                if result.is_err() && is_overdue {
+                    lock(&self.rollout.reconciler).give_up_waiting(number);
+                    self.rollout.publish_known_revision();
+                }
+
+                result.map_err(|error| describe_failure("install", number, &error))
+            }
+            Task::Run(job) => {
+                let number = job.revision;
+                let operation = match job.purpose {
+                    Purpose::Try | Purpose::Adopt => "install",
+                    Purpose::Restore(_) => "undo",
+                };
+
+                let result = self.run(job).await;
+                result.map_err(|error| describe_failure(operation, number, &error))
+            }
+        }
+    }
+
+    async fn fetch(&self, revision: &Revision) -> Result<(), String> {
+        let request = Request::Running(revision.digest);
+        let mut replies = Vec::<RunningText>::new();
+        for director in self.rollout.reachable_directors() {
+            if replies.iter().any(|reply| reply.text.is_some()) {
+                break;
+            }
+
+            if let Ok(reply) = self.rollout.call(director, &request, FETCH_TIMEOUT).await {
+                replies.push(reply);
+            }
+        }
+
+        lock(&self.rollout.reconciler).receive(revision, replies)
+    }
+
+    async fn run(&self, mut job: Job) -> Result<(), String> {
+        if job.purpose == Purpose::Try {
+            *lock(&self.rollout.baseline) = Some(Baseline::take(&self.rollout.inputs));
+        }
+
+        let mut changes = None;
+        while let Some(operation) = job.next_operation() {
+            match self.perform(operation).await {
+                Ok(summary) => changes = changes.or(summary),
+                Err(error) => job.fail(error.to_string()),
+            }
+        }
+
+        if let Some(changes) = changes
+            && !job.has_failed()
+        {
+            let revision = job.revision;
+            if let Purpose::Restore(cause) = job.purpose {
+                tracing::warn!(revision, cause, changes, "configuration restored");
+                self.record(
+                    "config_restored",
+                    format!("undid revision {revision}, because {cause}: {changes}"),
+                );
+            } else {
+                tracing::info!(revision, changes, "configuration installed");
+                self.record(
+                    "config_installed",
+                    format!("installed revision {revision}: {changes}"),
+                );
+            }
+        }
+
+        lock(&self.rollout.reconciler).finish(job)
+    }
+
+    /// Returns the summary of a reload.
+    async fn perform(&self, operation: Operation) -> Result<Option<String>, HandlerError> {
+        match operation {
+            Operation::CheckWritable if !self.rollout.is_director(self.rollout.inputs.node) => {}
+            Operation::CheckWritable => check_writable(&self.rollout.config()).await?,
+            Operation::Reload(text) => {
+                return self.rollout.inputs.reload.apply(text).await.map(Some);
+            }
+            Operation::WriteFile(text) => self.write_file(&text).await?,
+            Operation::Save(progress, texts) => self.save(progress, &texts).await?,
+        }
+
+        Ok(None)
+    }
+
+    async fn write_file(&self, text: &str) -> Result<(), HandlerError> {
+        let config = self.rollout.config();
+        let text = text.to_owned();
+        let revisions = self.revisions.clone();
+
+        Ok(spawn_blocking(move || write_cluster_file(&config, &text, &revisions)).await??)
+    }
+
+    async fn save(&self, progress: Progress, texts: &[String]) -> Result<(), HandlerError> {
+        let mut store = Store::clone(&self.rollout.store());
+        let config = self.rollout.config();
+
+        store.progress = progress;
+        for text in texts {
+            store.insert(text);
+        }
+        store.prune(self.revisions);
+
+        let store =
+            spawn_blocking(move || store.save(&config.node.data_dir).map(|()| store)).await??;
+        self.rollout.store.send_replace(Arc::new(store));
+        Ok(())
+    }
+
+    fn record(&self, code: &str, message: String) {
+        let node = self.rollout.inputs.history.node_name();
+        self.rollout.record(code, Severity::Info, node, message);
+    }
+}
+
+fn describe_failure(operation: &str, revision: u64, error: &str) -> String {
+    format!("cannot {operation} configuration revision {revision}: {error}")
+}

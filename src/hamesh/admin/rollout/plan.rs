@@ -1,0 +1,492 @@
+//! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
+
+use hamesh_director::rollout::message::{NodeCheck, VipCheck};
+use hamesh_model::text::list_first;
+use hamesh_state::command::{NodeId, Role, Trial, split_anycast_group};
+use hamesh_state::state::State;
+use hamesh_vrrp::neighbour::format_mac;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+/// The time that a trial allows for distributing and reloading a text.
+const INSTALL_TIME: Duration = Duration::from_secs(5);
+/// The shortest healthy period that confirms a revision.
+const MIN_SETTLE_TIME: Duration = Duration::from_secs(5);
+/// A slower tracker does not prolong the trial.
+const MAX_DETECTION_TIME: Duration = Duration::from_mins(1);
+const MAX_LISTED_ADDRESSES: usize = 8;
+
+/// The check of each reachable director, or its reason for rejecting the text.
+pub type Checks = BTreeMap<NodeId, Result<NodeCheck, String>>;
+
+/// Each director's check of a VIP, by the name of the VIP.
+type VipChecks<'a> = BTreeMap<&'a String, Vec<(NodeId, &'a VipCheck)>>;
+
+/// The expected effect of a new `cluster.toml`.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Plan {
+    /// The text that this node runs.
+    pub running: String,
+    /// The changes on each director, and the VIPs that would move.
+    pub effects: Vec<String>,
+    /// Losses of redundancy and possible mistakes.
+    pub warnings: Vec<String>,
+    /// Problems that prevent the change unless it is forced.
+    pub risks: Vec<String>,
+    /// Problems that always prevent the change.
+    pub errors: Vec<String>,
+    /// The revision that has this text. Null for a dry run.
+    pub revision: Option<u64>,
+}
+
+impl Plan {
+    /// `priority_names` has the pairs of VIP and node name from the text. `is_return` is true if
+    /// the text has been in effect before.
+    pub(super) fn new(
+        state: &State,
+        checks: &Checks,
+        priority_names: &[(String, String)],
+        is_return: bool,
+    ) -> Self {
+        let mut plan = Self::default();
+        for (node, member) in &state.members {
+            if member.role != Role::Director {
+                continue;
+            }
+
+            let name = &member.name;
+            match checks.get(node) {
+                None => plan.warnings.push(format!(
+                    "{name} is unreachable, and installs the file when it returns"
+                )),
+                Some(Err(error)) => plan.errors.push(format!("{name}: {error}")),
+                Some(Ok(check)) => plan.effects.push(format!("{name}: {}", check.changes)),
+            }
+        }
+
+        // A forecast that lacks a director would mislead.
+        if !plan.errors.is_empty() {
+            return plan;
+        }
+
+        plan.forecast_conflicts(checks);
+        plan.forecast_outages(checks, is_return);
+        plan.forecast_services(state, checks);
+
+        let vips = group_by_vip(checks);
+        for (vip, directors) in &vips {
+            plan.forecast_faults(state, vip, directors);
+
+            let is_anycast = directors
+                .iter()
+                .any(|(_, check)| split_anycast_group(&check.group).is_some());
+            if is_anycast {
+                plan.forecast_announcers(state, vip, directors);
+            } else {
+                plan.forecast_holder(state, vip, directors);
+            }
+        }
+
+        plan.check_priority_names(state, priority_names, &vips);
+        plan.forecast_sync_groups(checks);
+        plan
+    }
+
+    /// Whether the text may be applied.
+    pub fn is_acceptable(&self, force: bool) -> bool {
+        self.errors.is_empty() && (force || self.risks.is_empty())
+    }
+
+    fn check_priority_names(
+        &mut self,
+        state: &State,
+        priority_names: &[(String, String)],
+        vips: &VipChecks<'_>,
+    ) {
+        for (vip, name) in priority_names {
+            if state.member_named(name).is_some() {
+                continue;
+            }
+
+            let message = format!("vip.{vip}.priority names {name}, which is not a member");
+            // The name of a node that is about to join takes nothing away from the others.
+            let demoted = vips
+                .get(vip)
+                .into_iter()
+                .flatten()
+                .find(|(_, new)| new.had_priority && new.priority.is_none());
+            match demoted {
+                Some((node, _)) => {
+                    let director = state.node_name(*node);
+                    self.risks
+                        .push(format!("{message}. {director} would lose its priority"));
+                }
+                None => self.warnings.push(message),
+            }
+        }
+    }
+
+    fn forecast_sync_groups(&mut self, checks: &Checks) {
+        let added: BTreeSet<_> = valid(checks)
+            .flat_map(|(_, check)| &check.added_sync_groups)
+            .collect();
+
+        for group in added {
+            self.risks.push(format!(
+                "sync.{group} is new, so a rollback would need a restart of its holder"
+            ));
+        }
+    }
+
+    fn forecast_conflicts(&mut self, checks: &Checks) {
+        let in_use: BTreeMap<_, _> = valid(checks).flat_map(|(_, check)| &check.in_use).collect();
+
+        for (address, mac) in in_use {
+            self.risks.push(format!(
+                "{address} is in use by the host with the MAC address {}",
+                format_mac(*mac)
+            ));
+        }
+    }
+
+    /// A return to an earlier text needs no `--force` for these, because the operator may be ending
+    /// an incident.
+    fn forecast_outages(&mut self, checks: &Checks, is_return: bool) {
+        let mut outages = Vec::new();
+        let dropped: BTreeSet<_> = valid(checks)
+            .flat_map(|(_, check)| &check.dropped)
+            .collect();
+        if !dropped.is_empty() {
+            outages.push(format!(
+                "{} would no longer be served",
+                list_first(MAX_LISTED_ADDRESSES, dropped)
+            ));
+        }
+
+        let mut by_seconds = BTreeMap::<u64, BTreeSet<&IpAddr>>::new();
+        for (address, delay) in valid(checks).flat_map(|(_, check)| &check.interrupted) {
+            by_seconds
+                .entry(delay.as_secs())
+                .or_default()
+                .insert(address);
+        }
+
+        for (seconds, addresses) in by_seconds {
+            let addresses = list_first(MAX_LISTED_ADDRESSES, addresses);
+            if seconds == 0 {
+                self.warnings.push(format!(
+                    "{addresses} would be down briefly, until a new lease is granted"
+                ));
+            } else {
+                outages.push(format!(
+                    "{addresses} would be down for about {seconds} s. To avoid that, keep the \
+                     name, `vrid`, `interface` and `virtual_mac` of the VIP group"
+                ));
+            }
+        }
+
+        if is_return {
+            self.warnings.extend(outages);
+        } else {
+            self.risks.extend(outages);
+        }
+    }
+
+    fn forecast_services(&mut self, state: &State, checks: &Checks) {
+        for (node, check) in valid(checks) {
+            for (name, failure) in &check.failing_services {
+                let list = if failure.is_served {
+                    &mut self.risks
+                } else {
+                    &mut self.warnings
+                };
+                let director = state.node_name(node);
+                list.push(format!(
+                    "service.{name} would have no healthy server on {director}: {}",
+                    failure.reason
+                ));
+            }
+        }
+    }
+
+    fn forecast_faults(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+        for (node, check) in directors {
+            let name = state.node_name(*node);
+            if let Some(fault) = &check.fault {
+                self.warnings
+                    .push(format!("vip.{vip} would be in FAULT on {name}: {fault}"));
+            } else if check.had_priority && check.priority.is_none() {
+                self.warnings
+                    .push(format!("{name} could no longer hold vip.{vip}"));
+            }
+        }
+    }
+
+    fn forecast_announcers(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+        let mut is_announced = false;
+        for (node, check) in directors {
+            let is_drained = state.members.get(node).is_some_and(|member| member.drained);
+            let announces = check.is_eligible() && !is_drained;
+            if announces != check.is_served {
+                let action = if announces { "announce" } else { "withdraw" };
+                self.effects.push(format!(
+                    "{} would {action} vip.{vip}",
+                    state.node_name(*node)
+                ));
+            }
+            is_announced |= announces;
+        }
+
+        if !is_announced {
+            let is_served = directors.iter().any(|(_, check)| check.is_served);
+            let list = if is_served {
+                &mut self.risks
+            } else {
+                &mut self.warnings
+            };
+            list.push(format!("no director would announce vip.{vip}"));
+        }
+    }
+
+    /// Ignores delays and LAN reachability, which the grantor also considers.
+    fn forecast_holder(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+        let holder = directors
+            .iter()
+            .find(|(_, check)| check.is_served)
+            .map(|(node, _)| *node);
+
+        let eligible = directors.iter().filter(|(_, check)| check.is_eligible());
+        let next = eligible.max_by_key(|(node, check)| {
+            let is_drained = state.members.get(node).is_some_and(|member| member.drained);
+            HolderRank {
+                is_undrained: !is_drained,
+                is_pinned: state.is_pinned(&check.group, *node),
+                may_claim: check.is_served || !check.nopreempt,
+                priority: check.priority,
+                is_holder: check.is_served,
+            }
+        });
+
+        let name = |node| state.node_name(node);
+        match (holder, next.map(|(node, _)| *node)) {
+            (Some(_), None) => self
+                .risks
+                .push(format!("vip.{vip} would be left without a holder")),
+            (None, None) => self
+                .warnings
+                .push(format!("vip.{vip} would have no holder")),
+            (None, Some(next)) => self
+                .effects
+                .push(format!("vip.{vip} would start on {}", name(next))),
+            (Some(holder), Some(next)) if holder == next => {}
+            (Some(holder), Some(next)) => {
+                self.effects.push(format!(
+                    "vip.{vip} would move from {} to {}",
+                    name(holder),
+                    name(next)
+                ));
+            }
+        }
+    }
+}
+
+/// The director with the highest rank becomes the holder. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HolderRank {
+    is_undrained: bool,
+    is_pinned: bool,
+    may_claim: bool,
+    priority: Option<u8>,
+    is_holder: bool,
+}
+
+/// Returns the conditions that the checked text must meet once it is installed.
+pub fn define_trial(checks: &Checks, confirm_within: Option<Duration>) -> Trial {
+    let served: BTreeSet<_> = valid(checks)
+        .flat_map(|(_, check)| &check.vips)
+        .filter(|(_, vip)| vip.is_served)
+        .map(|(name, _)| name.clone())
+        .collect();
+
+    let longest =
+        |time: fn(&NodeCheck) -> Duration| valid(checks).map(|(_, check)| time(check)).max();
+    let takeover_time = longest(|check| check.takeover_time).unwrap_or_default();
+    let detection_time = longest(|check| check.detection_time).unwrap_or_default();
+
+    Trial {
+        directors: checks.keys().copied().collect(),
+        vips: served.into_iter().collect(),
+        tolerance: INSTALL_TIME.saturating_add(takeover_time),
+        settle_time: MIN_SETTLE_TIME + detection_time.min(MAX_DETECTION_TIME),
+        confirm_within,
+    }
+}
+
+fn group_by_vip(checks: &Checks) -> VipChecks<'_> {
+    let mut vips = VipChecks::new();
+    for (node, check) in valid(checks) {
+        for (name, vip) in &check.vips {
+            vips.entry(name).or_default().push((node, vip));
+        }
+    }
+
+    vips
+}
+
+fn valid(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeCheck)> {
+    checks
+        .iter()
+        .filter_map(|(node, check)| Some((*node, check.as_ref().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plans for the VIP `web`, which the first director serves.
+    fn plan(directors: [VipCheck; 2], named: &str) -> Plan {
+        let checks = (1..)
+            .zip(directors)
+            .map(|(node, vip)| {
+                let vips = BTreeMap::from([(
+                    "web".to_owned(),
+                    VipCheck {
+                        is_served: node == 1,
+                        ..vip
+                    },
+                )]);
+                (
+                    NodeId(node),
+                    Ok(NodeCheck {
+                        vips,
+                        ..NodeCheck::default()
+                    }),
+                )
+            })
+            .collect::<Checks>();
+        assert_eq!(define_trial(&checks, None).vips, ["web"]);
+        let names = named
+            .split_whitespace()
+            .map(|name| ("web".to_owned(), name.to_owned()))
+            .collect::<Vec<_>>();
+        Plan::new(&State::default(), &checks, &names, false)
+    }
+
+    fn priority(priority: u8) -> VipCheck {
+        VipCheck {
+            had_priority: true,
+            priority: Some(priority),
+            ..VipCheck::default()
+        }
+    }
+
+    fn faulty() -> VipCheck {
+        VipCheck {
+            fault: Some("interface eht0 does not exist".into()),
+            ..priority(200)
+        }
+    }
+
+    #[test]
+    fn vip_moves_only_by_preemption_or_fault() {
+        let patient = || VipCheck {
+            nopreempt: true,
+            ..priority(200)
+        };
+        for (directors, moves) in [
+            ([priority(100), priority(100)], false),
+            ([priority(100), priority(101)], true),
+            ([priority(100), patient()], false),
+            ([faulty(), patient()], true),
+            ([priority(100), faulty()], false),
+        ] {
+            let plan = plan(directors, "");
+            assert_eq!(
+                plan.effects,
+                Vec::from_iter(moves.then_some("vip.web would move from n1 to n2"))
+            );
+            assert!(plan.is_acceptable(false));
+        }
+    }
+
+    #[test]
+    fn loss_of_a_served_vip_must_be_forced() {
+        let plan = plan([faulty(), faulty()], "");
+        assert_eq!(plan.risks, ["vip.web would be left without a holder"]);
+        assert!(!plan.is_acceptable(false) && plan.is_acceptable(true));
+    }
+
+    #[test]
+    fn outage_must_be_forced_unless_the_text_has_run_before() {
+        let [first, second] = [100, 101].map(|host| IpAddr::from([10, 0, 0, host]));
+        let interrupted = BTreeMap::from([(second, Duration::from_secs(3))]);
+        let check = NodeCheck {
+            dropped: vec![first],
+            interrupted,
+            ..NodeCheck::default()
+        };
+        let plan = |is_return| {
+            Plan::new(
+                &State::default(),
+                &[(NodeId(1), Ok(check.clone()))].into(),
+                &[],
+                is_return,
+            )
+        };
+
+        let risks = plan(false).risks;
+        assert_eq!(risks[0], "10.0.0.100 would no longer be served");
+        assert!(risks[1].starts_with("10.0.0.101 would be down for about 3 s"));
+        assert_eq!((plan(true).warnings, plan(true).risks), (risks, Vec::new()));
+    }
+
+    #[test]
+    fn anycast_vip_never_moves_and_needs_one_director() {
+        let anycast = |checks: [VipCheck; 2]| {
+            plan(
+                checks.map(|check| VipCheck {
+                    group: "web@lb".into(),
+                    ..check
+                }),
+                "",
+            )
+        };
+        assert_eq!(
+            anycast([priority(100), priority(200)]).effects,
+            ["n2 would announce vip.web"]
+        );
+        let replaced = anycast([faulty(), priority(100)]);
+        assert_eq!(
+            replaced.effects,
+            ["n1 would withdraw vip.web", "n2 would announce vip.web"]
+        );
+        assert!(replaced.is_acceptable(false));
+        assert_eq!(
+            anycast([faulty(), faulty()]).risks,
+            ["no director would announce vip.web"]
+        );
+    }
+
+    #[test]
+    fn unknown_name_is_a_risk_only_if_a_director_loses_its_priority() {
+        let dropped = plan(
+            [
+                priority(200),
+                VipCheck {
+                    priority: None,
+                    ..priority(0)
+                },
+            ],
+            "lb22",
+        );
+        assert_eq!(
+            dropped.risks,
+            ["vip.web.priority names lb22, which is not a member. n2 would lose its priority"]
+        );
+        let added = plan([priority(200), priority(100)], "lb4");
+        assert!(added.is_acceptable(false) && added.warnings.len() == 1);
+    }
+}

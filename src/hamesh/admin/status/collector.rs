@@ -1,0 +1,620 @@
+//! Builds the [`Status`] from the state of the daemon's components.
+
+use super::diagnosis;
+use super::explain::{Explanation, explain};
+use super::host_check::Finding;
+use super::snapshot::Snapshot;
+use super::standing::{RankedMember, Standings};
+use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
+use crate::admin::rollout::LocalStatus;
+use crate::admin::status::report::{
+    CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
+    LocalMetrics, NodeFormats, NodeStatus, Status, VipState, VipStatus,
+};
+use crate::checks::bfd::SessionStatus;
+use crate::checks::health::{
+    HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
+};
+use crate::checks::track::TrackHandle;
+use crate::cluster::facts::VERSION_KEY;
+use crate::cluster::history::{History, Problem, Severity, Transfer};
+use crate::cluster::power_fencing::task::PowerHandle;
+use crate::cluster::rpc::RpcClient;
+use crate::failover::{Failover, GateStatus};
+use crate::host::lvs::Lvs;
+use crate::host::privsep;
+use chrono::{DateTime, Utc};
+use hamesh_config::{Config, InstanceConfig, VipMode};
+use hamesh_director::PeerLinkState;
+use hamesh_gate::lease_now;
+use hamesh_gossip::Gossip;
+use hamesh_mesh::pki::authority::expires_at;
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_mesh::transport::Mesh;
+use hamesh_raft::Raft;
+use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
+use hamesh_state::command::NodeId;
+use hamesh_state::state::{Grant, Member};
+use hamesh_state::voters;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+pub struct StatusCollector {
+    pub identity: Arc<Identity>,
+    pub incarnation: u64,
+    pub config: watch::Receiver<Arc<Config>>,
+    pub raft: Raft,
+    pub mesh: Mesh,
+    pub rpc: RpcClient,
+    pub gossip: Gossip,
+    pub failover: Failover,
+    pub lvs: Lvs,
+    /// `None` on a witness.
+    pub health: Option<HealthChecker>,
+    pub trackers: TrackHandle,
+    pub bfd: watch::Receiver<Vec<SessionStatus>>,
+    pub host_findings: watch::Receiver<BTreeSet<Finding>>,
+    /// Whether the last reload failed.
+    pub reload_rejected: watch::Receiver<bool>,
+    pub rollout: watch::Receiver<LocalStatus>,
+    pub power: PowerHandle,
+    pub history: History,
+}
+
+impl StatusCollector {
+    /// With `servers`, lists all real servers, which can occupy the calling thread for a long time.
+    pub async fn collect(&self, servers: bool) -> Status {
+        let snapshot = self.snapshot().await;
+        let services = self.services(servers);
+        let problems = self.problems(&snapshot, &services);
+        let builder = StatusBuilder::new(self, &snapshot, &problems);
+
+        Status {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            node: self.identity.record.name.clone(),
+            incarnation: self.incarnation,
+            guard: snapshot.config.node.guard,
+            health: Health::of(&problems),
+            cluster: builder.cluster(),
+            nodes: snapshot
+                .state
+                .members
+                .iter()
+                .map(|(id, member)| builder.node(*id, member))
+                .collect(),
+            vips: snapshot
+                .vip_names()
+                .into_iter()
+                .map(|name| builder.vip(name))
+                .collect(),
+            services,
+            bfd: self.bfd.borrow().clone(),
+            warnings: problems.iter().map(Problem::to_string).collect(),
+            metrics: self.collect_metrics(&snapshot),
+            problems,
+        }
+    }
+
+    fn collect_metrics(&self, snapshot: &Snapshot) -> LocalMetrics {
+        LocalMetrics {
+            node_certificate_expiry: expires_at(&self.identity.credentials().certificate)
+                .unwrap_or_default(),
+            ca_certificate_expiry: self.identity.credentials().ca_expiry(),
+            ipvs_repairs: self.lvs.status().repaired,
+            disk: self.raft.disk_health(),
+            reload_rejected: *self.reload_rejected.borrow(),
+            check_durations: self
+                .health
+                .as_ref()
+                .map(HealthChecker::durations)
+                .unwrap_or_default(),
+            failover: snapshot.failover.clone(),
+        }
+    }
+
+    /// Returns `None` if no node has a VIP of this name.
+    pub async fn explain(&self, vip: &str) -> Option<Explanation> {
+        let snapshot = self.snapshot().await;
+        let name = snapshot.vip_names().into_iter().find(|name| *name == vip)?;
+        let problems = self.problems(&snapshot, &self.services(false));
+        let builder = StatusBuilder::new(self, &snapshot, &problems);
+
+        Some(explain(
+            &snapshot,
+            &builder.standings,
+            &problems,
+            &self.history,
+            builder.vip(name),
+        ))
+    }
+
+    /// Returns `None` if this node has no service of this name.
+    pub fn service_page(&self, name: &str, query: &ServerQuery) -> Option<ServicePage> {
+        let names = self.node_names();
+        match &self.health {
+            Some(health) => health.service_page(name, query, &names),
+            None => self
+                .idle_monitor()
+                .service_page(name, query, &names, &self.lvs.status().stats),
+        }
+    }
+
+    /// Fails with the reason unless this node has a quorum and every VIP has a holder or an
+    /// external MASTER.
+    pub async fn check_readiness(&self) -> Result<(), String> {
+        let snapshot = self.snapshot().await;
+        if !snapshot.quorum {
+            return Err("this node has no quorum".to_owned());
+        }
+        if !snapshot.has_lease_quorum() {
+            return Err("this node reaches no quorum on the lease port".to_owned());
+        }
+
+        let unserved = self
+            .problems(&snapshot, &[])
+            .into_iter()
+            .find(|problem| problem.code == NO_HOLDER);
+        match unserved {
+            Some(problem) => Err(problem.to_string()),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) async fn snapshot(&self) -> Snapshot {
+        let failover = self.failover.status().await;
+
+        // Each borrow blocks its sender, so none is held while another is taken.
+        let config = self.config.borrow().clone();
+        let raft = self.raft.status().borrow().clone();
+        let view = self.raft.view().borrow().clone();
+        let facts = self.gossip.facts().borrow().clone();
+
+        Snapshot::new(
+            self.identity.record.id,
+            config,
+            &raft,
+            view,
+            &self.mesh,
+            facts,
+            failover,
+        )
+        .with_power(self.power.status())
+    }
+
+    fn services(&self, servers: bool) -> Vec<ServiceStatus> {
+        let names = self.node_names();
+        match &self.health {
+            Some(health) => health.status(&names, servers),
+            None => self
+                .idle_monitor()
+                .status(&names, &self.lvs.status().stats, servers),
+        }
+    }
+
+    /// A witness runs no checks, so it lists the services in their initial state.
+    fn idle_monitor(&self) -> HealthMonitor {
+        let config = self.config.borrow().clone();
+        HealthMonitor::new(lease_now(), self.identity.record.id, config)
+    }
+
+    fn node_names(&self) -> NodeNames {
+        let state = self.raft.view().borrow().state.clone();
+        state
+            .members
+            .iter()
+            .map(|(node, member)| (*node, member.name.clone()))
+            .collect()
+    }
+
+    /// The problems of this node that its peers also receive.
+    pub(super) fn check_node(&self, snapshot: &Snapshot) -> WarningSet {
+        let mut warnings = WarningSet::default();
+        diagnosis::check_connections(snapshot, &mut warnings);
+        diagnosis::check_disk(self.raft.disk_health(), &mut warnings);
+        diagnosis::check_power_fencing(snapshot, &mut warnings);
+        diagnosis::check_tie_breaker(snapshot, &mut warnings);
+        diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
+        diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
+
+        for (node, address) in self.mesh.recent_clones() {
+            warnings.add(Warning::CloneRefused {
+                node: snapshot.state.node_name(node),
+                address,
+            });
+        }
+
+        if let Some(warning) = forwarding_warning(&snapshot.config)
+            && !self.lvs.is_disabled()
+        {
+            warnings.add(warning);
+        }
+
+        let LocalStatus {
+            edited_file,
+            behind,
+        } = self.rollout.borrow().clone();
+        if *self.reload_rejected.borrow() {
+            warnings.add(Warning::ReloadRejected);
+        } else if let Some(file) = edited_file {
+            warnings.add(Warning::NotReloaded(file));
+        }
+        warnings.extend(behind.map(Warning::RevisionBehind));
+
+        if !privsep::is_supervisor_responsive() {
+            warnings.add(Warning::SupervisorUnresponsive);
+        }
+
+        let ipvs = self.lvs.status();
+        warnings.extend(ipvs.service_error.map(Warning::Ipvs));
+        warnings.extend(ipvs.settings_error.map(Warning::Ipvs));
+
+        for finding in self.host_findings.borrow().iter() {
+            warnings.add(Warning::Host(finding.clone()));
+        }
+
+        warnings
+    }
+
+    /// The problems of the cluster and of all reachable nodes, the most severe first.
+    fn problems(&self, snapshot: &Snapshot, services: &[ServiceStatus]) -> Vec<Problem> {
+        let mut problems = self.collect_own_problems(snapshot);
+        self.add_peer_problems(snapshot, &mut problems);
+
+        let mut cluster = WarningSet::default();
+        diagnosis::check_cluster(snapshot, &self.identity, &mut cluster);
+        diagnosis::check_vips(
+            snapshot,
+            &Standings::new(snapshot, &problems),
+            &problems,
+            &mut cluster,
+        );
+        diagnosis::check_services(snapshot, services, &mut cluster);
+        problems.extend(cluster.problems(None));
+
+        problems.sort_by_key(|problem| (Reverse(problem.severity), problem.node.clone()));
+        problems
+    }
+
+    fn collect_own_problems(&self, snapshot: &Snapshot) -> Vec<Problem> {
+        let mut own = self.check_node(snapshot);
+
+        // These are usually the same on all nodes and never change, so the peers do not receive
+        // them.
+        if let Some(GateStatus::Enabled {
+            persistent,
+            fences_packet_sockets,
+        }) = snapshot.failover.gate
+        {
+            if !persistent {
+                own.add(Warning::GateFlushable);
+            }
+            if !fences_packet_sockets {
+                own.add(Warning::AnnouncementsNotGated);
+            }
+        }
+        if self.lvs.is_disabled() {
+            own.add(Warning::IpvsDisabled);
+        }
+        for warning in &snapshot.config.warnings {
+            own.add(Warning::Config(warning.clone()));
+        }
+
+        own.problems(Some(&self.identity.record.name)).collect()
+    }
+
+    fn add_peer_problems(&self, snapshot: &Snapshot, problems: &mut Vec<Problem>) {
+        for peer in &snapshot.reachable {
+            if *peer == snapshot.local {
+                continue;
+            }
+
+            for mut problem in self.history.problems_of(*peer) {
+                // Service continues on the side that has a quorum.
+                if problem.code == NO_QUORUM {
+                    problem.severity = Severity::Warning;
+                }
+
+                // Every node reports a failed member.
+                let is_repeated = problem.code == Problem::NODE_UNREACHABLE
+                    && problems
+                        .iter()
+                        .any(|known| known.message == problem.message);
+                if !is_repeated {
+                    problems.push(problem);
+                }
+            }
+        }
+    }
+}
+
+/// Builds the entries of the cluster, the nodes and the VIPs.
+struct StatusBuilder<'a> {
+    sources: &'a StatusCollector,
+    snapshot: &'a Snapshot,
+    standings: Standings<'a>,
+    problems: &'a [Problem],
+    problems_by_vip: BTreeMap<&'a str, Vec<&'a Problem>>,
+}
+
+impl<'a> StatusBuilder<'a> {
+    fn new(sources: &'a StatusCollector, snapshot: &'a Snapshot, problems: &'a [Problem]) -> Self {
+        let mut problems_by_vip = BTreeMap::<_, Vec<_>>::new();
+        for problem in problems {
+            for vip in &problem.vips {
+                problems_by_vip
+                    .entry(vip.as_str())
+                    .or_default()
+                    .push(problem);
+            }
+        }
+
+        Self {
+            sources,
+            snapshot,
+            standings: Standings::new(snapshot, problems),
+            problems,
+            problems_by_vip,
+        }
+    }
+
+    fn cluster(&self) -> ClusterStatus {
+        let snapshot = self.snapshot;
+        let record = &self.sources.identity.record;
+        let level = snapshot.state.format_level();
+
+        ClusterStatus {
+            name: record.cluster_name.clone(),
+            id: record.cluster.to_string(),
+            epoch: record.current_epoch(&snapshot.state).counter,
+            quorum: snapshot.quorum,
+            guarantee: snapshot.guarantee(),
+            tie_breaker: snapshot.state.tie_breaker,
+            leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
+            term: snapshot.term,
+            applied: snapshot.applied,
+            formats: ClusterFormats {
+                level,
+                log: LOG.version_at(level),
+                lease_record: RECORD.version_at(level),
+            },
+        }
+    }
+
+    fn node(&self, id: NodeId, member: &Member) -> NodeStatus {
+        let snapshot = self.snapshot;
+        let reachable = snapshot.reachable.contains(&id);
+        let voter = snapshot.voters.contains(&id);
+        let reason = if !reachable {
+            snapshot
+                .connectivity
+                .get(&id)
+                .and_then(|peer| peer.last_error.clone())
+        } else if !voter {
+            Some(voters::learner_reason(&snapshot.state, &snapshot.voters))
+        } else {
+            None
+        };
+
+        let facts = snapshot
+            .facts
+            .get(&id)
+            .map(|facts| facts.values.clone())
+            .unwrap_or_default();
+        let interfaces = facts
+            .iter()
+            .filter_map(|(key, value)| describe_interface(key, value));
+        let faults = self
+            .problems
+            .iter()
+            .filter(|problem| problem.fault && problem.node.as_ref() == Some(&member.name));
+        let first_link = member.address.first();
+        let links = snapshot.links.get(&id).into_iter().flatten();
+
+        NodeStatus {
+            name: member.name.clone(),
+            id: id.0,
+            role: member.role,
+            rack: member.rack.clone(),
+            address: if id == snapshot.local {
+                first_link.listen
+            } else {
+                self.sources.mesh.address_of(first_link)
+            },
+            links: links
+                .map(|link| LinkStatus {
+                    address: link.address.to_string(),
+                    up: link.up,
+                })
+                .collect(),
+            reachable,
+            lease_port_reachable: reachable
+                && (id == snapshot.local || snapshot.failover.lease_peers.contains(&id)),
+            lagging: snapshot.lagging.contains(&id),
+            voter,
+            drained: member.drained,
+            reason,
+            version: facts.get(VERSION_KEY).map(ToString::to_string),
+            formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
+                oldest_level: levels.oldest,
+                newest_level: levels.newest,
+                wire: WIRE.version_at(levels.newest.min(LEVELS.newest)),
+            }),
+            interfaces: interfaces.collect(),
+            faults: faults.map(|problem| problem.message.clone()).collect(),
+            incarnation: member.incarnation,
+        }
+    }
+
+    /// A sync group has no entry of its own. Its lease is shown with each of its instances.
+    fn vip(&self, name: &'a str) -> VipStatus {
+        let snapshot = self.snapshot;
+        let state = &snapshot.state;
+        let mode = snapshot.mode_of(name);
+        let sync = snapshot.sync_group_of(name);
+
+        let groups: BTreeSet<_> = state
+            .members
+            .keys()
+            .map(|node| snapshot.group_on(name, *node))
+            .collect();
+        let mut candidates: Vec<_> = groups
+            .iter()
+            .flat_map(|group| self.candidates(group))
+            .collect();
+        candidates.sort_by_key(|candidate| Reverse(candidate.priority));
+
+        let director = &snapshot.failover.director;
+        let config = snapshot.config.instances.get(name);
+        let local = director.instances.get(name);
+        let group = state.groups.get(&*snapshot.group_of(name));
+        let grant = group.and_then(|group| group.holder.as_ref());
+        let is_holder = grant.is_some_and(|grant| Some(grant.sid) == director.session);
+        let lease_remaining = if is_holder {
+            director.lease_remaining
+        } else {
+            None
+        };
+
+        // The grant of a sync group also lists the addresses of its other instances.
+        let granted = match sync {
+            Some(_) => None,
+            None => grant.or_else(|| groups.iter().find_map(|group| state.holder(group))),
+        };
+        let definition = granted
+            .map(|grant| grant.definition.clone())
+            .or_else(|| config.map(InstanceConfig::definition));
+        let vrid = match &definition {
+            Some(definition) if mode == VipMode::Vrrp => Some(definition.vrid),
+            _ => None,
+        };
+
+        let holders = snapshot.node_names(&snapshot.holders(name));
+        let holder = if mode == VipMode::Anycast {
+            None
+        } else {
+            holders.first().cloned()
+        };
+
+        let problems = self.problems_by_vip.get(name).into_iter().flatten();
+        let faults = problems
+            .clone()
+            .filter(|problem| problem.fault)
+            .filter_map(|problem| {
+                Some(FaultStatus {
+                    node: problem.node.clone()?,
+                    reason: problem.message.clone(),
+                })
+            });
+        let standbys = self
+            .standings
+            .rank(name)
+            .into_iter()
+            .filter(RankedMember::is_standby);
+
+        VipStatus {
+            name: name.to_owned(),
+            mode,
+            sync: sync.map(str::to_owned),
+            state: local.map_or(VipState::NotConfigured, |local| {
+                VipState::Running(local.vrrp.state.kind())
+            }),
+            holder,
+            announced_by: if mode == VipMode::Vrrp {
+                Vec::new()
+            } else {
+                holders
+            },
+            external_master: local.and_then(|local| local.vrrp.state.followed_master()),
+            pinned: group
+                .and_then(|group| group.pinned)
+                .map(|node| state.node_name(node)),
+            token: grant.map(|grant| grant.token.0),
+            session: grant.map(|grant| grant.sid.0),
+            lease_remaining_ms: lease_remaining.map(|remaining| remaining.as_millis()),
+            gate: match snapshot.failover.gate.zip(local) {
+                None => GateState::NotConfigured,
+                Some((GateStatus::Disabled, _)) => GateState::Off,
+                Some((_, local)) if local.gate_open => GateState::Open,
+                Some(_) => GateState::Closed,
+            },
+            addresses: definition
+                .iter()
+                .flat_map(|definition| definition.addresses.iter().copied())
+                .collect(),
+            vrid,
+            track: self.sources.trackers.status(name),
+            candidates,
+            health: if snapshot.quorum {
+                Health::of(problems.copied())
+            } else {
+                Health::Critical
+            },
+            standbys: standbys.map(|member| member.name.to_owned()).collect(),
+            faults: faults.collect(),
+            since: groups
+                .iter()
+                .filter_map(|group| self.last_change(group, state.holder(group)))
+                .max(),
+        }
+    }
+
+    fn candidates(&self, group: &str) -> Vec<CandidateStatus> {
+        let snapshot = self.snapshot;
+        let state = &snapshot.state;
+        let candidates = state
+            .groups
+            .get(group)
+            .into_iter()
+            .flat_map(|group| &group.candidates);
+
+        let statuses = candidates.map(|(sid, candidate)| {
+            let key = state
+                .sessions
+                .get(sid)
+                .map(|session| (group.to_owned(), session.node));
+            let (losses, hold_down) = key
+                .and_then(|key| snapshot.failover.losses.get(&key).copied())
+                .unwrap_or_default();
+
+            CandidateStatus {
+                node: state.session_owner(*sid),
+                priority: candidate.priority,
+                ineligible_reason: snapshot
+                    .ineligible_reason(group, *sid)
+                    .map(|reason| reason.to_string()),
+                losses,
+                hold_down_ms: hold_down.as_millis(),
+            }
+        });
+
+        statuses.collect()
+    }
+
+    /// The time of the transfer that led to `grant`, or that left `group` without one.
+    fn last_change(&self, group: &str, grant: Option<&Grant>) -> Option<DateTime<Utc>> {
+        let token = grant.map(|grant| grant.token.0);
+        let is_current =
+            |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
+
+        let event = self.sources.history.last_transfer(group)?;
+        event
+            .transfer
+            .as_ref()
+            .is_some_and(is_current)
+            .then_some(event.time)
+    }
+}
+
+/// Returns `None` unless the fact is the state of a link.
+fn describe_interface(key: &str, value: &str) -> Option<String> {
+    let instance = key.strip_prefix(PeerLinkState::KEY_PREFIX)?;
+    let link: PeerLinkState = serde_json::from_str(value).ok()?;
+
+    let state = if link.up { "up" } else { "FAULT" };
+    let address = link
+        .address
+        .map_or_else(|| "no address".to_owned(), |address| address.to_string());
+    Some(format!("{} {state} {address} ({instance})", link.interface))
+}

@@ -1,0 +1,736 @@
+//! Finds the problems of the local node and of the cluster.
+
+use super::snapshot::Snapshot;
+use super::standing::{RankedMember, Standing, Standings};
+use super::warning::{NoTakeover, Warning, WarningSet};
+use crate::admin::status::report::Guarantee;
+use crate::checks::health::ServiceStatus;
+use crate::checks::track::{TrackHandle, TrackState};
+use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift, file_drift};
+use crate::cluster::history::Problem;
+use crate::cluster::leases::public_name;
+use crate::failover::GateStatus;
+use hamesh_config::{NotifyTrigger, VipMode};
+use hamesh_director::{DirectorWarning, InstanceStatus, InterfaceStatus};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::power::Stage;
+use hamesh_gate::lease_now;
+use hamesh_kernel::address::find_unassigned;
+use hamesh_mesh::pki::authority::expires_at;
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_mesh::transport::lease_address;
+use hamesh_mesh::wall_now;
+use hamesh_state::command::NodeId;
+use hamesh_state::disk::DiskHealth;
+use hamesh_state::state::Grant;
+use hamesh_vrrp::router::StateKind;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// How long a packet from an external host is reported.
+const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
+const CERTIFICATE_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
+/// Leaves time to migrate to a new cluster.
+const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
+
+/// Adds the failed connections of the local node.
+pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let missing = missing_listen_addresses(snapshot);
+    warnings.extend(missing.iter().copied().map(Warning::ListenAddressMissing));
+    if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
+        // The peers are not to blame.
+        return warnings.add(Warning::NoMeshAddress);
+    }
+
+    check_quorum(snapshot, warnings);
+    check_members(snapshot, warnings);
+    check_lease_port(snapshot, warnings);
+    check_links(snapshot, warnings);
+}
+
+fn check_quorum(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let Snapshot { state, voters, .. } = snapshot;
+    let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
+
+    match (snapshot.quorum, unreachable.is_empty()) {
+        _ if let Some(fault) = snapshot.log_fault => warnings.add(Warning::Rejoining(fault)),
+        _ if snapshot.waits_for_peer() => {}
+        (false, _)
+            if let Some(voter) = snapshot.absent_sole_voter
+                && find_dead_link(snapshot).is_none() =>
+        {
+            warnings.add(Warning::SoleVoterAbsent(state.node_name(voter)));
+        }
+        (false, true) => warnings.add(Warning::NoLeader),
+        (false, false) => {
+            warnings.add(Warning::NoQuorum {
+                voters: voters.len(),
+                unreachable,
+                dead_link: find_dead_link(snapshot),
+            });
+        }
+        (true, _) => {}
+    }
+}
+
+fn check_members(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let state = &snapshot.state;
+    for (node, member) in &state.members {
+        if !snapshot.reachable.contains(node) {
+            warnings.add(Warning::NodeUnreachable(member.name.clone()));
+        }
+    }
+
+    let level = state.format_level();
+    for (node, &supported) in &snapshot.levels {
+        if supported.newest < level {
+            warnings.add(Warning::FormatUnsupported {
+                node: state.node_name(*node),
+                level,
+                supported,
+            });
+        }
+    }
+}
+
+fn check_lease_port(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let mut blocked = &snapshot.reachable - &snapshot.failover.lease_peers;
+    blocked.remove(&snapshot.local);
+    if blocked.is_empty() {
+        return;
+    }
+
+    let port = lease_address(snapshot.config.node.address.first().listen).port();
+    warnings.add(Warning::LeasePortBlocked {
+        nodes: snapshot.node_names(&blocked),
+        port,
+    });
+
+    if snapshot.quorum && !snapshot.has_lease_quorum() {
+        warnings.add(Warning::NoLeaseQuorum { port });
+    }
+}
+
+fn check_links(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let connected = &snapshot.reachable & &snapshot.failover.lease_peers;
+    for (index, address) in snapshot.config.node.address.listen().enumerate() {
+        let is_down = |node: &&NodeId| {
+            let links = snapshot.links.get(*node).map_or(&[][..], Vec::as_slice);
+            links.len() > 1 && links.get(index).is_some_and(|link| !link.up)
+        };
+        let nodes = snapshot.node_names(connected.iter().filter(is_down));
+        if !nodes.is_empty() {
+            warnings.add(Warning::LinkDown {
+                number: index + 1,
+                address,
+                nodes,
+            });
+        }
+    }
+}
+
+/// Returns a VIP's interface that is down, if the node reaches no member. The fault is then
+/// probably its own.
+fn find_dead_link(snapshot: &Snapshot) -> Option<String> {
+    if snapshot.reachable.len() > 1 {
+        return None;
+    }
+
+    let mut instances = snapshot.failover.director.instances.iter();
+    let (name, _) = instances.find(|(_, instance)| instance.interface != InterfaceStatus::Up)?;
+    Some(snapshot.config.instances.get(name)?.interface.clone())
+}
+
+/// With `ip_nonlocal_bind`, the mesh can listen on an address that the host lacks.
+fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
+    // Listing thousands of VIPs takes time, and a connection proves that its address exists.
+    let is_fully_connected = snapshot.reachable.len() == snapshot.state.members.len()
+        && snapshot.reachable.len() > 1
+        && snapshot.links.values().flatten().all(|link| link.up);
+    if is_fully_connected {
+        return Vec::new();
+    }
+
+    let addresses = snapshot.config.node.address.listen();
+    find_unassigned(addresses.map(|address| address.ip())).unwrap_or_default()
+}
+
+/// Adds the problems of the local node's disk.
+pub(super) fn check_disk(disk: DiskHealth, warnings: &mut WarningSet) {
+    if disk.space.is_some_and(|space| space.is_nearly_full()) {
+        warnings.add(Warning::DiskNearlyFull);
+    }
+
+    match disk.fault {
+        Some(fault) => warnings.add(Warning::DiskFailed(fault)),
+        None if disk.is_slow() => warnings.add(Warning::DiskSlow(disk.write_time)),
+        None => {}
+    }
+}
+
+/// Adds the problems of the local node's power fencing.
+pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let Some(settings) = &snapshot.config.power_fencing else {
+        return;
+    };
+
+    if let Some(error) = &snapshot.power.error {
+        warnings.add(Warning::PowerFencingFailed(error.clone()));
+    }
+
+    let peer = || settings.peer.clone();
+    let Some(record) = snapshot.power.record else {
+        return warnings.add(Warning::PowerFencingInactive(peer()));
+    };
+
+    match record.stage {
+        Stage::Booted => warnings.add(Warning::WaitingForPeer {
+            peer: peer(),
+            is_ready: record.is_ready(),
+        }),
+        Stage::PoweringOff { .. } | Stage::PeerOff => warnings.add(Warning::PoweringOff(peer())),
+        Stage::Cleared if !record.peer_waits => {
+            warnings.add(Warning::PeerWithoutPowerFencing(peer()));
+        }
+        Stage::Cleared if !record.agent_verified => warnings.add(Warning::AgentUnverified(peer())),
+        Stage::Cleared => {}
+    }
+}
+
+/// Adds the reasons why the tie-breaker does not, or would not, let the local node serve alone.
+pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let Snapshot {
+        state,
+        local,
+        failover,
+        ..
+    } = snapshot;
+    let (Some(status), Some(address), Some(peer)) = (
+        failover.tie_breaker,
+        state.tie_breaker,
+        state.peer_of(*local),
+    ) else {
+        return;
+    };
+
+    if !status.is_answering {
+        warnings.add(Warning::TieBreakerSilent(address));
+    }
+
+    if snapshot.waits_for_peer() && snapshot.log_fault.is_none() {
+        let cause = if !status.is_answering {
+            NoTakeover::TieBreakerSilent
+        } else if status.is_peer_active {
+            NoTakeover::PeerActive
+        } else {
+            NoTakeover::NotReady
+        };
+        warnings.add(Warning::NoTakeover {
+            peer: state.node_name(peer),
+            cause,
+        });
+    }
+}
+
+/// Adds the problems with the local node's certificate and membership.
+pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
+    let now = wall_now();
+    let expiry = expires_at(&identity.credentials().certificate).unwrap_or_default();
+    if expiry < now {
+        warnings.add(Warning::CertificateExpired(expiry));
+    } else if expiry < now + CERTIFICATE_WARNING_PERIOD {
+        warnings.add(Warning::CertificateExpiring(expiry));
+    }
+
+    if identity.credentials().is_rotating_ca() {
+        warnings.add(Warning::CaRotationIncomplete);
+    }
+
+    if let Some(member) = snapshot.state.members.get(&snapshot.local)
+        && member.role != snapshot.config.node.role
+    {
+        warnings.add(Warning::RoleMismatch(member.role));
+    }
+}
+
+/// Adds the problems of the local node's gate and VRRP instances.
+pub(super) fn check_director(
+    snapshot: &Snapshot,
+    trackers: &TrackHandle,
+    warnings: &mut WarningSet,
+) {
+    if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
+        warnings.add(Warning::GateDisabled);
+    }
+    warnings.extend(lengthened_lease(snapshot));
+
+    for warning in &snapshot.failover.director.warnings {
+        match warning {
+            DirectorWarning::ClaimFailed(group, error) => {
+                warnings.add_for(
+                    snapshot.config.instances_of(group),
+                    Warning::ClaimFailed(error.clone()),
+                );
+            }
+            DirectorWarning::AddressesRejected { instance, .. } => {
+                warnings.add_for([instance.clone()], Warning::Director(warning.clone()));
+            }
+            DirectorWarning::ArmFailed(_) | DirectorWarning::AddressInUse { .. } => {
+                warnings.add(Warning::Director(warning.clone()));
+            }
+        }
+    }
+
+    for (name, instance) in &snapshot.failover.director.instances {
+        for warning in instance_warnings(snapshot, trackers, name, instance) {
+            // A fault of one instance affects its whole sync group.
+            let affected = if warning.is_fault() {
+                snapshot.config.instances_of(&snapshot.group_of(name))
+            } else {
+                vec![name.clone()]
+            };
+            warnings.add_for(affected, warning);
+        }
+    }
+}
+
+fn lengthened_lease(snapshot: &Snapshot) -> Option<Warning> {
+    let Snapshot {
+        config,
+        state,
+        failover,
+        ..
+    } = snapshot;
+
+    let session = state.sessions.get(&failover.director.session?)?;
+    if !session.lengthened {
+        return None;
+    }
+
+    let instances = config.instances.values().map(|instance| &instance.notify);
+    let mut notifiers = instances.chain(config.sync_groups.values().map(|group| &group.notify));
+    let script = notifiers.find_map(|notify| {
+        notify
+            .scripts
+            .get(&NotifyTrigger::Master)
+            .or(notify.scripts.get(&NotifyTrigger::Any))
+    });
+
+    // Any local user can read the status, and the arguments may contain secrets.
+    let master_script = script.and_then(|script| script.argv.first()).cloned();
+    Some(Warning::LeaseLengthened {
+        ttl: session.ttl,
+        configured: config.lease.ttl,
+        master_script,
+    })
+}
+
+fn instance_warnings(
+    snapshot: &Snapshot,
+    trackers: &TrackHandle,
+    name: &str,
+    instance: &InstanceStatus,
+) -> Vec<Warning> {
+    let now = lease_now();
+    let mut warnings = Vec::new();
+
+    // Without a quorum nobody can commit the end of the lease, so no transfer shows when service
+    // stopped.
+    if !snapshot.quorum
+        && !instance.gate_open
+        && snapshot.state.holder_node(&snapshot.group_of(name)) == Some(snapshot.local)
+    {
+        warnings.push(Warning::LeaseExpired);
+    }
+
+    check_interfaces(snapshot, name, instance, &mut warnings);
+    check_trackers(trackers, name, instance, &mut warnings);
+
+    // A standby requests the lease when advertisements stop. A guard does so whenever its
+    // keepalived is MASTER.
+    if let Some(holder) = snapshot.state.holder_node(&snapshot.group_of(name))
+        && holder != snapshot.local
+        && snapshot.quorum
+        && !snapshot.config.node.guard
+        && instance.vrrp.state.kind() == StateKind::Claiming
+        && snapshot.mode_of(name) == VipMode::Vrrp
+    {
+        warnings.push(Warning::NoAdverts(snapshot.state.node_name(holder)));
+    }
+
+    if instance.path_degraded {
+        warnings.push(Warning::PathDegraded);
+    }
+    if instance.failed_removals > 0 {
+        warnings.push(Warning::RemovalFailed);
+    }
+
+    check_packets(snapshot, name, instance, now, &mut warnings);
+    warnings
+}
+
+fn check_interfaces(
+    snapshot: &Snapshot,
+    name: &str,
+    instance: &InstanceStatus,
+    warnings: &mut Vec<Warning>,
+) {
+    if let Some(config) = snapshot.config.instances.get(name) {
+        let name = config.interface.clone();
+        if let Some(peer) = instance.off_lan {
+            warnings.push(Warning::OffLan {
+                interface: name.clone(),
+                peer: snapshot.state.node_name(peer),
+            });
+        }
+
+        match instance.interface {
+            InterfaceStatus::Up => {}
+            InterfaceStatus::Down => warnings.push(Warning::InterfaceDown {
+                name,
+                family: config.family,
+            }),
+            InterfaceStatus::Absent => warnings.push(Warning::InterfaceMissing(name)),
+        }
+    }
+
+    for interface in &instance.unavailable_interfaces {
+        warnings.push(Warning::SecondaryInterfaceDown(interface.clone()));
+    }
+}
+
+fn check_trackers(
+    trackers: &TrackHandle,
+    name: &str,
+    instance: &InstanceStatus,
+    warnings: &mut Vec<Warning>,
+) {
+    for track in trackers.status(name) {
+        if track.failing {
+            warnings.push(Warning::Tracker(track));
+        } else if track.state == TrackState::Unknown
+            && instance.vrrp.state.kind() == StateKind::Fault
+        {
+            warnings.push(Warning::TrackerPending(track.object));
+        }
+    }
+
+    if instance.services_pending {
+        warnings.push(Warning::TrackerPending(
+            "the health check of the real servers".to_owned(),
+        ));
+    }
+}
+
+/// Adds the discarded advertisements, address conflicts and external MASTERs seen recently.
+fn check_packets(
+    snapshot: &Snapshot,
+    name: &str,
+    instance: &InstanceStatus,
+    now: LeaseInstant,
+    warnings: &mut Vec<Warning>,
+) {
+    let discards = instance
+        .recent_discards
+        .within(now, PACKET_WARNING_DURATION);
+    for (sender, reason) in discards {
+        warnings.push(Warning::AdvertsDiscarded {
+            sender,
+            reason: *reason,
+        });
+    }
+
+    // A member's packets count as external until gossip has delivered its addresses.
+    let members = || {
+        snapshot
+            .peer_links()
+            .groups
+            .get(name)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+    };
+    if let Some(conflict) = instance.conflict
+        && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
+        && members().all(|member| member.mac != Some(conflict.mac))
+    {
+        warnings.push(Warning::AddressConflict {
+            mac: conflict.mac,
+            address: conflict.address,
+        });
+    }
+
+    let has_holder = snapshot.quorum && snapshot.state.holder(&snapshot.group_of(name)).is_some();
+    let senders = instance
+        .external_masters
+        .within(now, PACKET_WARNING_DURATION);
+    for (sender, master) in senders {
+        if members().any(|member| member.address == Some(sender)) {
+            continue;
+        }
+
+        warnings.push(Warning::ExternalMaster {
+            sender,
+            priority: master.priority,
+            has_holder,
+            accepted: master.accepted,
+        });
+    }
+}
+
+/// Adds the problems of the members and their configurations.
+pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
+    let Snapshot { state, facts, .. } = snapshot;
+    for (node, facts) in facts {
+        if let Some(cause) = facts.values.get(RAFT_ERROR_KEY) {
+            warnings.add(Warning::RaftStopped {
+                node: state.node_name(*node),
+                cause: cause.to_string(),
+            });
+        }
+    }
+
+    check_voters(snapshot, warnings);
+    for member in state.members.values().filter(|member| member.drained) {
+        warnings.add(Warning::Drained(member.name.clone()));
+    }
+
+    check_drift(snapshot, warnings);
+    if let Some((revision, _)) = state.revisions.pending() {
+        warnings.add(Warning::RevisionPending(revision.number));
+    }
+
+    let level = state.format_level();
+    let upgraded = snapshot
+        .levels
+        .iter()
+        .filter(|(_, supported)| supported.newest > level)
+        .map(|(node, _)| node);
+    let upgraded = snapshot.node_names(upgraded);
+    // A node that has just joined has not applied the cluster's level yet.
+    if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
+        warnings.add(Warning::UpgradeNotFinalized { level, upgraded });
+    }
+
+    let ca_expiry = identity.credentials().ca_expiry();
+    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
+        warnings.add(Warning::CaExpiring(ca_expiry));
+    }
+}
+
+/// Adds the settings that differ between the members.
+fn check_drift(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let facts = &snapshot.facts;
+    let (groups, mut settings) = file_drift(facts);
+    for (setting, values) in config_drift(facts) {
+        settings.remove(&setting);
+        let nodes_by_value = values
+            .into_iter()
+            .map(|(value, nodes)| (value, snapshot.node_names(&nodes)))
+            .collect();
+        warnings.add(Warning::ConfigDrift {
+            setting,
+            nodes_by_value,
+        });
+    }
+
+    if !settings.is_empty() {
+        let groups = groups
+            .iter()
+            .map(|nodes| snapshot.node_names(nodes).join(", "))
+            .collect();
+        warnings.add(Warning::FileDrift { settings, groups });
+    }
+}
+
+/// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
+fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    for node in snapshot.node_names(&snapshot.lagging) {
+        warnings.add(Warning::NodeLagging(node));
+    }
+
+    if snapshot.voters.len() < 3 {
+        if snapshot.guarantee() == Guarantee::Quorum {
+            let state = &snapshot.state;
+            warnings.add(Warning::TooFewVoters {
+                members: state.members.len(),
+                is_pair: state.is_pair(),
+            });
+        }
+        return;
+    }
+
+    // The lack of a quorum on either port is a problem of its own.
+    if !snapshot.quorum || !snapshot.has_lease_quorum() {
+        return;
+    }
+
+    let unusable = snapshot.node_names(&snapshot.unusable_voters());
+    match snapshot.failure_margin() {
+        None => warnings.add(Warning::NoFailover { unusable }),
+        Some(0) if !unusable.is_empty() => warnings.add(Warning::NoFailureMargin { unusable }),
+        Some(_) => {}
+    }
+}
+
+/// Adds the VIPs that are not served or not redundant. `node_problems` are those of all reachable
+/// nodes.
+pub(super) fn check_vips(
+    snapshot: &Snapshot,
+    standings: &Standings<'_>,
+    node_problems: &[Problem],
+    warnings: &mut WarningSet,
+) {
+    // Without a quorum the replicated state is out of date, and that warning explains everything
+    // else.
+    if !snapshot.quorum {
+        return;
+    }
+
+    let has_external_master: BTreeSet<_> = node_problems
+        .iter()
+        .filter(|problem| problem.code == Problem::EXTERNAL_MASTER)
+        .flat_map(|problem| &problem.vips)
+        .map(String::as_str)
+        .collect();
+
+    for vip in snapshot.vip_names() {
+        let mut add = |warning| warnings.add_for([vip.to_owned()], warning);
+        let ranking = standings.rank(vip);
+        let holders = snapshot.holders(vip);
+        let is_anycast = snapshot.mode_of(vip) == VipMode::Anycast;
+
+        if holders.is_empty() && !has_external_master.contains(vip) {
+            add(if is_anycast {
+                Warning::NotAnnounced
+            } else {
+                Warning::NoHolder
+            });
+        } else if snapshot.failure_margin().is_none()
+            && let [holder] = holders[..]
+            && snapshot.is_absent(holder)
+        {
+            let unusable = snapshot.node_names(&snapshot.unusable_voters());
+            add(Warning::FailoverBlocked {
+                holder: snapshot.state.node_name(holder),
+                unusable,
+            });
+        } else if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
+            add(if is_anycast {
+                Warning::SingleAnnouncer
+            } else {
+                Warning::NoStandby
+            });
+        }
+
+        let grant = snapshot.state.holder(&snapshot.group_of(vip));
+        for member in &ranking {
+            if let Some(grant) = grant
+                && let Some(warning) = find_standby_problem(snapshot, vip, member, grant)
+            {
+                add(warning);
+            }
+        }
+
+        if let Some(warning) = find_name_mismatch(snapshot, vip) {
+            add(warning);
+        }
+    }
+}
+
+/// Compares `member` with the holder of `grant`: its definition of `vip`, and its LAN connectivity.
+fn find_standby_problem(
+    snapshot: &Snapshot,
+    vip: &str,
+    member: &RankedMember<'_>,
+    grant: &Grant,
+) -> Option<Warning> {
+    if matches!(member.standing, Standing::DefinitionMismatch)
+        && let Some(candidate) = member.candidate
+    {
+        return Some(Warning::DefinitionMismatch {
+            node: member.name.to_owned(),
+            candidate: candidate.definition.clone(),
+            holder: grant.definition.clone(),
+        });
+    }
+
+    let link = snapshot.peer_links().get(vip, member.id)?;
+    let is_unreachable = link.up
+        && !matches!(member.standing, Standing::Holder)
+        && link.reachability <= LanReachability::Majority;
+    if !is_unreachable {
+        return None;
+    }
+
+    Some(Warning::HolderUnreachable {
+        holder: snapshot.state.session_owner(grant.sid),
+        standby: member.name.to_owned(),
+        interface: link.interface.clone(),
+        isolated: link.reachability == LanReachability::Isolated,
+    })
+}
+
+/// Finds the first address of `vip` that is held under a name that this node does not know.
+fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<Warning> {
+    let addresses = snapshot.config.instances.get(vip)?.definition().addresses;
+    addresses.into_iter().find_map(|address| {
+        let remote = snapshot.group_holding(address)?;
+        if public_name(remote) == vip || !snapshot.config.instances_of(remote).is_empty() {
+            return None;
+        }
+
+        let grant = snapshot.state.holder(remote)?;
+        Some(Warning::NameMismatch {
+            remote: public_name(remote).to_owned(),
+            holder: snapshot.state.session_owner(grant.sid),
+            address,
+        })
+    })
+}
+
+/// Adds the services that have failed real servers.
+pub(super) fn check_services(
+    snapshot: &Snapshot,
+    services: &[ServiceStatus],
+    warnings: &mut WarningSet,
+) {
+    // The checks of a standby that has lost its own network path say nothing about the service.
+    let is_cut_off = |vip: &String| {
+        let instance = snapshot.failover.director.instances.get(vip);
+        instance.is_some_and(|instance| {
+            !instance.gate_open
+                && (instance.path_degraded || instance.interface != InterfaceStatus::Up)
+        })
+    };
+
+    for service in services {
+        if service.vip.as_ref().is_some_and(is_cut_off) {
+            continue;
+        }
+
+        let name = service.name.clone();
+        let down = service.server_counts.down;
+        let total = service.server_counts.total();
+        if !service.quorum {
+            warnings.add_for(
+                service.vip.clone(),
+                Warning::ServiceDown {
+                    service: name,
+                    down,
+                    total,
+                },
+            );
+        } else if down > 0 {
+            warnings.add_for(
+                service.vip.clone(),
+                Warning::ServersDown {
+                    service: name,
+                    down,
+                    total,
+                },
+            );
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Detects host settings that bypass the gate or conflict with it.
+
+use crate::host::privsep;
+use hamesh_config::{Config, InstanceConfig};
+use hamesh_gate::{TABLE_NAME, flowtables, is_mesh_untracked};
+use hamesh_kernel::{link, thread};
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval is this many times the duration of a check, which grows with the number of
+/// addresses.
+const IDLE_RATIO: u32 = 200;
+/// The files that distributions load into nftables at boot.
+pub const FIREWALL_FILES: [&str; 3] = [
+    "/etc/nftables.conf",
+    "/etc/sysconfig/nftables.conf",
+    "/etc/nftables.nft",
+];
+
+/// A setting that the operator should know about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum Finding {
+    #[error("connections in the nftables flowtable {name} are not fenced")]
+    Flowtable { name: String },
+    #[error(
+        "{interface} has an XDP program or a tc ingress filter. \
+         Packets that it redirects or answers are not fenced"
+    )]
+    IngressProgram { interface: String },
+    #[error(
+        "the VIP {vip} is also on {device}, so it is unreachable from this host and its \
+         containers while another node holds it"
+    )]
+    VipOnOtherDevice { vip: IpAddr, device: String },
+    #[error(
+        "the VIP {vip} is a permanent address on {device}, so the routing daemon announces it \
+         even without the lease"
+    )]
+    PermanentAnnouncement { vip: IpAddr, device: String },
+    #[error(
+        "the VIP {vip} on {device} was not added by hamesh. \
+         The gate blocks it without the lease, but it stays and answers once hamesh stops"
+    )]
+    ForeignVip { vip: IpAddr, device: String },
+    #[error(
+        "{file} contains a saved copy of hamesh's nftables tables, which can make loading the \
+         firewall fail"
+    )]
+    SavedGate { file: &'static str },
+    #[error("source NAT to a VIP has matched mesh packets, so they now bypass connection tracking")]
+    MeshTranslated { port: u16 },
+    #[error("cannot check this host for settings that bypass fencing: {cause}")]
+    CheckFailed { cause: String },
+}
+
+impl Finding {
+    /// The next step for the operator.
+    pub fn advice(&self) -> String {
+        match self {
+            Self::Flowtable { .. } => {
+                "Make sure that `flow add` skips connections that are translated from or to a VIP"
+                    .to_owned()
+            }
+            Self::IngressProgram { .. } => {
+                "Make sure that it passes VIP traffic to the kernel unchanged".to_owned()
+            }
+            Self::VipOnOtherDevice { device, .. } => {
+                format!("Remove it from {device}, or give local clients another address")
+            }
+            Self::PermanentAnnouncement { device, .. } => {
+                format!("Remove it from {device}; hamesh adds it when needed")
+            }
+            Self::ForeignVip { device, .. } => {
+                format!(
+                    "Remove it from {device}. If it is this host's own address, remove it from \
+                     the configuration"
+                )
+            }
+            Self::SavedGate { .. } => {
+                format!("Delete the tables named {TABLE_NAME} from that file")
+            }
+            Self::MeshTranslated { port } => format!(
+                "If peers are unreachable, accept UDP ports {port}-{} in the firewall, in both \
+                 directions and in any state",
+                port.saturating_add(1)
+            ),
+            Self::CheckFailed { .. } => "See the manual's page on firewalls".to_owned(),
+        }
+    }
+}
+
+/// Starts a thread that checks the host periodically and logs each new finding.
+pub fn start(
+    config: watch::Receiver<Arc<Config>>,
+    output: watch::Sender<BTreeSet<Finding>>,
+) -> std::io::Result<()> {
+    thread::spawn("host-check", move || run(config, output)).map(drop)
+}
+
+async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<Finding>>) {
+    while !output.is_closed() {
+        let start = Instant::now();
+        let current = config.borrow().clone();
+        let mut findings = BTreeSet::new();
+        if let Err(error) = check(&current, &mut findings).await {
+            findings.insert(Finding::CheckFailed {
+                cause: error.to_string(),
+            });
+        }
+        // A reload must be able to free the configuration during the sleep.
+        drop(current);
+
+        let previous = output.send_replace(findings.clone());
+        for finding in findings.difference(&previous) {
+            tracing::warn!(%finding, advice = %finding.advice(), "host setting affects fencing");
+        }
+
+        tokio::time::sleep((start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+    }
+}
+
+/// Adds the current findings. Needs `CAP_NET_ADMIN`.
+pub async fn check(
+    config: &Config,
+    findings: &mut BTreeSet<Finding>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let (links, addresses) = link::connect()?;
+
+    let is_saved = |file: &&str| {
+        privsep::open_file(file.as_ref())
+            .and_then(std::io::read_to_string)
+            .is_ok_and(|text| defines_gate(&text))
+    };
+    for file in FIREWALL_FILES.into_iter().filter(is_saved) {
+        findings.insert(Finding::SavedGate { file });
+    }
+
+    for name in flowtables()? {
+        findings.insert(Finding::Flowtable { name });
+    }
+
+    if is_mesh_untracked()? {
+        let port = config.node.address.first().listen.port();
+        findings.insert(Finding::MeshTranslated { port });
+    }
+
+    let interfaces: BTreeSet<&str> = config
+        .instances
+        .values()
+        .flat_map(InstanceConfig::required_interfaces)
+        .collect();
+    for interface in interfaces {
+        if links.has_ingress_program(interface).await? {
+            findings.insert(Finding::IngressProgram {
+                interface: interface.to_owned(),
+            });
+        }
+    }
+
+    let mut expected_devices = BTreeMap::new();
+    for instance in config.instances.values() {
+        for vip in instance.all_addresses().map(|address| address.addr()) {
+            let devices = instance
+                .macvlans()
+                .into_iter()
+                .map(|device| device.name)
+                .chain([instance.interface_of(vip)]);
+            expected_devices.insert(vip, (instance.uses_vrrp(), devices.collect::<Vec<_>>()));
+        }
+    }
+
+    let vips: Vec<_> = expected_devices.keys().copied().collect();
+    let copies = addresses.find_everywhere(&vips).await?;
+    for (index, assigned) in copies {
+        if assigned.origin.is_own_vip() {
+            continue;
+        }
+
+        let vip = assigned.vip.address;
+        // An error means that the device has just been deleted.
+        let Ok(device) = nix::net::if_::if_indextoname(index) else {
+            continue;
+        };
+        let device = device.to_string_lossy().into_owned();
+
+        let (uses_vrrp, expected) = &expected_devices[&vip];
+        if !uses_vrrp && assigned.lifetime.is_none() {
+            findings.insert(Finding::PermanentAnnouncement { vip, device });
+        } else if !expected.contains(&device.as_str()) {
+            findings.insert(Finding::VipOnOtherDevice { vip, device });
+        } else if !config.node.guard {
+            findings.insert(Finding::ForeignVip { vip, device });
+        }
+    }
+
+    Ok(())
+}
+
+fn defines_gate(ruleset: &str) -> bool {
+    ruleset.lines().any(|line| {
+        let words: Vec<_> = line.split_whitespace().collect();
+        matches!(words[..], ["table", _, TABLE_NAME, "{", ..])
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_definition_of_the_gate_counts_as_a_saved_copy() {
+        assert!(defines_gate(
+            "flush ruleset\ntable inet hamesh { # progname hamesh\n}"
+        ));
+        assert!(!defines_gate(
+            "# table inet hamesh {\ntable inet hamesh_ports {\n}"
+        ));
+    }
+}

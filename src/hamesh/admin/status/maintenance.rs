@@ -1,0 +1,233 @@
+//! Decides whether a node can be drained or removed without putting the service at risk.
+
+use crate::admin::status::report::{NodeStatus, Status, VipStatus};
+use crate::cluster::history::summarize_names;
+use hamesh_config::VipMode;
+use hamesh_state::command::Role;
+
+/// What the cluster would lose without the node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Risk {
+    #[error(
+        "the cluster would lose its quorum if it were powered off without a clean stop. \
+         Bring back {} first",
+        .unavailable.join(", ")
+    )]
+    Quorum { unavailable: Vec<String> },
+    #[error("it is the only voter, and no other director is ready to take the vote")]
+    OnlyVote,
+    #[error("no standby can take over vip.{}", summarize_names(.0))]
+    NoSuccessor(Vec<String>),
+    #[error("no other director announces vip.{}", summarize_names(.0))]
+    LastAnnouncer(Vec<String>),
+    #[error("vip.{} would be left without a standby", summarize_names(.0))]
+    LastStandby(Vec<String>),
+}
+
+/// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed
+/// to stop too.
+pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
+    check_votes(status, name)?;
+
+    require_none(status, Risk::NoSuccessor, |vip| {
+        vip.holder.as_deref() == Some(name) && vip.standbys.is_empty()
+    })?;
+
+    // A drained director still holds its lease while it withdraws.
+    let remains = |holder: &String| {
+        status
+            .nodes
+            .iter()
+            .any(|node| node.name == *holder && is_available_without(node, name))
+    };
+    require_none(status, Risk::LastAnnouncer, |vip| {
+        let announcers = &vip.announced_by;
+        vip.mode == VipMode::Anycast
+            && announcers.iter().any(|node| node == name)
+            && !announcers.iter().any(remains)
+    })?;
+
+    require_none(status, Risk::LastStandby, |vip| {
+        vip.holders().len() <= 1 && vip.standbys == [name]
+    })
+}
+
+/// Checks that the cluster keeps its quorum without the node `name`.
+fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
+    let voters: Vec<_> = status.nodes.iter().filter(|node| node.voter).collect();
+    if !voters
+        .iter()
+        .any(|voter| voter.name == name && is_running(voter))
+    {
+        return Ok(());
+    }
+
+    let is_available = |node: &NodeStatus| is_available_without(node, name);
+    // A drained node passes the only vote on. There are two voters while it does.
+    if voters.len() <= 2 {
+        let has_successor = status
+            .nodes
+            .iter()
+            .any(|node| node.role == Role::Director && is_available(node));
+        if !has_successor {
+            return Err(Risk::OnlyVote);
+        }
+    } else if voters.iter().filter(|voter| is_available(voter)).count() * 2 <= voters.len() {
+        let unavailable = voters
+            .iter()
+            .filter(|voter| voter.name != name && !is_available(voter))
+            .map(|voter| voter.name.clone())
+            .collect();
+        return Err(Risk::Quorum { unavailable });
+    }
+
+    Ok(())
+}
+
+fn is_running(node: &NodeStatus) -> bool {
+    node.reachable && node.lease_port_reachable && !node.lagging
+}
+
+/// Whether `node` stays in service when the node `name` and all drained nodes stop.
+fn is_available_without(node: &NodeStatus, name: &str) -> bool {
+    node.name != name && is_running(node) && !node.drained
+}
+
+/// Checks that the cluster can do without the stopped node `name` permanently.
+///
+/// A stopped node is no part of the current quorum, and its vote ends with it. A drained node has
+/// passed [`check_drain`], or the operator has overridden that.
+pub(super) fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
+    let is_expected_back = |node: &NodeStatus| node.role == Role::Director && !node.drained;
+    if !status
+        .nodes
+        .iter()
+        .any(|node| node.name == name && is_expected_back(node))
+    {
+        return Ok(());
+    }
+
+    require_none(status, Risk::LastStandby, |vip| {
+        vip.holders().len() <= 1 && vip.standbys.iter().all(|standby| standby == name)
+    })
+}
+
+fn require_none(
+    status: &Status,
+    risk: fn(Vec<String>) -> Risk,
+    is_affected: impl Fn(&VipStatus) -> bool,
+) -> Result<(), Risk> {
+    let names: Vec<_> = status
+        .vips
+        .iter()
+        .filter(|vip| is_affected(vip))
+        .map(|vip| vip.name.clone())
+        .collect();
+
+    if names.is_empty() {
+        Ok(())
+    } else {
+        Err(risk(names))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::report::fixtures::{anycast_trio, healthy_trio};
+
+    const LB1: usize = 0;
+    const LB3: usize = 2;
+
+    fn web() -> Vec<String> {
+        vec!["web".to_owned()]
+    }
+
+    #[test]
+    fn any_node_of_a_healthy_cluster_can_be_drained() {
+        for name in ["lb1", "lb2", "lb3"] {
+            assert_eq!(check_drain(&healthy_trio(), name), Ok(()));
+        }
+    }
+
+    #[test]
+    fn voter_cannot_be_drained_while_another_is_unavailable() {
+        let faults: [fn(&mut NodeStatus); 4] = [
+            |node| node.reachable = false,
+            |node| node.lagging = true,
+            |node| node.lease_port_reachable = false,
+            |node| node.drained = true,
+        ];
+        for fault in faults {
+            let mut status = healthy_trio();
+            fault(&mut status.nodes[LB3]);
+            assert_eq!(
+                check_drain(&status, "lb2"),
+                Err(Risk::Quorum {
+                    unavailable: vec!["lb3".to_owned()]
+                })
+            );
+            assert_eq!(check_drain(&status, "lb3"), Ok(()));
+        }
+    }
+
+    #[test]
+    fn only_voter_needs_another_director() {
+        let mut status = healthy_trio();
+        status.nodes.pop();
+        status.nodes[LB1].voter = false;
+        assert_eq!(check_drain(&status, "lb2"), Ok(()));
+        status.nodes[LB1].role = Role::Witness;
+        assert_eq!(check_drain(&status, "lb2"), Err(Risk::OnlyVote));
+    }
+
+    #[test]
+    fn last_standby_and_holder_without_one_cannot_be_drained() {
+        let mut status = healthy_trio();
+        status.vips[0].standbys.pop();
+        assert_eq!(check_drain(&status, "lb1"), Err(Risk::LastStandby(web())));
+        assert_eq!(
+            check_drain(&status, "lb2"),
+            Ok(()),
+            "the standby takes over"
+        );
+        status.vips[0].standbys.clear();
+        assert_eq!(check_drain(&status, "lb2"), Err(Risk::NoSuccessor(web())));
+    }
+
+    #[test]
+    fn anycast_director_is_drained_only_while_another_announces() {
+        assert_eq!(check_drain(&anycast_trio(&["lb1", "lb2"]), "lb1"), Ok(()));
+        assert_eq!(
+            check_drain(&anycast_trio(&["lb1"]), "lb1"),
+            Err(Risk::LastAnnouncer(web()))
+        );
+        assert_eq!(check_drain(&anycast_trio(&["lb1"]), "lb2"), Ok(()));
+        let mut withdrawing = anycast_trio(&["lb1", "lb3"]);
+        withdrawing.nodes[LB1].voter = false;
+        withdrawing.nodes[LB3].drained = true;
+        assert_eq!(
+            check_drain(&withdrawing, "lb1"),
+            Err(Risk::LastAnnouncer(web()))
+        );
+    }
+
+    #[test]
+    fn anycast_director_is_removed_only_if_two_others_announce() {
+        assert_eq!(check_removal(&anycast_trio(&["lb1", "lb2"]), "lb3"), Ok(()));
+        assert_eq!(
+            check_removal(&anycast_trio(&["lb1"]), "lb3"),
+            Err(Risk::LastStandby(web()))
+        );
+    }
+
+    #[test]
+    fn director_is_removed_only_if_a_standby_remains_or_it_was_drained() {
+        let mut status = healthy_trio();
+        assert_eq!(check_removal(&status, "lb3"), Ok(()));
+        status.vips[0].standbys.clear();
+        assert_eq!(check_removal(&status, "lb3"), Err(Risk::LastStandby(web())));
+        status.nodes[LB3].drained = true;
+        assert_eq!(check_removal(&status, "lb3"), Ok(()));
+    }
+}

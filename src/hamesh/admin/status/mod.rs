@@ -1,0 +1,14 @@
+//! Collects the state of this node and its peers, and finds their problems.
+
+pub mod collector;
+mod diagnosis;
+pub mod explain;
+pub mod host_check;
+pub mod maintenance;
+pub mod monitor;
+pub mod recovery;
+pub mod report;
+pub mod snapshot;
+mod standing;
+pub mod survey;
+pub mod warning;

@@ -1,0 +1,378 @@
+//! Samples this node's problems, publishes them to the peers, and records when they begin and end.
+
+use super::snapshot::Snapshot;
+use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, WarningSet};
+use crate::admin::status::collector::StatusCollector;
+use crate::cluster::facts::publish_lagging;
+use crate::cluster::history::{
+    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity,
+    summarize_names,
+};
+use crate::cluster::leases::{has_other_holder, lease_mode};
+use chrono::{DateTime, TimeDelta, Utc};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gate::lease_now;
+use hamesh_state::command::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The longest time between two samples. A fault that changes a candidacy triggers one at once.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two samples.
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+/// Problems that are normal during an election or a restart become events only if they last this
+/// long.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+/// A member that has just connected gets this long to catch up with the log.
+const CATCH_UP_TIME: Duration = Duration::from_secs(3);
+/// A timer that fires this late shows that the process did not run.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+
+/// Runs until it is aborted. `follows_crash` is true if the previous process ended without a stop.
+pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
+    let StatusCollector {
+        history,
+        raft,
+        mesh,
+        gossip,
+        failover,
+        config,
+        ..
+    } = &*collector;
+    let mut view = raft.view();
+    let mut connectivity = mesh.connectivity();
+    let mut interfaces = failover.interface_states();
+
+    let mut tracker = ProblemTracker::default();
+    let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
+    let mut lag = LagTracker::default();
+
+    loop {
+        let snapshot = collector.snapshot().await;
+        let warnings = collector.check_node(&snapshot);
+        let now = lease_now();
+        let time = Utc::now();
+
+        let own_fault = raft.disk_health().fault.map(|_| snapshot.local);
+        let followers = raft.lagging_followers();
+        let report = lag.update(now, &snapshot.reachable, followers, own_fault);
+        if let Some(lagging) = report {
+            publish_lagging(gossip, lagging);
+        }
+
+        for event in tracker.update(now, time, history.node_name(), &warnings) {
+            history.record(event);
+        }
+        for event in interruptions.update(now, time, sample_leases(&snapshot)) {
+            history.record(event);
+        }
+        drop(snapshot);
+        history.set_problems(warnings.problems(Some(history.node_name())).collect());
+
+        sleep(MIN_SAMPLE_INTERVAL).await;
+        tokio::select! {
+            Ok(()) = view.changed() => {}
+            Ok(()) = connectivity.changed() => {}
+            Ok(()) = interfaces.changed() => {}
+            () = sleep(SAMPLE_INTERVAL - MIN_SAMPLE_INTERVAL) => {}
+        }
+
+        let pause = lease_now().since(now).saturating_sub(SAMPLE_INTERVAL);
+        if pause >= MIN_PAUSE.max(config.borrow().lease.ttl / 2) {
+            history.record(describe_pause(history.node_name(), pause));
+        }
+    }
+}
+
+fn describe_pause(node: &str, pause: Duration) -> NewEvent {
+    let message = format!(
+        "was paused or starved of CPU for at least {:.1} s",
+        pause.as_secs_f64()
+    );
+    let event = NewEvent::new(
+        EventKind::Node,
+        "node_paused",
+        Severity::Warning,
+        node,
+        message,
+    );
+    event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default())
+}
+
+fn sample_leases(snapshot: &Snapshot) -> LeaseSample {
+    let Snapshot {
+        local,
+        config,
+        state,
+        failover,
+        ..
+    } = snapshot;
+
+    let own = state
+        .groups
+        .keys()
+        .filter(|group| state.holder_node(group) == Some(*local));
+    let groups = own.filter_map(|group| {
+        let vips = config.instances_of(group);
+        let is_served = failover.director.instances.get(vips.first()?)?.gate_open;
+        let grant = state.holder(group)?;
+        let held = HeldGroup {
+            token: grant.token.0,
+            is_served,
+            mode: lease_mode(group, &grant.definition),
+            has_other_holder: has_other_holder(state, group),
+            vips,
+        };
+        Some((group.clone(), held))
+    });
+
+    let remaining = failover.director.lease_remaining.unwrap_or_default();
+    let sessions = state
+        .sessions
+        .values()
+        .filter(|session| session.node == *local);
+    let ttl = sessions
+        .map(|session| session.ttl)
+        .fold(config.lease.ttl, Ord::max);
+
+    LeaseSample {
+        groups: groups.collect(),
+        remaining,
+        ttl,
+    }
+}
+
+/// Selects the members that this node reports as lagging, without I/O.
+#[derive(Default)]
+struct LagTracker {
+    reachable_since: BTreeMap<NodeId, LeaseInstant>,
+    reported: BTreeSet<NodeId>,
+}
+
+impl LagTracker {
+    /// Returns the report if it has changed.
+    ///
+    /// `followers` is empty except on the leader. `own_fault` is this node if its disk has failed,
+    /// because there may then be no leader to report it.
+    fn update(
+        &mut self,
+        now: LeaseInstant,
+        reachable: &BTreeSet<NodeId>,
+        followers: BTreeSet<NodeId>,
+        own_fault: Option<NodeId>,
+    ) -> Option<&BTreeSet<NodeId>> {
+        self.reachable_since
+            .retain(|node, _| reachable.contains(node));
+        for node in reachable {
+            self.reachable_since.entry(*node).or_insert(now);
+        }
+
+        let has_had_time = |node: &NodeId| {
+            self.reachable_since
+                .get(node)
+                .is_some_and(|since| now.since(*since) >= CATCH_UP_TIME)
+        };
+        let lagging = followers
+            .into_iter()
+            .filter(has_had_time)
+            .chain(own_fault)
+            .collect();
+        if self.reported == lagging {
+            return None;
+        }
+
+        self.reported = lagging;
+        Some(&self.reported)
+    }
+}
+
+/// Turns successive sets of warnings into events, without I/O.
+#[derive(Default)]
+struct ProblemTracker {
+    /// By [`Warning::summary`](super::warning::Warning::summary).
+    active: BTreeMap<String, ActiveProblem>,
+}
+
+struct ActiveProblem {
+    /// As it was last seen.
+    problem: Problem,
+    resolution: String,
+    first_seen: (LeaseInstant, DateTime<Utc>),
+    is_recorded: bool,
+}
+
+impl ProblemTracker {
+    fn update(
+        &mut self,
+        now: LeaseInstant,
+        time: DateTime<Utc>,
+        node: &str,
+        warnings: &WarningSet,
+    ) -> Vec<NewEvent> {
+        let mut previous = std::mem::take(&mut self.active);
+        let mut events = Vec::new();
+
+        for occurrence in warnings.by_summary() {
+            let Occurrence {
+                summary,
+                resolution,
+                problem,
+            } = occurrence;
+            if !is_notable(&problem) {
+                continue;
+            }
+
+            let (first_seen, was_recorded) = match previous.remove(&summary) {
+                Some(old) => (old.first_seen, old.is_recorded),
+                None => ((now, time), false),
+            };
+            let is_certain = problem.fault || problem.code == Problem::TRACKER_DOWN;
+            let is_recorded =
+                was_recorded || is_certain || now.since(first_seen.0) >= CONFIRMATION_TIME;
+            if is_recorded && !was_recorded {
+                events.push(began(node, &problem).at(first_seen.1));
+            }
+
+            let active = ActiveProblem {
+                problem,
+                resolution,
+                first_seen,
+                is_recorded,
+            };
+            self.active.insert(summary, active);
+        }
+
+        for old in previous.into_values().filter(|old| old.is_recorded) {
+            let ActiveProblem {
+                problem,
+                resolution,
+                ..
+            } = old;
+            let code = format!("{}_resolved", problem.code);
+            let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, resolution);
+            events.push(event.with_vips(problem.vips).at(time));
+        }
+
+        events
+    }
+}
+
+/// Most notices are permanent properties of the host, which would be repeated at every start. An
+/// expired lease and a rejected reload have events of their own.
+fn is_notable(problem: &Problem) -> bool {
+    (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
+        && ![LEASE_EXPIRED, RELOAD_REJECTED].contains(&problem.code.as_str())
+}
+
+fn began(node: &str, problem: &Problem) -> NewEvent {
+    let message = match (problem.fault, summarize_names(&problem.vips)) {
+        (_, vips) if vips.is_empty() => problem.message.clone(),
+        (true, vips) => format!("entered FAULT for {vips}: {}", problem.message),
+        (false, vips) => format!("vip.{vips}: {}", problem.message),
+    };
+
+    NewEvent::new(
+        kind_of(problem),
+        &problem.code,
+        problem.severity,
+        node,
+        message,
+    )
+    .with_vips(problem.vips.clone())
+}
+
+fn kind_of(problem: &Problem) -> EventKind {
+    match problem.code.as_str() {
+        Problem::TRACKER_DOWN => EventKind::Tracker,
+        Problem::NODE_UNREACHABLE => EventKind::Node,
+        _ => EventKind::Problem,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::warning::Warning;
+    use crate::checks::track::{TrackState, TrackStatus};
+    use crate::cluster::history::{EventFilter, History};
+
+    /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all
+    /// events.
+    fn messages<const N: usize>(samples: [(u64, Vec<(Warning, &str)>); N]) -> Vec<String> {
+        let (history, mut tracker) = (
+            History::detached(NodeId(1), "lb1"),
+            ProblemTracker::default(),
+        );
+        for (milliseconds, sample) in samples {
+            let mut warnings = WarningSet::default();
+            for (warning, vips) in sample {
+                warnings.add_for(vips.split_whitespace().map(str::to_owned), warning);
+            }
+            let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
+            tracker
+                .update(now, Utc::now(), "lb1", &warnings)
+                .into_iter()
+                .for_each(|event| history.record(event));
+        }
+        history
+            .query(&EventFilter::default())
+            .iter()
+            .map(|event| event.message.clone())
+            .collect()
+    }
+
+    fn script(output: &str) -> Warning {
+        let (object, reason) = ("script check".to_owned(), Some(output.to_owned()));
+        Warning::Tracker(TrackStatus {
+            object,
+            state: TrackState::Down,
+            priority_delta: 0,
+            fault: true,
+            failing: true,
+            reason,
+        })
+    }
+
+    #[test]
+    fn shared_script_with_changing_output_gives_one_event_and_one_recovery() {
+        let failing = |output| vec![(script(output), "db"), (script(output), "web")];
+        assert_eq!(
+            messages([(0, failing("try 1")), (50, failing("try 2")), (100, vec![])]),
+            [
+                "entered FAULT for db, web: script check is down (try 1)",
+                "script check is no longer down"
+            ]
+        );
+    }
+
+    #[test]
+    fn returning_member_is_reported_as_lagging_only_after_it_could_catch_up() {
+        let (mut tracker, member) = (LagTracker::default(), BTreeSet::from([NodeId(2)]));
+        let at = |seconds| LeaseInstant::default() + Duration::from_secs(seconds);
+        assert_eq!(
+            tracker.update(at(0), &BTreeSet::new(), member.clone(), None),
+            None
+        );
+        assert_eq!(tracker.update(at(10), &member, member.clone(), None), None);
+        assert_eq!(
+            tracker.update(at(13), &member, member.clone(), None),
+            Some(&member)
+        );
+        assert_eq!(
+            tracker.update(at(14), &member, BTreeSet::new(), None),
+            Some(&BTreeSet::new())
+        );
+    }
+
+    #[test]
+    fn connection_loss_is_recorded_only_if_it_lasts() {
+        let lost = || vec![(Warning::NodeUnreachable("lb2".to_owned()), "")];
+        assert!(messages([(0, lost()), (900, lost()), (1100, vec![]), (1200, lost())]).is_empty());
+        assert_eq!(
+            messages([(0, lost()), (1000, lost()), (2000, lost())]),
+            ["cannot reach lb2"]
+        );
+    }
+}

@@ -1,0 +1,127 @@
+//! Decides whether a forced recovery may proceed on this node, and exports the state for backups.
+
+use super::snapshot::Snapshot;
+use crate::admin::status::collector::StatusCollector;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hamesh_config::VipMode;
+use hamesh_gate::lease_now;
+use hamesh_state::codec::{LEVELS, LOG};
+use hamesh_state::command::Role;
+use hamesh_state::state::State;
+use hamesh_vrrp::router::{State as RouterState, StateKind};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The other nodes may have failed a moment ago. This covers the connection timeouts and VRRP's
+/// default master down interval.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// A daemon that has just started has received no advertisement yet. This covers VRRP's default
+/// interval.
+const LISTENING_TIME: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Why a forced recovery is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("a witness cannot serve VIPs. Run the command on a director")]
+    Witness,
+    #[error(
+        "this node reaches a majority of the voters. \
+         To remove a failed node, use `hamesh node remove`"
+    )]
+    HasQuorum,
+    #[error(
+        "another router seems to advertise vip.{0} on the LAN, so only the mesh may have failed. \
+         Repair the mesh. If all other members are off, add --force"
+    )]
+    StillAdvertised(String),
+    #[error(
+        "vip.{0} is in FAULT on this node, so it could not serve. `hamesh explain {0}` gives the \
+         reason. Correct that, run the command on another director, or add --force"
+    )]
+    Fault(String),
+}
+
+/// Waits briefly for any obstacle to end.
+pub(super) async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obstacle> {
+    let start = Instant::now();
+    loop {
+        match find_obstacle(&collector.snapshot().await, force) {
+            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_) | Obstacle::Fault(_))
+                if start.elapsed() < SETTLING_TIME =>
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+            None if !force && start.elapsed() < LISTENING_TIME => sleep(POLL_INTERVAL).await,
+            None => return Ok(()),
+            Some(obstacle) => return Err(obstacle),
+        }
+    }
+}
+
+fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
+    if snapshot.config.node.role == Role::Witness {
+        return Some(Obstacle::Witness);
+    } else if snapshot.reaches_quorum() {
+        return Some(Obstacle::HasQuorum);
+    }
+    if force {
+        return None;
+    }
+
+    let instances = &snapshot.failover.director.instances;
+    if let Some((name, _)) = instances
+        .iter()
+        .find(|(_, instance)| instance.vrrp.state.kind() == StateKind::Fault)
+    {
+        return Some(Obstacle::Fault(name.clone()));
+    }
+
+    // In guard mode, keepalived runs the VRRP timers instead.
+    if snapshot.config.node.guard {
+        return None;
+    }
+
+    // The other modes send nothing that this node could receive.
+    let mut instances = instances
+        .iter()
+        .filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
+    // A node that has restarted without a quorum takes the other members for external routers, so
+    // any sender counts.
+    let (name, _) = instances.find(|(name, instance)| {
+        let interval = snapshot
+            .config
+            .instances
+            .get(*name)
+            .map(|config| config.interval)
+            .unwrap_or_default();
+
+        // Without advertisements, a router leaves BACKUP. It also does so if it ignores them.
+        matches!(instance.vrrp.state, RouterState::Backup { .. })
+            || instance
+                .external_masters
+                .within(lease_now(), interval * 3)
+                .next()
+                .is_some()
+    })?;
+
+    Some(Obstacle::StillAdvertised(name.clone()))
+}
+
+/// Encodes `state` and the index of the last entry that it includes.
+pub fn export_state(index: u64, state: &State) -> String {
+    STANDARD.encode(LOG.encode(state.format_level(), &(index, state)))
+}
+
+/// Decodes the result of [`export_state`].
+pub fn import_state(text: &str) -> anyhow::Result<(u64, State)> {
+    let (index, state): (u64, State) = LOG.decode(&STANDARD.decode(text)?, text.len())?;
+    let level = state.format_level();
+    anyhow::ensure!(
+        LEVELS.contains(level),
+        "it has format level {level}, but this binary supports {LEVELS}"
+    );
+
+    Ok((index, state))
+}

@@ -1,0 +1,331 @@
+//! One consistent copy of the inputs of the status, the problems and the explanations.
+
+use crate::admin::status::report::Guarantee;
+use crate::cluster::facts::{lagging_members, published_mode};
+use crate::cluster::formats::{SupportedLevels, supported_levels};
+use crate::cluster::leases::{anycast_holders, lease_mode, public_name};
+use crate::cluster::power_fencing::task::PowerStatus;
+use crate::failover::FailoverStatus;
+use hamesh_config::{Config, VipMode};
+use hamesh_director::PeerLinks;
+use hamesh_fencing::tie_breaker::{self, Stage};
+use hamesh_gossip::{NodeFacts, live_facts};
+use hamesh_mesh::transport::{Mesh, PeerConnectivity};
+use hamesh_raft::RaftStatus;
+use hamesh_state::command::{GroupName, NodeId, SessionId, anycast_group};
+use hamesh_state::membership::{Membership, VoterSummary};
+use hamesh_state::paths::LinkState;
+use hamesh_state::state::{CommandError, State};
+use hamesh_state::{ClusterView, LogFault};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+/// The cluster as the local node sees it. The values are read-only.
+pub(super) struct Snapshot {
+    pub(super) local: NodeId,
+    pub(super) config: Arc<Config>,
+    pub(super) state: Arc<State>,
+    pub(super) applied: u64,
+    pub(super) term: u64,
+    /// `None` also if the leader is unreachable.
+    pub(super) leader: Option<NodeId>,
+    pub(super) quorum: bool,
+    pub(super) voters: BTreeSet<NodeId>,
+    /// Includes the local node.
+    pub(super) reachable: BTreeSet<NodeId>,
+    /// The reachable members that do not follow the Raft log, according to the leader or to
+    /// themselves.
+    pub(super) lagging: BTreeSet<NodeId>,
+    /// The reachable nodes that are not rejoining.
+    pub(super) participating: BTreeSet<NodeId>,
+    /// The only voter, if it is not participating.
+    pub(super) absent_sole_voter: Option<NodeId>,
+    /// Set while the local node is rejoining.
+    pub(super) log_fault: Option<LogFault>,
+    pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
+    pub(super) levels: SupportedLevels,
+    pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
+    pub(super) facts: BTreeMap<NodeId, NodeFacts>,
+    pub(super) failover: Arc<FailoverStatus>,
+    pub(super) power: PowerStatus,
+    membership: Membership,
+    peer_links: OnceLock<PeerLinks>,
+    held_addresses: OnceLock<BTreeMap<IpAddr, GroupName>>,
+}
+
+impl Snapshot {
+    pub(super) fn new(
+        local: NodeId,
+        config: Arc<Config>,
+        raft: &RaftStatus,
+        view: ClusterView,
+        mesh: &Mesh,
+        facts: BTreeMap<NodeId, NodeFacts>,
+        failover: Arc<FailoverStatus>,
+    ) -> Self {
+        let ClusterView {
+            state,
+            applied,
+            effective,
+            ..
+        } = view;
+
+        let connectivity = mesh.connectivity().borrow().clone();
+        let mut reachable = PeerConnectivity::connected_peers(&connectivity);
+        reachable.insert(local);
+        let leader = raft.leader.filter(|leader| reachable.contains(leader));
+        reachable.retain(|node| state.members.contains_key(node));
+        let lagging = reachable
+            .iter()
+            .filter_map(|node| facts.get(node))
+            .flat_map(lagging_members)
+            .collect();
+
+        let log_fault = mesh.log().fault;
+        let mut participating = PeerConnectivity::participating_peers(&connectivity);
+        if log_fault.is_none() {
+            participating.insert(local);
+        }
+        let absent_sole_voter = find_sole_voter(&effective, &connectivity)
+            .filter(|voter| *voter != local && !participating.contains(voter));
+        let has_majority = effective.is_quorum(&participating) && absent_sole_voter.is_none();
+
+        // A node that is cut off only from the leader still renews its lease with the other voters.
+        let has_lease = failover
+            .director
+            .lease_remaining
+            .is_some_and(|remaining| !remaining.is_zero());
+
+        Self {
+            local,
+            levels: supported_levels(local, &connectivity),
+            config,
+            state,
+            applied,
+            term: raft.term,
+            leader,
+            quorum: (leader.is_some() || has_lease) && has_majority && log_fault.is_none(),
+            voters: effective.voters(),
+            lagging: reachable.intersection(&lagging).copied().collect(),
+            reachable,
+            participating,
+            absent_sole_voter,
+            log_fault,
+            connectivity,
+            links: mesh.links(),
+            facts,
+            failover,
+            power: PowerStatus::default(),
+            membership: effective,
+            peer_links: OnceLock::new(),
+            held_addresses: OnceLock::new(),
+        }
+    }
+
+    /// A node that waits for its peer has no quorum, even if it has the only vote.
+    pub(super) fn with_power(self, power: PowerStatus) -> Self {
+        let snapshot = Self { power, ..self };
+        Self {
+            quorum: snapshot.quorum && !snapshot.waits_for_peer(),
+            ..snapshot
+        }
+    }
+
+    /// Whether this node of a pair must not serve, because its peer may have taken over.
+    pub(super) fn waits_for_peer(&self) -> bool {
+        let lacks_mandate = |status: tie_breaker::Status| {
+            matches!(status.stage, Stage::Waiting | Stage::TakingOver(_))
+        };
+        self.power.is_waiting() || self.failover.tie_breaker.is_some_and(lacks_mandate)
+    }
+
+    /// The mechanism that keeps two nodes from serving one VIP.
+    pub(super) fn guarantee(&self) -> Guarantee {
+        if self.state.active_tie_breaker().is_some() {
+            Guarantee::TieBreaker
+        } else if self.power.record.is_some_and(|record| record.is_ready()) {
+            Guarantee::PowerFencing
+        } else {
+            Guarantee::Quorum
+        }
+    }
+
+    /// The link states of the live directors. The first call parses one gossip fact per director
+    /// and VIP.
+    pub(super) fn peer_links(&self) -> &PeerLinks {
+        let parse = || {
+            PeerLinks::from_gossip(
+                live_facts(&self.facts)
+                    .iter()
+                    .map(|(node, values)| (*node, &**values)),
+            )
+        };
+        self.peer_links.get_or_init(parse)
+    }
+
+    /// Whether a majority of the voters is connected on the mesh port and follows the log, even if
+    /// they have no leader.
+    pub(super) fn reaches_quorum(&self) -> bool {
+        let waits_for_peer = self.waits_for_peer() && self.reachable.len() == 1;
+        let is_majority = self
+            .membership
+            .is_quorum(&(&self.participating - &self.lagging));
+        is_majority && !waits_for_peer && self.absent_sole_voter.is_none()
+    }
+
+    /// Whether a majority of the voters is connected on the lease port. Raft grants leases without
+    /// it, but they never become valid.
+    pub(super) fn has_lease_quorum(&self) -> bool {
+        let mut connected = self.failover.lease_peers.clone();
+        connected.insert(self.local);
+        self.membership.is_quorum(&connected)
+    }
+
+    /// The voters that cannot help to complete a failover.
+    pub(super) fn unusable_voters(&self) -> BTreeSet<NodeId> {
+        let is_usable = |voter: &NodeId| {
+            let has_lease_port = *voter == self.local || self.failover.lease_peers.contains(voter);
+            self.reachable.contains(voter) && has_lease_port && !self.lagging.contains(voter)
+        };
+        self.voters
+            .iter()
+            .copied()
+            .filter(|voter| !is_usable(voter))
+            .collect()
+    }
+
+    /// How many more voters can fail without ending the quorum. `None` if the usable ones are no
+    /// quorum.
+    pub(super) fn failure_margin(&self) -> Option<usize> {
+        self.membership
+            .failure_margin(&(&self.voters - &self.unusable_voters()))
+    }
+
+    /// Whether `node` is connected on neither port.
+    pub(super) fn is_absent(&self, node: NodeId) -> bool {
+        !self.reachable.contains(&node) && !self.failover.lease_peers.contains(&node)
+    }
+
+    pub(super) fn node_names<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a NodeId>,
+    ) -> Vec<String> {
+        nodes
+            .into_iter()
+            .map(|node| self.state.node_name(*node))
+            .collect()
+    }
+
+    /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups
+    /// are not VIPs.
+    pub(super) fn vip_names(&self) -> BTreeSet<&str> {
+        let known = self
+            .config
+            .instances
+            .keys()
+            .chain(self.peer_links().groups.keys());
+        let mut names: BTreeSet<_> = known.map(String::as_str).collect();
+        let covered: BTreeSet<_> = names
+            .iter()
+            .filter_map(|name| self.sync_group_of(name))
+            .collect();
+
+        for group in self.state.groups.keys() {
+            let name = public_name(group);
+            if !covered.contains(name) {
+                names.insert(name);
+            }
+        }
+
+        names
+    }
+
+    /// The mode of `vip` in the local configuration, or else in that of a live director, or else in
+    /// its lease.
+    pub(super) fn mode_of(&self, vip: &str) -> VipMode {
+        let configured = self.config.instances.get(vip).map(|instance| instance.mode);
+        configured
+            .or_else(|| published_mode(&self.facts, vip))
+            .or_else(|| self.leased_mode(vip))
+            .unwrap_or_default()
+    }
+
+    fn leased_mode(&self, vip: &str) -> Option<VipMode> {
+        let (name, group) = match self.state.groups.get_key_value(vip) {
+            Some((name, group)) => (name, &**group),
+            None => self.state.anycast_groups(vip).next()?,
+        };
+
+        let definition = match &group.holder {
+            Some(grant) => &grant.definition,
+            None => &group.candidates.values().next()?.definition,
+        };
+        Some(lease_mode(name, definition))
+    }
+
+    /// The sync group whose lease covers `vip`.
+    pub(super) fn sync_group_of<'a>(&'a self, vip: &'a str) -> Option<&'a str> {
+        match self.config.instances.get(vip) {
+            Some(instance) => instance.sync_group.as_deref(),
+            None => {
+                let group = self.peer_links().group_of(vip);
+                (group != vip).then_some(group)
+            }
+        }
+    }
+
+    /// The name of the lease under which `node` would serve `vip`. Only with anycast does it depend
+    /// on the node.
+    pub(super) fn group_on<'a>(&'a self, vip: &'a str, node: NodeId) -> Cow<'a, str> {
+        match self.mode_of(vip) {
+            VipMode::Anycast => anycast_group(vip, &self.state.node_name(node)).into(),
+            VipMode::Vrrp | VipMode::Routed => self.sync_group_of(vip).unwrap_or(vip).into(),
+        }
+    }
+
+    /// The name of the lease under which the local node would serve `vip`.
+    pub(super) fn group_of<'a>(&'a self, vip: &'a str) -> Cow<'a, str> {
+        self.group_on(vip, self.local)
+    }
+
+    /// The nodes that hold a lease for `vip`. Only with anycast can there be several.
+    pub(super) fn holders(&self, vip: &str) -> Vec<NodeId> {
+        match self.mode_of(vip) {
+            VipMode::Anycast => anycast_holders(&self.state, vip),
+            VipMode::Vrrp | VipMode::Routed => {
+                let holder = self.state.holder_node(&self.group_of(vip));
+                holder.into_iter().collect()
+            }
+        }
+    }
+
+    /// The group whose holder has `address`.
+    pub(super) fn group_holding(&self, address: IpAddr) -> Option<&GroupName> {
+        let index = || {
+            self.state
+                .held_addresses()
+                .into_iter()
+                .map(|(held, group)| (held, group.clone()))
+                .collect()
+        };
+        self.held_addresses.get_or_init(index).get(&address)
+    }
+
+    /// Why the candidate `sid` could not be granted `group` even if it had no holder.
+    pub(super) fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<CommandError> {
+        self.state
+            .ineligible_reason_with(group, sid, |address| self.group_holding(address))
+    }
+}
+
+/// Returns the voter, if there is only one. A peer that has stopped later than this node may know a
+/// later membership.
+fn find_sole_voter(own: &Membership, peers: &BTreeMap<NodeId, PeerConnectivity>) -> Option<NodeId> {
+    let known = peers.values().filter_map(|peer| peer.outgoing?.voters);
+    let later = known
+        .filter(|voters| voters.position() > (own.leadership, own.index))
+        .max_by_key(VoterSummary::position);
+    later.or(own.summary())?.sole_voter
+}

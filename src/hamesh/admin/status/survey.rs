@@ -1,0 +1,194 @@
+//! `GET /v1/survey`: collects the [`NodeReport`] of every member over the mesh.
+
+use crate::admin::status::collector::StatusCollector;
+use crate::cluster::report::{InstanceReport, NodeReport, PeerReport};
+use crate::cluster::rpc::{Reply, Request, RpcError};
+use chrono::{DateTime, Utc};
+use futures_util::future::join_all;
+use hamesh_config::{Disk, FileSource, InstanceConfig, InterfaceAddress};
+use hamesh_director::InstanceStatus;
+use hamesh_gate::lease_now;
+use hamesh_mesh::transport::HandlerError;
+use hamesh_state::command::{Family, NodeId};
+use hamesh_vrrp::Auth;
+use hamesh_vrrp::router::StateKind;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use utoipa::ToSchema;
+
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a discarded advertisement is reported.
+const DISCARD_REPORT_DURATION: Duration = Duration::from_secs(5);
+
+/// Every member's view of the network.
+#[derive(Default, Serialize, Deserialize, ToSchema)]
+pub struct Survey {
+    /// One entry per member, including the local node.
+    pub nodes: Vec<SurveyedNode>,
+}
+
+/// The result of requesting one member's report.
+#[derive(Default, Serialize, Deserialize, ToSchema)]
+pub struct SurveyedNode {
+    /// The name of the member.
+    pub name: String,
+    /// When the request was sent, by the local clock.
+    pub requested: DateTime<Utc>,
+    /// When the request ended, by the local clock.
+    pub completed: DateTime<Utc>,
+    /// Null if the request failed.
+    pub report: Option<NodeReport>,
+    /// Why the request failed.
+    pub error: Option<String>,
+}
+
+impl Survey {
+    /// Returns the report of the member `name`, if it has responded.
+    pub fn report(&self, name: &str) -> Option<&NodeReport> {
+        self.nodes
+            .iter()
+            .find(|node| node.name == name)?
+            .report
+            .as_ref()
+    }
+
+    /// Iterates over the members that have responded, with their names.
+    pub fn reports(&self) -> impl Iterator<Item = (&str, &NodeReport)> {
+        self.nodes
+            .iter()
+            .filter_map(|node| Some((node.name.as_str(), node.report.as_ref()?)))
+    }
+}
+
+/// Requests all reports in parallel. Needs no quorum.
+pub async fn collect(sources: &StatusCollector) -> Survey {
+    let state = sources.raft.view().borrow().state.clone();
+    let nodes = state.members.iter().map(async |(node, member)| {
+        let requested = Utc::now();
+        let result = request_report(sources, *node).await;
+        let error = result.as_ref().err().map(ToString::to_string);
+        SurveyedNode {
+            name: member.name.clone(),
+            requested,
+            completed: Utc::now(),
+            report: result.ok(),
+            error,
+        }
+    });
+
+    Survey {
+        nodes: join_all(nodes).await,
+    }
+}
+
+async fn request_report(sources: &StatusCollector, node: NodeId) -> Result<NodeReport, RpcError> {
+    if node == sources.identity.record.id {
+        return Ok(local_report(sources).await);
+    }
+
+    let reply = sources
+        .rpc
+        .request(node, &Request::Report, REPORT_TIMEOUT)
+        .await?;
+    if let Reply::Report(report) = reply {
+        Ok(report)
+    } else {
+        Err(RpcError::UnexpectedMessage)
+    }
+}
+
+/// Answers the request of another member.
+pub async fn respond(
+    sources: Arc<StatusCollector>,
+    _from: NodeId,
+    (): (),
+) -> Result<NodeReport, HandlerError> {
+    Ok(local_report(&sources).await)
+}
+
+async fn local_report(sources: &StatusCollector) -> NodeReport {
+    let failover = sources.failover.status().await;
+    let config = sources.config.borrow().clone();
+    let state = sources.raft.view().borrow().state.clone();
+    let connectivity = sources.mesh.connectivity().borrow().clone();
+
+    let peers = connectivity.into_iter().map(|(node, peer)| {
+        let report = PeerReport {
+            mesh: peer.is_up(),
+            lease: failover.lease_peers.contains(&node),
+            error: peer.last_error,
+        };
+        (state.node_name(node), report)
+    });
+    let peers = peers.collect();
+
+    // Listing the addresses can wait for the kernel's RTNL lock.
+    let instances = spawn_blocking(move || {
+        let vips: BTreeSet<IpAddr> = config.vips();
+        let mut fixed = Disk.interface_addresses();
+        fixed.retain(|own| !vips.contains(&own.address.addr()));
+
+        let instances = failover
+            .director
+            .instances
+            .iter()
+            .filter_map(|(name, status)| {
+                let instance = config.instances.get(name)?;
+                let report = instance_report(instance, status, &fixed, config.node.guard)?;
+                Some((name.clone(), report))
+            });
+        instances.collect()
+    });
+
+    NodeReport {
+        instances: instances.await.unwrap_or_default(),
+        peers,
+        time: Utc::now(),
+    }
+}
+
+fn instance_report(
+    config: &InstanceConfig,
+    status: &InstanceStatus,
+    fixed: &[InterfaceAddress],
+    guard: bool,
+) -> Option<InstanceReport> {
+    let state = status.vrrp.state.kind();
+    if !config.uses_vrrp() || matches!(state, StateKind::Init | StateKind::Fault) {
+        return None;
+    }
+
+    let subnets: Vec<_> = fixed
+        .iter()
+        .filter(|own| own.interface == config.interface)
+        .map(|own| own.address.trunc())
+        .filter(|subnet| Family::of(subnet.addr()) == config.family)
+        .collect();
+
+    // keepalived's private macvlan hides the MASTER's advertisements from the interface on which a
+    // guard listens.
+    let is_hidden = guard && config.virtual_mac.is_some();
+    let discard = status
+        .recent_discards
+        .within(lease_now(), DISCARD_REPORT_DURATION)
+        .next();
+
+    Some(InstanceReport {
+        interface: config.interface.clone(),
+        vip_in_subnet: config
+            .addresses
+            .iter()
+            .any(|vip| subnets.iter().any(|subnet| subnet.contains(&vip.addr()))),
+        subnets,
+        unicast: config.unicast.is_some(),
+        ah: matches!(config.auth, Auth::Ah(_)),
+        interval_ms: u64::try_from(config.interval.as_millis()).unwrap_or(u64::MAX),
+        master: state == StateKind::Master,
+        received: (!is_hidden).then_some(status.vrrp.received),
+        discarded: discard.map(|(sender, reason)| format!("from {sender}: {reason}")),
+    })
+}

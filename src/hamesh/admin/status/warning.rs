@@ -1,0 +1,824 @@
+//! The catalogue of problems, with their messages, severities and advice.
+
+use super::host_check::Finding;
+use crate::checks::track::{TrackState, TrackStatus};
+use crate::cluster::history::{Problem, Severity, summarize_names};
+use hamesh_config::{Config, Diagnostic};
+use hamesh_director::{ClaimError, DirectorWarning};
+use hamesh_kernel::{KernelError, sysctl};
+use hamesh_mesh::transport::lease_address;
+use hamesh_model::InstanceName;
+use hamesh_model::address::Mac;
+use hamesh_model::text::list_first;
+use hamesh_state::LogFault;
+use hamesh_state::codec::{FormatLevel, LevelRange};
+use hamesh_state::command::{Family, GroupDefinition, GroupName, Role, WallTime};
+use hamesh_state::disk::DiskFault;
+use hamesh_vrrp::advert::Discard;
+use hamesh_vrrp::neighbour::format_mac;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+const MAX_LISTED_SETTINGS: usize = 8;
+
+/// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by
+/// name.
+#[derive(Debug, thiserror::Error)]
+pub enum Warning {
+    // The cluster.
+    #[error("Raft has stopped on {node}, so it cannot vote: {cause}")]
+    RaftStopped { node: String, cause: String },
+    #[error("fewer than 3 voters: the failure of one voter takes all VIPs down")]
+    TooFewVoters { members: usize, is_pair: bool },
+    #[error("one more failure of a voter takes all VIPs down")]
+    NoFailureMargin { unusable: Vec<String> },
+    #[error("no VIP can fail over, because too few voters follow the Raft log")]
+    NoFailover { unusable: Vec<String> },
+    #[error(
+        "{0} does not follow the Raft log, so it can neither take over a VIP nor help with a \
+         failover"
+    )]
+    NodeLagging(String),
+    #[error("{0} is drained")]
+    Drained(String),
+    #[error("the CA certificate expires at {}", format_time(.0))]
+    CaExpiring(WallTime),
+    #[error(
+        "configuration files differ: {setting} is {}",
+        format_drift(nodes_by_value)
+    )]
+    ConfigDrift {
+        setting: String,
+        nodes_by_value: BTreeMap<String, Vec<String>>,
+    },
+    #[error(
+        "cluster.toml differs in {}: one version is on {}",
+        list_first(MAX_LISTED_SETTINGS, settings),
+        groups.join("; another on ")
+    )]
+    FileDrift {
+        settings: BTreeSet<String>,
+        groups: Vec<String>,
+    },
+    #[error(
+        "the cluster uses format level {level}, and a newer level is supported by {}",
+        upgraded.join(", ")
+    )]
+    UpgradeNotFinalized {
+        level: FormatLevel,
+        upgraded: Vec<String>,
+    },
+    #[error("configuration revision {0} is pending and may be rolled back")]
+    RevisionPending(u64),
+
+    // VIPs and services.
+    #[error("no holder")]
+    NoHolder,
+    #[error("its holder {holder} is unreachable, and too few voters are in service for a failover")]
+    FailoverBlocked {
+        holder: String,
+        unusable: Vec<String>,
+    },
+    #[error("no standby can take over")]
+    NoStandby,
+    #[error("no director announces it")]
+    NotAnnounced,
+    #[error("only one director announces it")]
+    SingleAnnouncer,
+    #[error("{holder} holds {address} under the name {remote}, so this node cannot take over")]
+    NameMismatch {
+        remote: GroupName,
+        holder: String,
+        address: IpAddr,
+    },
+    #[error(
+        "{node} cannot take over: it has {}, and the holder has {}",
+        format_definition(candidate),
+        format_definition(holder)
+    )]
+    DefinitionMismatch {
+        node: String,
+        candidate: GroupDefinition,
+        holder: GroupDefinition,
+    },
+    #[error(
+        "the holder {holder} is unreachable on the LAN from {standby}, which reaches {} on \
+         {interface}",
+        if *isolated { "no other host either" } else { "other hosts" }
+    )]
+    HolderUnreachable {
+        holder: String,
+        standby: String,
+        interface: String,
+        isolated: bool,
+    },
+    #[error("service.{service} has too few healthy real servers ({down} of {total} are down)")]
+    ServiceDown {
+        service: String,
+        down: usize,
+        total: usize,
+    },
+    #[error("service.{service} has {down} of {total} real servers down")]
+    ServersDown {
+        service: String,
+        down: usize,
+        total: usize,
+    },
+
+    // One node's connections and identity.
+    #[error("has no quorum: no leader has been elected")]
+    NoLeader,
+    #[error(
+        "has no quorum: {}it reaches {} of {voters} voters",
+        dead_link
+            .as_ref()
+            .map(|name| format!("its own interface {name} is down, and "))
+            .unwrap_or_default(),
+        voters - unreachable.len()
+    )]
+    NoQuorum {
+        voters: usize,
+        unreachable: Vec<String>,
+        dead_link: Option<String>,
+    },
+    #[error("has no quorum: {0} has the only vote, and must come back")]
+    SoleVoterAbsent(String),
+    #[error("neither votes nor serves until it has rejoined, because {0}")]
+    Rejoining(LogFault),
+    #[error("has no quorum, because it lacks the address of node.listen")]
+    NoMeshAddress,
+    #[error("no interface has the address {0} of node.listen")]
+    ListenAddressMissing(IpAddr),
+    #[error("cannot reach {0}")]
+    NodeUnreachable(String),
+    #[error(
+        "{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses \
+         level {level}"
+    )]
+    FormatUnsupported {
+        node: String,
+        level: FormatLevel,
+        supported: LevelRange,
+    },
+    #[error("cannot reach the lease port of {}", nodes.join(", "))]
+    LeasePortBlocked { nodes: Vec<String>, port: u16 },
+    #[error("receives nothing from {} on link {number} ({})", nodes.join(", "), address.ip())]
+    LinkDown {
+        number: usize,
+        address: SocketAddr,
+        nodes: Vec<String>,
+    },
+    #[error("cannot renew leases, because it reaches no quorum on UDP port {port}")]
+    NoLeaseQuorum { port: u16 },
+    #[error(
+        "uses a lease of {ttl:?} instead of {configured:?}, because leases were lost repeatedly"
+    )]
+    LeaseLengthened {
+        ttl: Duration,
+        configured: Duration,
+        master_script: Option<String>,
+    },
+    #[error("rejected its last reload, and still runs the previous configuration")]
+    ReloadRejected,
+    #[error("{0} was edited but not reloaded")]
+    NotReloaded(PathBuf),
+    #[error("its supervisor does not respond, so no script can start")]
+    SupervisorUnresponsive,
+    #[error("{0}")]
+    RevisionBehind(String),
+    #[error("refused a clone of {node} at {address}")]
+    CloneRefused { node: String, address: SocketAddr },
+    #[error("its certificate expires at {}", format_time(.0))]
+    CertificateExpiring(WallTime),
+    #[error("its certificate expired at {}", format_time(.0))]
+    CertificateExpired(WallTime),
+    #[error("still trusts the old CA, because a CA rotation is incomplete")]
+    CaRotationIncomplete,
+    #[error("node.role differs from the role that the node joined with ({0})")]
+    RoleMismatch(Role),
+
+    // One node's disk.
+    #[error("cannot write its Raft log, so it renews leases but does not vote: {0}")]
+    DiskFailed(DiskFault),
+    #[error("its disk is slow, which delays failovers: a write takes {:.1} s", .0.as_secs_f64())]
+    DiskSlow(Duration),
+    #[error("the file system of its data directory is nearly full")]
+    DiskNearlyFull,
+
+    // One node's power fencing.
+    #[error("does not serve, because it has not reached {peer} since it booted")]
+    WaitingForPeer { peer: String, is_ready: bool },
+    #[error("is powering off {0} in order to take over")]
+    PoweringOff(String),
+    #[error("power fencing has failed: {0}")]
+    PowerFencingFailed(String),
+    #[error(
+        "power fencing is inactive: it needs a cluster of exactly two directors, this node and \
+         {0}, and no tie-breaker"
+    )]
+    PowerFencingInactive(String),
+    #[error("cannot take over from {0}, which has not confirmed that it uses power fencing too")]
+    PeerWithoutPowerFencing(String),
+    #[error("cannot take over from {0} until the fence agent has reported it as on")]
+    AgentUnverified(String),
+
+    // One node's tie-breaker.
+    #[error("the tie-breaker {0} does not answer, so this node cannot serve without its peer")]
+    TieBreakerSilent(IpAddr),
+    #[error("does not serve, because it does not reach {peer} on the mesh and {cause}")]
+    NoTakeover { peer: String, cause: NoTakeover },
+
+    // One node's VRRP instances.
+    #[error("has stopped serving, because it cannot renew its lease without a quorum")]
+    LeaseExpired,
+    #[error(
+        "interface {name} is down or has no {} address",
+        if *family == Family::V6 { "link-local IPv6" } else { "IPv4" }
+    )]
+    InterfaceDown { name: String, family: Family },
+    #[error("interface {0} does not exist")]
+    InterfaceMissing(String),
+    #[error(
+        "not on the VIP's LAN: {peer} has the VIP's subnet, and {interface} is on another \
+         network. Connect {interface} to the LAN of {peer}, set mode = \"routed\", or remove this \
+         node's priority"
+    )]
+    OffLan { interface: String, peer: String },
+    #[error("secondary interface {0} is down or does not exist")]
+    SecondaryInterfaceDown(String),
+    #[error("{}", format_tracker(.0))]
+    Tracker(TrackStatus),
+    #[error("{0} has no result yet")]
+    TrackerPending(String),
+    #[error("{}", Problem::PATH_DEGRADED_MESSAGE)]
+    PathDegraded,
+    #[error("receives no advertisements from the holder {0}")]
+    NoAdverts(String),
+    #[error("could not bring the VIP up: {0}")]
+    ClaimFailed(ClaimError),
+    #[error("cannot remove addresses; the gate blocks their traffic")]
+    RemovalFailed,
+    #[error("discarding advertisements from {sender}: {reason}")]
+    AdvertsDiscarded { sender: IpAddr, reason: Discard },
+    #[error("CONFLICT: the host with MAC {} also uses {address}", format_mac(*mac))]
+    AddressConflict { mac: Mac, address: IpAddr },
+    #[error(
+        "{}the unfenced external router {sender} advertises priority {priority}{}",
+        if *has_holder { "FOREIGN MASTER: " } else { "" },
+        if *accepted { "" } else { " (ignored in elections: not in legacy_peers)" }
+    )]
+    ExternalMaster {
+        sender: IpAddr,
+        priority: u8,
+        has_holder: bool,
+        accepted: bool,
+    },
+
+    // One node's host.
+    #[error("THE GATE IS OFF: its VIPs are not fenced")]
+    GateDisabled,
+    #[error(
+        "Linux before 6.9 lets other processes flush the gate. \
+         hamesh restores it only while it is running"
+    )]
+    GateFlushable,
+    #[error(
+        "Linux before 5.16 cannot gate gratuitous ARP and NDP. \
+         hamesh checks the lease before sending them"
+    )]
+    AnnouncementsNotGated,
+    #[error("started with --no-ipvs, so it balances no traffic")]
+    IpvsDisabled,
+    #[error("IPVS does not match the configuration: {0}")]
+    Ipvs(Arc<KernelError>),
+    #[error(
+        "service.{0} uses NAT, but IP forwarding is disabled. \
+         Set the sysctl net.ipv4.ip_forward or net.ipv6.conf.all.forwarding to 1"
+    )]
+    ForwardingDisabled(String),
+    #[error("{0}")]
+    Director(DirectorWarning),
+    #[error("{}", .0.summary())]
+    Config(Diagnostic),
+    #[error("{0}")]
+    Host(Finding),
+}
+
+/// Why a director with a tie-breaker does not take over from its peer.
+#[derive(Clone, Copy, Debug, derive_more::Display)]
+pub enum NoTakeover {
+    #[display("the tie-breaker does not answer")]
+    TieBreakerSilent,
+    #[display("that node is active on the LAN")]
+    PeerActive,
+    #[display("has not taken over yet")]
+    NotReady,
+}
+
+impl Warning {
+    /// The codes are a stable interface, and are listed in the manual.
+    fn code_and_severity(&self) -> (&'static str, Severity) {
+        use Severity::{Critical, Info, Warning};
+        match self {
+            Self::RaftStopped { .. } => ("raft_stopped", Warning),
+            Self::TooFewVoters { .. } => ("too_few_voters", Warning),
+            Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
+                ("no_failure_margin", Warning)
+            }
+            Self::NodeLagging(_) => ("node_lagging", Warning),
+            Self::DiskFailed(_) => (DISK_FAILED, Warning),
+            Self::DiskSlow(_) => (DISK_SLOW, Warning),
+            Self::DiskNearlyFull => ("disk_nearly_full", Warning),
+            Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
+            Self::Drained(_) => ("node_drained", Info),
+            Self::CaExpiring(_) => ("ca_expiring", Warning),
+            Self::ConfigDrift { .. } | Self::FileDrift { .. } => ("config_drift", Warning),
+            Self::RevisionPending(_) => ("config_pending", Info),
+            Self::UpgradeNotFinalized { .. } => ("upgrade_not_finalized", Info),
+            Self::FormatUnsupported { .. } => ("format_unsupported", Warning),
+            Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
+            Self::NotReloaded(_) => ("config_not_reloaded", Warning),
+            Self::RevisionBehind(_) => ("config_behind", Warning),
+            Self::NoHolder | Self::FailoverBlocked { .. } | Self::NotAnnounced => {
+                (NO_HOLDER, Critical)
+            }
+            Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
+            Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => {
+                ("vip_mismatch", Warning)
+            }
+            Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
+            Self::ServiceDown { .. } => ("service_down", Critical),
+            Self::ServersDown { .. } => ("servers_down", Warning),
+            Self::NoLeader
+            | Self::NoQuorum { .. }
+            | Self::SoleVoterAbsent(_)
+            | Self::NoMeshAddress => (NO_QUORUM, Critical),
+            Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
+            Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
+            Self::LinkDown { .. } => ("link_down", Warning),
+            Self::NoLeaseQuorum { .. } => (NO_LEASE_QUORUM, Warning),
+            Self::LeaseLengthened { .. } => ("lease_lengthened", Warning),
+            Self::ReloadRejected => (RELOAD_REJECTED, Warning),
+            Self::NoAdverts(_) => ("no_adverts", Warning),
+            Self::CloneRefused { .. } => ("clone_refused", Warning),
+            Self::CertificateExpiring(_) | Self::CertificateExpired(_) => {
+                ("certificate_expiring", Warning)
+            }
+            Self::CaRotationIncomplete => ("ca_rotation_incomplete", Warning),
+            Self::RoleMismatch(_) => ("identity_mismatch", Warning),
+            Self::Rejoining(_) => ("rejoining", Warning),
+            Self::NoTakeover {
+                cause: NoTakeover::PeerActive,
+                ..
+            } => ("waiting_for_peer", Warning),
+            Self::WaitingForPeer { .. } | Self::NoTakeover { .. } => ("waiting_for_peer", Critical),
+            Self::TieBreakerSilent(_) => ("tie_breaker_silent", Warning),
+            Self::PoweringOff(_) => ("powering_off_peer", Critical),
+            Self::PowerFencingFailed(_) => ("power_fencing_failed", Warning),
+            Self::PowerFencingInactive(_) => ("power_fencing_inactive", Info),
+            Self::PeerWithoutPowerFencing(_) | Self::AgentUnverified(_) => {
+                ("power_fencing_not_ready", Warning)
+            }
+            Self::LeaseExpired => (LEASE_EXPIRED, Critical),
+            Self::InterfaceDown { .. }
+            | Self::InterfaceMissing(_)
+            | Self::SecondaryInterfaceDown(_) => ("interface_down", Warning),
+            Self::OffLan { .. } => ("off_lan", Warning),
+            Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
+            Self::TrackerPending(_) => ("tracker_pending", Info),
+            Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
+            Self::ClaimFailed(_) => (Problem::CLAIM_FAILED, Warning),
+            Self::RemovalFailed | Self::Director(_) => ("director_error", Warning),
+            Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
+            Self::AddressConflict { .. } => ("address_conflict", Critical),
+            Self::ExternalMaster {
+                has_holder: true, ..
+            } => (Problem::FOREIGN_MASTER, Warning),
+            Self::ExternalMaster {
+                has_holder: false, ..
+            } => (Problem::EXTERNAL_MASTER, Info),
+            Self::GateDisabled => ("gate_disabled", Warning),
+            Self::GateFlushable | Self::AnnouncementsNotGated => ("old_kernel", Info),
+            Self::IpvsDisabled => ("ipvs_disabled", Info),
+            Self::Ipvs(_) => ("ipvs_error", Warning),
+            Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
+            Self::Config(_) => ("config_warning", Info),
+            Self::Host(_) => ("host_setting", Info),
+        }
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other messages need no advice, or contain it"
+    )]
+    fn advice(&self, vip: &str) -> Option<String> {
+        let advice = match self {
+            Self::RaftStopped { .. } => {
+                "Restart hamesh there. If the error persists, rejoin the node"
+            }
+            Self::TooFewVoters { is_pair: true, .. } => {
+                "Choose a witness, a tie-breaker or power fencing with `hamesh pair`"
+            }
+            Self::TooFewVoters { members: ..3, .. } => {
+                "Add a director or a witness with `hamesh token` and `hamesh join`"
+            }
+            Self::TooFewVoters { members: 3.., .. } => {
+                "The other members get a vote once they are reachable and have caught up. Run \
+                 `hamesh node remove` for one that is gone, because a tie-breaker or power \
+                 fencing works only with exactly two members"
+            }
+            Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
+                &format!("Bring {} back into service", unusable.join(", "))
+            }
+            Self::FailoverBlocked { unusable, .. } => &format!(
+                "Start or repair one of {}. If that is not possible, run `hamesh recover` on one \
+                 director",
+                unusable.join(", ")
+            ),
+            Self::NodeLagging(_) => {
+                "Check its disk and its log. It catches up by itself once the cause is corrected"
+            }
+            Self::DiskFailed(_) => {
+                "Check `dmesg` and `df` there. The node resumes when the file system works, and \
+                 cannot start before. Restart hamesh only after a new mount"
+            }
+            Self::DiskSlow(_) => {
+                "Reduce the load on that disk, or move node.data_dir to a faster one"
+            }
+            Self::DiskNearlyFull => {
+                "Free some space. Until then, events and configuration changes may not be saved"
+            }
+            Self::ListenAddressMissing(_) => {
+                "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh \
+                 upgrade` there"
+            }
+            Self::Drained(node) => {
+                &format!("Run `hamesh node undrain {node}` to return it to service")
+            }
+            Self::Host(finding) => &finding.advice(),
+            Self::CaExpiring(_) | Self::CaRotationIncomplete => {
+                "Run `hamesh ca rotate` on a director"
+            }
+            Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
+                &format!("`hamesh explain {vip}` gives the reason for each node")
+            }
+            Self::NameMismatch { .. } => "Use the same name on all nodes",
+            Self::ConfigDrift { .. } | Self::FileDrift { .. } | Self::DefinitionMismatch { .. } => {
+                "Run `hamesh config apply` with the intended file, or make the configurations \
+                 equal and reload"
+            }
+            Self::RevisionPending(_) => "See `hamesh config history`",
+            Self::UpgradeNotFinalized { .. } => {
+                "Once all nodes run the new version, run `hamesh upgrade --finalize`"
+            }
+            Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
+            Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
+            Self::NotReloaded(_) => {
+                "Run `hamesh reload`, or `hamesh upgrade` for a setting such as node.listen, or \
+                 undo the edit. To change cluster.toml on all nodes, use `hamesh config apply`"
+            }
+            Self::RevisionBehind(_) => "It retries until the cause is corrected",
+            Self::HolderUnreachable {
+                standby,
+                isolated: true,
+                ..
+            } => &format!("Check the switch port and VLAN of {standby} first"),
+            Self::NoAdverts(_) => {
+                "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`"
+            }
+            Self::LeaseLengthened { master_script, .. } => &format!(
+                "A failover takes that much longer until renewals are punctual again. \
+                 Look for an overloaded link or CPU{}. If the stalls are expected, raise lease.ttl",
+                master_script.as_ref().map_or_else(String::new, |script| {
+                    format!(", and check whether the notify script {script} blocks the mesh")
+                })
+            ),
+            Self::ReloadRejected => "Run `hamesh config check` there, correct the file and reload",
+            Self::HolderUnreachable { standby, .. } => &format!(
+                "Check the switch ports and VLANs of both. \
+                 If clients can reach only {standby}, run `hamesh vip move {vip} --to {standby}`"
+            ),
+            Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => {
+                &format!("`hamesh service show {service}` lists the failed checks")
+            }
+            Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
+            Self::Rejoining(_) => {
+                "That takes seconds if the other voters have a quorum. If they cannot form one, \
+                 run `hamesh recover` on one director. If they no longer list this node, move its \
+                 data directory aside and run `hamesh join`"
+            }
+            Self::NoQuorum {
+                dead_link: Some(name),
+                ..
+            } => &format!("Reconnect {name}; the other nodes may be serving"),
+            Self::NoQuorum { unreachable, .. } => &format!(
+                "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on \
+                 one director",
+                unreachable.join(", ")
+            ),
+            Self::SoleVoterAbsent(voter) => &format!(
+                "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one \
+                 director"
+            ),
+            Self::NodeUnreachable(_) => {
+                "Start hamesh there if it is stopped, or check that UDP is not blocked"
+            }
+            Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
+            Self::LinkDown { address, .. } => &format!(
+                "Check that network, and that UDP {} and {} are open on it",
+                address.port(),
+                lease_address(*address).port()
+            ),
+            Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
+            Self::CertificateExpiring(_) => "See its log for renewal errors",
+            Self::CertificateExpired(_) => {
+                "Stop it, move its data directory aside, and run `hamesh join` with a new token"
+            }
+            Self::RoleMismatch(_) => "Rejoin the node to change its role",
+            Self::WaitingForPeer { peer, is_ready } => &format!(
+                "Start or reconnect {peer}{}. If it is certainly not serving, run `hamesh recover`",
+                if *is_ready { ", or power it off" } else { "" }
+            ),
+            Self::TieBreakerSilent(_) => {
+                "Check that host and this node's switch port, or choose another with `hamesh pair \
+                 tie-breaker ADDRESS`"
+            }
+            Self::NoTakeover {
+                peer,
+                cause: NoTakeover::TieBreakerSilent,
+            } => &format!(
+                "Reconnect this node, the tie-breaker or {peer}. \
+                 If {peer} is certainly not serving, run `hamesh recover`"
+            ),
+            Self::NoTakeover {
+                peer,
+                cause: NoTakeover::PeerActive,
+            } => &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two"),
+            Self::NoTakeover {
+                cause: NoTakeover::NotReady,
+                ..
+            } => {
+                "That takes a few seconds, unless its disk has failed or all its VIPs are in FAULT"
+            }
+            Self::PoweringOff(peer) => &format!(
+                "If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`"
+            ),
+            Self::PowerFencingFailed(_) | Self::AgentUnverified(_) => {
+                "Run `hamesh doctor` there as root, correct the cause, and reload"
+            }
+            Self::PeerWithoutPowerFencing(peer) => {
+                &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload")
+            }
+            Self::PathDegraded => "Check its network path to the real servers",
+            Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
+            Self::AddressConflict { .. } => {
+                "Remove the address from that host; this problem ends 10 s later"
+            }
+            Self::ExternalMaster {
+                has_holder: true, ..
+            } => "The cluster also holds the VIP, so both may answer for it",
+            Self::ExternalMaster { accepted: true, .. } => "The cluster leaves the VIP to it",
+            Self::IpvsDisabled => "Start it without the flag to use IPVS",
+            _ => return None,
+        };
+
+        Some(advice.to_owned())
+    }
+
+    /// Whether the problem puts a VRRP instance into FAULT.
+    pub(super) fn is_fault(&self) -> bool {
+        use Warning::*;
+        matches!(
+            self,
+            InterfaceDown { .. }
+                | InterfaceMissing(_)
+                | OffLan { .. }
+                | SecondaryInterfaceDown(_)
+                | TrackerPending(_)
+                | Tracker(TrackStatus { fault: true, .. })
+        )
+    }
+
+    /// The text of the event that ends the problem.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other problems are rare"
+    )]
+    fn resolution(&self) -> String {
+        match self {
+            Self::NoLeader
+            | Self::NoQuorum { .. }
+            | Self::SoleVoterAbsent(_)
+            | Self::NoMeshAddress => "has a quorum again".to_owned(),
+            Self::NodeUnreachable(node) => format!("reaches {node} again"),
+            Self::LeasePortBlocked { nodes, .. } => {
+                format!(
+                    "no longer lacks a connection to the lease port of {}",
+                    nodes.join(", ")
+                )
+            }
+            Self::LinkDown { number, nodes, .. } => {
+                format!("link {number} is no longer down for {}", nodes.join(", "))
+            }
+            Self::LeaseLengthened { ttl, .. } => format!("no longer uses a lease of {ttl:?}"),
+            Self::NoLeaseQuorum { .. } => "can renew leases again".to_owned(),
+            Self::InterfaceDown { name, .. } | Self::SecondaryInterfaceDown(name) => {
+                format!("interface {name} is no longer down")
+            }
+            Self::Tracker(TrackStatus {
+                object,
+                state: TrackState::Value(_),
+                ..
+            }) => {
+                format!("{object} no longer has a failing value")
+            }
+            Self::Tracker(tracker) => format!("{} is no longer {}", tracker.object, tracker.state),
+            Self::WaitingForPeer { peer, .. } | Self::NoTakeover { peer, .. } => {
+                format!("no longer waits for {peer}")
+            }
+            Self::TieBreakerSilent(address) => format!("the tie-breaker {address} answers again"),
+            Self::PoweringOff(peer) => format!("no longer tries to power off {peer}"),
+            Self::PathDegraded => "reaches the real servers again".to_owned(),
+            _ => format!("no longer has this problem: {}", self.summary()),
+        }
+    }
+
+    /// The message without the parts that change while the problem lasts.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other messages do not change"
+    )]
+    pub(super) fn summary(&self) -> String {
+        match self {
+            Self::NoLeader
+            | Self::NoQuorum { .. }
+            | Self::SoleVoterAbsent(_)
+            | Self::NoMeshAddress => "no quorum".to_owned(),
+            Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
+            Self::DiskSlow(_) => "its disk is slow".to_owned(),
+            Self::NoTakeover { peer, .. } => format!("waits for {peer}"),
+            Self::Tracker(TrackStatus {
+                object,
+                state: TrackState::Value(_),
+                ..
+            }) => {
+                format!("{object} has a failing value")
+            }
+            Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
+            Self::AdvertsDiscarded { .. } => "discarding advertisements".to_owned(),
+            Self::ExternalMaster {
+                has_holder: true, ..
+            } => "an external router and the cluster are both MASTER".to_owned(),
+            Self::ExternalMaster {
+                has_holder: false, ..
+            } => "an external router is MASTER".to_owned(),
+            _ => self.to_string(),
+        }
+    }
+}
+
+/// The code of a node that cannot write its Raft log.
+pub const DISK_FAILED: &str = "disk_failed";
+/// The code of a node whose disk delays failovers.
+pub const DISK_SLOW: &str = "disk_slow";
+/// The code of a node that reaches no quorum on the lease port.
+pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
+pub(super) const LEASE_EXPIRED: &str = "lease_expired";
+pub(super) const RELOAD_REJECTED: &str = "reload_rejected";
+/// The code of a node without a quorum.
+pub(super) const NO_QUORUM: &str = "no_quorum";
+/// The code of a VIP that nobody serves.
+pub(super) const NO_HOLDER: &str = "no_holder";
+
+/// Warnings with the VIPs that they affect. Equal warnings of several VIPs become one problem.
+#[derive(Default)]
+pub(super) struct WarningSet(BTreeMap<(String, bool), (Warning, BTreeSet<InstanceName>)>);
+
+/// A problem with its [`Warning::summary`] and [`Warning::resolution`].
+pub(super) struct Occurrence {
+    pub(super) summary: String,
+    pub(super) resolution: String,
+    pub(super) problem: Problem,
+}
+
+impl WarningSet {
+    pub(super) fn add(&mut self, warning: Warning) {
+        self.add_for([], warning);
+    }
+
+    pub(super) fn add_for(
+        &mut self,
+        vips: impl IntoIterator<Item = InstanceName>,
+        warning: Warning,
+    ) {
+        let key = (warning.to_string(), warning.is_fault());
+        let (_, affected) = self.0.entry(key).or_insert((warning, BTreeSet::new()));
+        affected.extend(vips);
+    }
+
+    /// `node` is the node that has these problems.
+    pub(super) fn problems(&self, node: Option<&str>) -> impl Iterator<Item = Problem> {
+        self.0
+            .iter()
+            .map(move |((message, fault), (warning, vips))| {
+                let (code, severity) = warning.code_and_severity();
+                Problem {
+                    code: code.to_owned(),
+                    severity,
+                    node: node.map(str::to_owned),
+                    vips: vips.iter().cloned().collect(),
+                    fault: *fault,
+                    message: message.clone(),
+                    advice: warning.advice(vips.first().map_or("VIP", String::as_str)),
+                }
+            })
+    }
+
+    /// Returns one problem per [`Warning::summary`]. If one script causes FAULT for one VIP and
+    /// lowers the priority of another, the FAULT is returned.
+    pub(super) fn by_summary(&self) -> impl Iterator<Item = Occurrence> {
+        let mut found = BTreeMap::<String, Occurrence>::new();
+        for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
+            let summary = warning.summary();
+            let is_preferred = found
+                .get(&summary)
+                .is_none_or(|known| problem.fault && !known.problem.fault);
+            if is_preferred {
+                let occurrence = Occurrence {
+                    summary: summary.clone(),
+                    resolution: warning.resolution(),
+                    problem,
+                };
+                found.insert(summary, occurrence);
+            }
+        }
+
+        found.into_values()
+    }
+}
+
+impl Extend<Warning> for WarningSet {
+    fn extend<I: IntoIterator<Item = Warning>>(&mut self, warnings: I) {
+        for warning in warnings {
+            self.add(warning);
+        }
+    }
+}
+
+/// Finds NAT services whose replies this host would drop. Health checks miss this, because they are
+/// not forwarded.
+pub fn forwarding_warning(config: &Config) -> Option<Warning> {
+    let disabled: Vec<_> = Family::ALL
+        .into_iter()
+        .filter(|family| !sysctl::is_forwarding_enabled(*family))
+        .collect();
+    let names: Vec<_> = config
+        .services
+        .iter()
+        .filter(|(_, service)| disabled.iter().any(|family| service.uses_nat(*family)))
+        .map(|(name, _)| name.clone())
+        .collect();
+    if config.node.role != Role::Director || names.is_empty() {
+        return None;
+    }
+
+    Some(Warning::ForwardingDisabled(summarize_names(&names)))
+}
+
+fn format_time(time: &WallTime) -> humantime::Rfc3339Timestamp {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + *time)
+}
+
+fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
+    let values: Vec<_> = nodes_by_value
+        .iter()
+        .map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")))
+        .collect();
+    values.join("; ")
+}
+
+fn format_definition(definition: &GroupDefinition) -> String {
+    let addresses: Vec<_> = definition.addresses.iter().map(IpAddr::to_string).collect();
+    match definition.vrid {
+        0 => format!("host routes for {}", addresses.join(" ")),
+        vrid => format!("VRID {vrid} with {}", addresses.join(" ")),
+    }
+}
+
+fn format_tracker(tracker: &TrackStatus) -> String {
+    let reason = tracker
+        .reason
+        .as_ref()
+        .map(|reason| format!(" ({reason})"))
+        .unwrap_or_default();
+    let effect = if tracker.priority_delta < 0 {
+        &format!(", priority {}", tracker.priority_delta)
+    } else {
+        ""
+    };
+
+    format!("{} is {}{reason}{effect}", tracker.object, tracker.state)
+}

@@ -1,0 +1,496 @@
+//! Turns a sequence of probe results into a state and a weight, using the `rise`, `fall`, `loss`
+//! and `slow` settings.
+
+use super::target::{CheckReport, CheckResult};
+use hamesh_config::{Check, LossPolicy, SlowPolicy};
+use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The local state of one target. Times are relative to the start of the monitor.
+#[derive(Clone, Debug)]
+pub(super) struct CheckState {
+    check: Arc<Check>,
+    state: Option<TargetState>,
+    /// The number of consecutive results that differ from `state`.
+    streak: u8,
+    probe_started: Option<Duration>,
+    next_probe: Duration,
+    last_error: Option<Box<str>>,
+    down_reason: Option<Box<str>>,
+    adjustment: WeightAdjustment,
+    response_time: Option<Duration>,
+    is_slow: bool,
+    /// The number of consecutive successes whose speed differs from `is_slow`.
+    slow_streak: u8,
+    /// Recent results, with the latest in the lowest bit. A set bit is a failure.
+    history: u128,
+    result_count: u8,
+}
+
+impl CheckState {
+    pub(super) fn new(check: Arc<Check>, first_probe: Duration) -> Self {
+        Self {
+            check,
+            state: None,
+            streak: 0,
+            probe_started: None,
+            next_probe: first_probe,
+            last_error: None,
+            down_reason: None,
+            adjustment: WeightAdjustment::Configured,
+            response_time: None,
+            is_slow: false,
+            slow_streak: 0,
+            history: 0,
+            result_count: 0,
+        }
+    }
+
+    /// `None` until the first success, `fall` consecutive failures, or excessive loss.
+    pub(super) fn state(&self) -> Option<TargetState> {
+        if self.excessive_loss().is_some() {
+            Some(TargetState::Down)
+        } else {
+            self.state
+        }
+    }
+
+    /// Returns the number of failures and the window size if the loss limit is exceeded.
+    fn excessive_loss(&self) -> Option<(u32, u8)> {
+        let LossPolicy {
+            window,
+            max_failures,
+        } = self.check.loss?;
+        let failures = (self.history & !(u128::MAX << window)).count_ones();
+        let is_excessive = self.result_count >= window && failures > u32::from(max_failures);
+        is_excessive.then_some((failures, window))
+    }
+
+    /// Whether probes were attempted, but none could run.
+    pub(super) fn was_always_skipped(&self) -> bool {
+        self.result_count == 0 && self.last_error.is_some()
+    }
+
+    /// The error from the latest probe.
+    pub(super) fn last_error(&self) -> Option<&str> {
+        self.last_error.as_deref()
+    }
+
+    /// The error that took the target down. Unlike [`Self::last_error`] it is stable, which avoids
+    /// gossip updates.
+    pub(super) fn down_reason(&self) -> Option<&str> {
+        if self.state() != Some(TargetState::Down) {
+            return None;
+        }
+        self.down_reason.as_deref()
+    }
+
+    /// The adjustment from the latest success, and the reduction for slow responses.
+    pub(super) fn weight(&self) -> ObservedWeight {
+        let percent = match self.check.slow {
+            Some(slow) if self.is_slow => slow.weight_percent,
+            Some(_) | None => 100,
+        };
+
+        ObservedWeight {
+            adjustment: self.adjustment,
+            percent,
+        }
+    }
+
+    /// The result as other directors receive it. A target that is down has no weight.
+    pub(super) fn observation(&self) -> Option<Observation> {
+        let state = self.state()?;
+        if state != TargetState::Up {
+            return Some(state.into());
+        }
+
+        Some(Observation {
+            state,
+            weight: self.weight(),
+        })
+    }
+
+    /// The duration of the latest successful probe.
+    pub(super) fn response_time(&self) -> Option<Duration> {
+        self.response_time
+    }
+
+    /// When the next probe is due, or `None` while one is running.
+    pub(super) fn next_probe(&self) -> Option<Duration> {
+        self.probe_started.is_none().then_some(self.next_probe)
+    }
+
+    /// Makes the next probe due now, unless this director has already seen a failure.
+    pub(super) fn suspect_failure(&mut self, now: Duration) {
+        if self.state() == Some(TargetState::Up) && self.streak == 0 {
+            self.next_probe = self.next_probe.min(now);
+        }
+    }
+
+    /// Makes the next probe due at `time` or earlier. This has no effect while a probe is running.
+    pub(super) fn probe_by(&mut self, time: Duration) {
+        self.next_probe = self.next_probe.min(time);
+    }
+
+    /// When the running probe started.
+    pub(super) fn probe_started(&self) -> Option<Duration> {
+        self.probe_started
+    }
+
+    /// Whether the latest probe that could run has failed.
+    pub(super) fn has_latest_failed(&self) -> bool {
+        self.history & 1 == 1
+    }
+
+    /// Whether the target is down, and its latest successes count towards `rise`.
+    pub(super) fn is_rising(&self) -> bool {
+        self.state == Some(TargetState::Down) && self.streak > 0
+    }
+
+    pub(super) fn start_probe(&mut self, now: Duration) {
+        self.probe_started = Some(now);
+    }
+
+    /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has
+    /// changed.
+    pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
+        let state = self.state();
+        let weight = self.weight();
+        let always_skipped = self.was_always_skipped();
+
+        let (observed, required) = match self.apply_slow_policy(report.result, report.elapsed) {
+            CheckResult::Up(adjustment) => {
+                self.last_error = None;
+                self.adjustment = adjustment;
+                self.response_time = Some(report.elapsed);
+
+                let required = if self.state.is_none() {
+                    1
+                } else {
+                    self.check.rise
+                };
+                (TargetState::Up, required)
+            }
+            CheckResult::Down(error) => {
+                self.last_error = Some(error.into());
+                (TargetState::Down, self.check.fall)
+            }
+            CheckResult::Skipped(error) => {
+                self.last_error = Some(error.into());
+                self.schedule_next(now, self.check.interval);
+                return always_skipped != self.was_always_skipped();
+            }
+        };
+        self.record_loss(observed);
+        self.record_streak(observed, required);
+
+        let interval = if self.streak > 0 {
+            self.check.retry_interval
+        } else {
+            self.check.interval
+        };
+        self.schedule_next(now, interval);
+
+        if state != self.state() {
+            self.down_reason.clone_from(&self.last_error);
+        }
+
+        state != self.state() || weight != self.weight() || always_skipped
+    }
+
+    /// Records the speed of a success. A slow success becomes a failure if `weight_percent` is 0.
+    fn apply_slow_policy(&mut self, result: CheckResult, elapsed: Duration) -> CheckResult {
+        if !matches!(result, CheckResult::Up(_)) {
+            return result;
+        }
+
+        let exceeded = self.check.slow.filter(|slow| elapsed > slow.threshold);
+        if let Some(SlowPolicy {
+            threshold,
+            weight_percent: 0,
+        }) = exceeded
+        {
+            let elapsed = elapsed.as_millis();
+            let limit = threshold.as_millis();
+            return CheckResult::Down(format!("response took {elapsed}ms, limit is {limit}ms"));
+        }
+
+        self.record_speed(exceeded.is_some());
+        result
+    }
+
+    fn record_loss(&mut self, observed: TargetState) {
+        self.history = self.history << 1 | u128::from(observed == TargetState::Down);
+        self.result_count = self.result_count.saturating_add(1);
+
+        if let Some((failures, window)) = self.excessive_loss()
+            && observed == TargetState::Up
+        {
+            self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
+        }
+    }
+
+    /// Changes the state after `required` consecutive results that differ from it.
+    fn record_streak(&mut self, observed: TargetState, required: u8) {
+        if self.state == Some(observed) {
+            self.streak = 0;
+        } else {
+            self.streak += 1;
+        }
+
+        if self.streak >= required {
+            self.state = Some(observed);
+            self.streak = 0;
+        }
+    }
+
+    fn record_speed(&mut self, is_slow: bool) {
+        if is_slow == self.is_slow {
+            self.slow_streak = 0;
+        } else {
+            self.slow_streak += 1;
+        }
+
+        let required = if is_slow {
+            self.check.fall
+        } else {
+            self.check.rise
+        };
+        if self.slow_streak >= required {
+            self.is_slow = is_slow;
+            self.slow_streak = 0;
+        }
+    }
+
+    /// The interval runs from the start of the previous probe. Missed probes are not made up.
+    fn schedule_next(&mut self, now: Duration, interval: Duration) {
+        self.next_probe = self
+            .probe_started
+            .take()
+            .map_or(now, |started| started + interval)
+            .max(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checks::health::fixtures;
+    use hamesh_config::Probe;
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn settings() -> Check {
+        let slow = Some(SlowPolicy {
+            threshold: ms(800),
+            weight_percent: 0,
+        });
+        Check {
+            interval: ms(2_000),
+            retry_interval: ms(500),
+            slow,
+            ..fixtures::check(Probe::Tcp)
+        }
+    }
+
+    fn check() -> CheckState {
+        CheckState::new(settings().into(), ms(0))
+    }
+
+    fn success() -> CheckReport {
+        CheckReport {
+            result: CheckResult::Up(WeightAdjustment::Configured),
+            elapsed: ms(1),
+        }
+    }
+
+    fn failure() -> CheckReport {
+        CheckReport {
+            result: CheckResult::Down("refused".to_owned()),
+            elapsed: ms(1),
+        }
+    }
+
+    /// Records successes (`+`) and failures (`-`), and returns the state after each.
+    fn play(check: &mut CheckState, results: &str) -> String {
+        let mut states = String::new();
+        for result in results.chars() {
+            check.start_probe(ms(0));
+            check.record(ms(0), if result == '+' { success() } else { failure() });
+            states.push(match check.state() {
+                None => '?',
+                Some(TargetState::Up) => 'u',
+                Some(TargetState::Down) => 'd',
+            });
+        }
+        states
+    }
+
+    #[test]
+    fn state_changes_after_consecutive_results() {
+        assert_eq!(
+            play(&mut check(), "+-+--+---"),
+            "uuuuuuuud",
+            "a success resets the count"
+        );
+        assert_eq!(play(&mut check(), "---+-++"), "??ddddu");
+        assert_eq!(
+            play(&mut check(), "--+"),
+            "??u",
+            "the first success is enough"
+        );
+    }
+
+    #[test]
+    fn probes_follow_interval_and_never_overlap() {
+        let mut check = check();
+        check.start_probe(ms(100));
+        assert_eq!(check.next_probe(), None);
+        check.record(ms(900), success());
+        assert_eq!(check.next_probe(), Some(ms(2_100)));
+        check.start_probe(ms(2_100));
+        check.record(ms(2_200), failure());
+        assert_eq!(
+            (check.next_probe(), check.last_error()),
+            (Some(ms(2_600)), Some("refused")),
+            "uses the retry interval"
+        );
+        check.start_probe(ms(2_600));
+        assert_eq!(
+            check.next_probe(),
+            None,
+            "a running probe delays the next one"
+        );
+        check.record(ms(9_000), success());
+        assert_eq!(
+            (check.next_probe(), check.last_error()),
+            (Some(ms(9_000)), None)
+        );
+    }
+
+    #[test]
+    fn intermittent_loss_takes_target_down() {
+        let loss = Some(LossPolicy {
+            window: 6,
+            max_failures: 2,
+        });
+        let mut check = CheckState::new(Check { loss, ..settings() }.into(), ms(0));
+        assert_eq!(play(&mut check, "+-+-+-"), "uuuuud", "three of six");
+        assert_eq!(check.last_error(), Some("refused"));
+        assert_eq!(play(&mut check, "+"), "d", "still three of the last six");
+        assert_eq!(check.last_error(), Some("3 of the last 6 probes failed"));
+        assert_eq!(play(&mut check, "++"), "uu");
+    }
+
+    #[test]
+    fn slow_response_counts_as_failure() {
+        let mut check = check();
+        for _ in 0..3 {
+            check.record(
+                ms(0),
+                CheckReport {
+                    elapsed: ms(801),
+                    ..success()
+                },
+            );
+        }
+        assert_eq!(
+            (check.state(), check.last_error()),
+            (
+                Some(TargetState::Down),
+                Some("response took 801ms, limit is 800ms")
+            )
+        );
+        check.record(
+            ms(0),
+            CheckReport {
+                elapsed: ms(800),
+                ..success()
+            },
+        );
+        assert_eq!(check.last_error(), None);
+    }
+
+    #[test]
+    fn consecutive_slow_responses_reduce_weight() {
+        let slow = Some(SlowPolicy {
+            threshold: ms(800),
+            weight_percent: 40,
+        });
+        let mut check = CheckState::new(Check { slow, ..settings() }.into(), ms(0));
+        let mut response_time = |millis| {
+            let changed = check.record(
+                ms(0),
+                CheckReport {
+                    elapsed: ms(millis),
+                    ..success()
+                },
+            );
+            (check.weight().percent, changed)
+        };
+        assert_eq!(
+            [900, 900, 100].map(&mut response_time),
+            [(100, true), (100, false), (100, false)],
+            "up, but not yet slow"
+        );
+        assert_eq!(
+            [900, 900, 900].map(&mut response_time),
+            [(100, false), (100, false), (40, true)]
+        );
+        assert_eq!(
+            [100, 900, 100, 100].map(&mut response_time),
+            [(40, false), (40, false), (40, false), (100, true)]
+        );
+        assert_eq!(
+            (check.state(), check.last_error()),
+            (Some(TargetState::Up), None)
+        );
+    }
+
+    #[test]
+    fn skipped_probe_changes_nothing() {
+        let mut check = check();
+        assert_eq!(play(&mut check, "+--"), "uuu");
+        for _ in 0..5 {
+            check.start_probe(ms(0));
+            let skipped = CheckReport {
+                result: CheckResult::Skipped("no socket".to_owned()),
+                elapsed: ms(0),
+            };
+            assert!(!check.record(ms(0), skipped));
+        }
+        assert_eq!(
+            (check.state(), check.last_error()),
+            (Some(TargetState::Up), Some("no socket"))
+        );
+        assert_eq!(
+            play(&mut check, "-"),
+            "d",
+            "skipped probes do not reset the count"
+        );
+    }
+
+    #[test]
+    fn weight_change_is_reported() {
+        let mut check = check();
+        let report = |adjustment| CheckReport {
+            result: CheckResult::Up(adjustment),
+            elapsed: ms(3),
+        };
+        let changes = [
+            WeightAdjustment::Absolute(7),
+            WeightAdjustment::Absolute(7),
+            WeightAdjustment::Relative(-1),
+        ]
+        .map(|adjustment| check.record(ms(0), report(adjustment)));
+        assert_eq!(changes, [true, false, true]);
+        assert_eq!(
+            (check.weight().adjustment, check.response_time()),
+            (WeightAdjustment::Relative(-1), Some(ms(3)))
+        );
+    }
+}

@@ -1,0 +1,379 @@
+//! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to
+//! gossip and IPVS.
+
+use super::monitor::{Action, Event, HealthChange, HealthMonitor};
+use super::probe;
+use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
+use super::target::{CheckReport, CheckResult, Target};
+use crate::checks::bfd::SessionStatus;
+use crate::cluster::history::{EventKind, History, NewEvent, Severity};
+use crate::cluster::leases::anycast_holders;
+use crate::host::lvs::Lvs;
+use crate::host::notify::NotifyClient;
+use hamesh_config::{Config, VipMode};
+use hamesh_gate::lease_now;
+use hamesh_gossip::observation::{TargetId, WeightAdjustment};
+use hamesh_gossip::{Gossip, NodeFacts, live_facts};
+use hamesh_kernel::thread::{self, lock};
+use hamesh_model::InstanceName;
+use hamesh_model::histogram::Histogram;
+use hamesh_state::ClusterView;
+use hamesh_state::command::NodeId;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{JoinError, JoinSet, yield_now};
+use tokio::time::{sleep, timeout};
+
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many probes start before the thread polls for their replies. Thousands can be due at once,
+/// and starting them together would inflate their response times and the number of open sockets.
+const PROBE_BATCH_SIZE: usize = 32;
+
+/// The durations of all probes since the start, by check type and result (`up`, `down` or
+/// `skipped`).
+pub type CheckDurations = BTreeMap<[&'static str; 2], Histogram>;
+
+struct CompletedProbe {
+    id: TargetId,
+    check_type: &'static str,
+    report: CheckReport,
+}
+
+/// The inputs and outputs of the health check thread.
+pub struct HealthHandles {
+    /// This node.
+    pub node: NodeId,
+    /// The running configuration.
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Provides the lease holders and the administrator's overrides.
+    pub view: watch::Receiver<ClusterView>,
+    /// Exchanges results with the other directors.
+    pub gossip: Gossip,
+    /// Provides the results of BFD checks.
+    pub bfd: watch::Receiver<Vec<SessionStatus>>,
+    /// Receives the desired services.
+    pub lvs: Lvs,
+    /// Receives changes of real servers and service quorums.
+    pub notifications: NotifyClient,
+    /// Receives the same changes, if this director is responsible for the service.
+    pub history: History,
+    /// Called for each [`Action::PathDegraded`].
+    pub on_path_degraded: Box<dyn Fn(InstanceName, bool) + Send>,
+    /// Called for each [`Action::ServicesReady`].
+    pub on_services_ready: Box<dyn Fn(InstanceName) + Send>,
+}
+
+/// A handle to the health check thread, which exits when the last clone is dropped.
+#[derive(Clone)]
+pub struct HealthChecker {
+    monitor: Arc<Mutex<HealthMonitor>>,
+    durations: Arc<Mutex<CheckDurations>>,
+    lvs: Lvs,
+    shutdown: mpsc::Sender<oneshot::Sender<()>>,
+}
+
+impl HealthChecker {
+    /// Starts the thread. Call this after [`Lvs::start`], so that resumed real servers keep their
+    /// state.
+    pub fn start(mut handles: HealthHandles) -> io::Result<Self> {
+        let config = handles.config.borrow_and_update().clone();
+        let mut monitor = HealthMonitor::new(lease_now(), handles.node, config.clone());
+        monitor.resume(&handles.lvs.take_resumed_services());
+
+        let monitor = Arc::new(Mutex::new(monitor));
+        let lvs = handles.lvs.clone();
+        let (shutdown, shutdown_rx) = mpsc::channel(1);
+        let durations = Arc::new(Mutex::default());
+        let driver = Driver {
+            handles,
+            config,
+            monitor: monitor.clone(),
+            durations: durations.clone(),
+            due: VecDeque::new(),
+            probes: JoinSet::new(),
+        };
+
+        thread::spawn("checks", move || driver.run(shutdown_rx))?;
+        Ok(Self {
+            monitor,
+            durations,
+            lvs,
+            shutdown,
+        })
+    }
+
+    /// Returns the state of all services, including the IPVS counters. See
+    /// [`HealthMonitor::status`].
+    pub fn status(&self, names: &NodeNames, servers: bool) -> Vec<ServiceStatus> {
+        let stats = self.lvs.status().stats;
+        lock(&self.monitor).status(names, &stats, servers)
+    }
+
+    /// Returns the durations of the probes that this node has run.
+    pub fn durations(&self) -> CheckDurations {
+        lock(&self.durations).clone()
+    }
+
+    /// See [`HealthMonitor::service_page`].
+    pub fn service_page(
+        &self,
+        name: &str,
+        query: &ServerQuery,
+        names: &NodeNames,
+    ) -> Option<ServicePage> {
+        let stats = self.lvs.status().stats;
+        lock(&self.monitor).service_page(name, query, names, &stats)
+    }
+
+    /// Queues the final notifications of the services with `omega`. Waits for at most one second.
+    pub async fn shutdown(&self) {
+        let (done, completion) = oneshot::channel();
+        let requested = self.shutdown.try_send(done);
+        if requested.is_err() || timeout(SHUTDOWN_TIMEOUT, completion).await.is_err() {
+            tracing::warn!("cannot send shutdown notifications for real servers");
+        }
+    }
+}
+
+struct Driver {
+    handles: HealthHandles,
+    /// The configuration that the monitor has.
+    config: Arc<Config>,
+    monitor: Arc<Mutex<HealthMonitor>>,
+    durations: Arc<Mutex<CheckDurations>>,
+    /// The probes that have yet to start. The monitor requests no further probe of their targets.
+    due: VecDeque<(TargetId, Target)>,
+    probes: JoinSet<CompletedProbe>,
+}
+
+impl Driver {
+    async fn run(mut self, mut shutdown: mpsc::Receiver<oneshot::Sender<()>>) {
+        let mut facts = self.handles.gossip.facts();
+        self.handles.bfd.mark_changed();
+        self.apply_cluster_state().await;
+
+        loop {
+            let delay = lock(&self.monitor)
+                .next_deadline()
+                .map(|deadline| lease_now().wait_time(deadline));
+
+            tokio::select! {
+                Some(result) = self.probes.join_next() => {
+                    self.complete_probe(result).await;
+                    while let Some(result) = self.probes.try_join_next() {
+                        self.complete_probe(result).await;
+                    }
+                }
+                () = yield_now(), if !self.due.is_empty() => self.start_probes(),
+                // Without services, the facts of other nodes are of no use and must not wake the
+                // thread.
+                Ok(()) = facts.changed(), if !self.config.services.is_empty() => {
+                    self.apply_facts(&mut facts).await;
+                }
+                Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
+                Ok(()) = self.handles.config.changed() => {
+                    self.apply_facts(&mut facts).await;
+                    self.config = self.handles.config.borrow_and_update().clone();
+                    self.dispatch(Event::Configure(self.config.clone())).await;
+                    self.apply_cluster_state().await;
+                }
+                Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
+                request = shutdown.recv() => {
+                    let Some(done) = request else { return };
+                    self.dispatch(Event::Stop).await;
+                    done.send(()).ok();
+                }
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {
+                    self.dispatch(Event::Tick).await;
+                }
+            }
+        }
+    }
+
+    fn start_probes(&mut self) {
+        let batch_size = PROBE_BATCH_SIZE.min(self.due.len());
+        for (id, Target { address, check }) in self.due.drain(..batch_size) {
+            self.probes.spawn(async move {
+                CompletedProbe {
+                    id,
+                    check_type: check.probe.type_name(),
+                    report: probe::run(address, &check).await,
+                }
+            });
+        }
+    }
+
+    async fn complete_probe(&mut self, result: Result<CompletedProbe, JoinError>) {
+        match result {
+            Ok(CompletedProbe {
+                id,
+                check_type,
+                report,
+            }) => {
+                self.record_duration(check_type, &report);
+                self.dispatch(Event::CheckCompleted(id, report)).await;
+            }
+            Err(error) => tracing::error!(%error, "health check task failed"),
+        }
+    }
+
+    async fn apply_facts(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {
+        let live = live_facts(&facts.borrow_and_update());
+        self.dispatch(Event::Gossip(live)).await;
+    }
+
+    fn record_duration(&self, check_type: &'static str, report: &CheckReport) {
+        let result = match report.result {
+            CheckResult::Up(_) => "up",
+            CheckResult::Down(_) => "down",
+            CheckResult::Skipped(_) => "skipped",
+        };
+        lock(&self.durations)
+            .entry([check_type, result])
+            .or_default()
+            .record(report.elapsed);
+    }
+
+    async fn apply_cluster_state(&mut self) {
+        // A borrow of the view blocks Raft, so it must end before this thread waits for the
+        // monitor's lock.
+        let state = self.handles.view.borrow_and_update().state.clone();
+        let config = self.config.clone();
+
+        let held = state
+            .groups
+            .keys()
+            .filter(|group| state.holder_node(group) == Some(self.handles.node))
+            .flat_map(|group| config.instances_of(group))
+            .collect();
+        self.dispatch(Event::Overrides(state.server_overrides.clone()))
+            .await;
+        self.dispatch(Event::HeldInstances(held)).await;
+
+        // A state without this node's session can be too old to list the announcing directors and
+        // the overrides.
+        if state.has_session(self.handles.node) {
+            let anycast = config
+                .instances
+                .iter()
+                .filter(|(_, instance)| {
+                    instance.priority.is_some() && instance.mode == VipMode::Anycast
+                })
+                .map(|(name, _)| {
+                    let holders = anycast_holders(&state, name).into_iter().collect();
+                    (name.clone(), holders)
+                })
+                .collect();
+            self.dispatch(Event::AnycastInstances(anycast)).await;
+        }
+    }
+
+    async fn apply_bfd_state(&mut self) {
+        let sessions = self.handles.bfd.borrow_and_update().clone();
+        let results = sessions.into_iter().filter_map(|session| {
+            let result = match session.up? {
+                true => CheckResult::Up(WeightAdjustment::Configured),
+                false => CheckResult::Down(session.reason.unwrap_or_default()),
+            };
+            Some((session.name, result))
+        });
+
+        self.dispatch(Event::BfdSessions(results.collect())).await;
+    }
+
+    /// Whether this director records the events of the services of `vip`. That is the holder, whose
+    /// view of the real servers is in effect, or the first of an anycast VIP's holders, or else the
+    /// first director that has a lease session.
+    fn is_responsible_for(&self, vip: Option<&str>) -> bool {
+        let state = self.handles.view.borrow().state.clone();
+        let holder = vip.and_then(|vip| {
+            anycast_holders(&state, vip)
+                .into_iter()
+                .min()
+                .or(state.holder_node(self.config.group_of(vip)))
+        });
+
+        let first = || state.sessions.values().map(|session| session.node).min();
+        holder
+            .or_else(first)
+            .is_none_or(|node| node == self.handles.node)
+    }
+
+    async fn dispatch(&mut self, event: Event) {
+        let actions = lock(&self.monitor).handle(lease_now(), event);
+        for action in actions {
+            match action {
+                Action::RunCheck(id, target) => self.due.push_back((id, target)),
+                Action::Publish(key, Some(value)) => self.handles.gossip.set_fact(key, value),
+                Action::Publish(key, None) => self.handles.gossip.remove_fact(key),
+                Action::Notify(change) => {
+                    self.handles.notifications.send_service_change(change).await;
+                }
+                Action::Changed(change) if self.is_responsible_for(change.vip.as_deref()) => {
+                    self.handles.history.record(describe(change));
+                }
+                Action::Changed(_) => {}
+                Action::SetServices(services) => self.handles.lvs.set_services(services),
+                Action::UpdateServices(services) => self.handles.lvs.update_services(services),
+                Action::ServicesReady(instance) => (self.handles.on_services_ready)(instance),
+                Action::PathDegraded(instance, degraded) => self.report_path(instance, degraded),
+            }
+        }
+
+        lock(&self.monitor).finish_event(lease_now());
+    }
+
+    fn report_path(&self, instance: InstanceName, degraded: bool) {
+        if degraded {
+            tracing::warn!(
+                %instance,
+                "path to real servers degraded: checks fail only on this director"
+            );
+        } else {
+            tracing::info!(%instance, "path to real servers is no longer degraded");
+        }
+
+        (self.handles.on_path_degraded)(instance, degraded);
+    }
+}
+
+fn describe(change: HealthChange) -> NewEvent {
+    let HealthChange {
+        service,
+        vip,
+        server,
+        up,
+        reason,
+    } = change;
+    let reason = reason
+        .map(|reason| format!(": {reason}"))
+        .unwrap_or_default();
+
+    let (code, severity, message) = match (server, up) {
+        (Some(server), true) => (
+            "server_up",
+            Severity::Info,
+            format!("real server {server} is up"),
+        ),
+        (Some(server), false) => (
+            "server_down",
+            Severity::Warning,
+            format!("real server {server} is down{reason}"),
+        ),
+        (None, true) => (
+            "service_up",
+            Severity::Info,
+            "has enough healthy real servers".to_owned(),
+        ),
+        (None, false) => (
+            "service_down",
+            Severity::Critical,
+            "has too few healthy real servers".to_owned(),
+        ),
+    };
+
+    NewEvent::new(EventKind::Server, code, severity, &service, message).with_vips(vip)
+}

@@ -1,0 +1,541 @@
+//! Derives a service's IPVS entries and notifications from the health of its servers.
+//!
+//! This covers quorum, `min_up`, the sorry server, draining and slow start. Notification texts are
+//! keepalived's.
+
+use crate::host::notify::ServiceChange;
+use hamesh_config::{RealServerConfig, ServiceConfig};
+use hamesh_gossip::observation::TargetState;
+use hamesh_model::ipvs;
+use hamesh_state::command::RealServerOverride;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+const SHUTDOWN_REASON: &str = "Shutting down";
+const SLOW_START_STEPS: u32 = 20;
+/// How long a failed server of a UDP service leaves the table in spite of `inhibit_on_failure` or a
+/// drain. The kernel expires flows in the background, and only those of servers that are not in the
+/// table.
+const FLOW_EXPIRY_TIME: Duration = Duration::from_secs(1);
+
+/// The current health and override of a real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ServerInput {
+    /// `None` if no director has a result.
+    pub(super) state: Option<TargetState>,
+    /// The configured weight, adjusted by the checks.
+    pub(super) weight: u32,
+    pub(super) admin_override: Option<RealServerOverride>,
+}
+
+/// The state that a service keeps between evaluations. Times are relative to the start of the
+/// monitor.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ServicePolicy {
+    /// `None` before the first evaluation.
+    quorum: Option<bool>,
+    /// In the order of the service's servers. An entry is missing or `None` before the server's
+    /// first evaluation.
+    servers: Vec<Option<ServerHistory>>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct ServerHistory {
+    up: bool,
+    has_result: bool,
+    /// When the server recovered or stopped draining. Slow start begins then.
+    restored_at: Option<Duration>,
+    draining_since: Option<Duration>,
+    /// Since when the server is down and `min_up` does not keep it in use.
+    failed_since: Option<Duration>,
+}
+
+#[derive(Debug)]
+pub(super) struct Evaluation {
+    /// One IPVS service for each listen address or mark.
+    pub(super) table: ipvs::Table,
+    pub(super) changes: Vec<ServiceChange>,
+    /// The positions of the servers that failed or recovered.
+    pub(super) changed_servers: BTreeSet<usize>,
+    /// The next slow-start step or drain timeout.
+    pub(super) deadline: Option<Duration>,
+}
+
+/// The IPVS entries of a service's servers.
+struct Pool {
+    servers: BTreeMap<ipvs::Endpoint, ipvs::RealServer>,
+    eviction: ipvs::Eviction,
+    /// The earliest time at which an entry changes without new input.
+    deadline: Option<Duration>,
+}
+
+impl Pool {
+    fn new(service: &ServiceConfig) -> Self {
+        let eviction = ipvs::Eviction {
+            expires_flows: service.protocol == ipvs::Protocol::Udp && !service.one_packet,
+            ..ipvs::Eviction::default()
+        };
+
+        Self {
+            servers: BTreeMap::new(),
+            eviction,
+            deadline: None,
+        }
+    }
+
+    /// Adds `server`, unless its health or an override keeps it out of the table.
+    fn add_server(
+        &mut self,
+        now: Duration,
+        service: &ServiceConfig,
+        server: &RealServerConfig,
+        input: &ServerInput,
+        history: &ServerHistory,
+        use_sorry_server: bool,
+    ) {
+        let would_stay = server.inhibit_on_failure || history.draining_since.is_some();
+        if self.eviction.expires_flows
+            && would_stay
+            && let Some(since) = history.failed_since
+            && now < since + FLOW_EXPIRY_TIME
+        {
+            self.add_deadline(since + FLOW_EXPIRY_TIME);
+            return;
+        }
+        if input.admin_override == Some(RealServerOverride::Disable) {
+            return;
+        }
+
+        let failed = history.failed_since.is_some();
+        let weight = if let Some(since) = history.draining_since {
+            let end = service.drain.map(|timeout| since + timeout);
+            // Persistence would keep sending clients to a failed server, even at weight 0.
+            let strands_clients =
+                failed && !server.inhibit_on_failure && service.persistence.is_some();
+            if strands_clients || end.is_some_and(|end| now >= end) {
+                return;
+            }
+
+            if let Some(end) = end {
+                self.add_deadline(end);
+            }
+            0
+        } else if failed || use_sorry_server {
+            if !server.inhibit_on_failure {
+                return;
+            }
+            0
+        } else if let Some(start) = history.restored_at
+            && now < start + service.slow_start
+        {
+            self.add_deadline(now + service.slow_start / SLOW_START_STEPS);
+            let elapsed = now.saturating_sub(start);
+            slow_start_weight(full_weight(input), elapsed, service.slow_start)
+        } else {
+            full_weight(input)
+        };
+
+        if service.persistence.is_some() {
+            if failed {
+                self.eviction.failed_servers.insert(server.address.into());
+            } else if history.draining_since.is_some() || full_weight(input) == 0 {
+                self.eviction.has_drained_server = true;
+            }
+        }
+
+        let entry = ipvs::RealServer {
+            forwarding: server.forwarding,
+            weight,
+            upper_threshold: server.upper_threshold,
+            lower_threshold: server.lower_threshold,
+        };
+        self.servers.insert(server.address.into(), entry);
+    }
+
+    fn add_sorry_server(&mut self, service: &ServiceConfig, is_in_use: bool) {
+        let Some((address, forwarding)) = service.sorry_server else {
+            return;
+        };
+
+        if is_in_use {
+            self.eviction.failed_servers.remove(&address.into());
+            let entry = ipvs::RealServer::new(forwarding, sorry_server_weight(service));
+            self.servers.insert(address.into(), entry);
+        } else if service.sorry_server_inhibit {
+            // The sorry server may also be a regular server, which then keeps its weight.
+            self.servers
+                .entry(address.into())
+                .or_insert(ipvs::RealServer::new(forwarding, 0));
+        }
+    }
+
+    fn add_deadline(&mut self, time: Duration) {
+        self.deadline = Some(self.deadline.map_or(time, |earliest| earliest.min(time)));
+    }
+}
+
+impl ServicePolicy {
+    /// Infers the server states from the previous run's IPVS service. They apply until the checks
+    /// have results.
+    pub(super) fn resume(&mut self, service: &ServiceConfig, programmed: &ipvs::Service) {
+        let infer = |server: &RealServerConfig| {
+            let entry = programmed.servers.get(&server.address.into());
+            let up = entry.is_some_and(|entry| entry.weight > 0 || !server.inhibit_on_failure);
+            Some(ServerHistory {
+                up,
+                has_result: true,
+                ..ServerHistory::default()
+            })
+        };
+
+        self.servers = service.servers.iter().map(infer).collect();
+    }
+
+    /// Follows a reload from `old` to `new`. The servers that remain keep their state.
+    pub(super) fn reconfigure(&mut self, old: &ServiceConfig, new: &ServiceConfig) {
+        let histories: BTreeMap<SocketAddr, _> = old
+            .servers
+            .iter()
+            .map(|server| server.address)
+            .zip(&self.servers)
+            .collect();
+        self.servers = new
+            .servers
+            .iter()
+            .map(|server| **histories.get(&server.address)?)
+            .collect();
+    }
+
+    pub(super) fn has_quorum(&self) -> bool {
+        self.quorum.unwrap_or(true)
+    }
+
+    /// Whether the server at this position was down at the latest evaluation.
+    pub(super) fn is_down(&self, server: usize) -> bool {
+        matches!(self.servers.get(server), Some(Some(history)) if !history.up)
+    }
+
+    /// Evaluates the service. `inputs` are in the order of `service.servers`.
+    pub(super) fn evaluate(
+        &mut self,
+        now: Duration,
+        name: &str,
+        service: &ServiceConfig,
+        inputs: &[ServerInput],
+    ) -> Evaluation {
+        let (mut changes, changed_servers) = self.update_servers(now, name, service, inputs);
+
+        let available = inputs
+            .iter()
+            .enumerate()
+            .filter(|(index, input)| !is_withdrawn(input) && !self.is_down(*index));
+        // If this many servers fail at once, the check is probably broken, so all of them stay in
+        // the pool.
+        let fail_open = available.clone().count() < service.min_up;
+
+        let total_weight = available
+            .map(|(_, input)| u64::from(full_weight(input)))
+            .sum();
+        changes.extend(self.update_quorum(name, service, total_weight, fail_open));
+        let use_sorry_server = service.sorry_server.is_some() && !self.has_quorum();
+
+        let mut pool = Pool::new(service);
+        for ((server, input), history) in service.servers.iter().zip(inputs).zip(&mut self.servers)
+        {
+            let Some(history) = history else { continue };
+            let failed = !history.up && !fail_open;
+            history.failed_since = failed.then(|| history.failed_since.unwrap_or(now));
+
+            pool.add_server(now, service, server, input, history, use_sorry_server);
+        }
+        pool.add_sorry_server(service, use_sorry_server);
+
+        Evaluation {
+            table: table(service, Arc::new(pool.servers), &pool.eviction),
+            changes,
+            changed_servers,
+            deadline: pool.deadline,
+        }
+    }
+
+    fn update_quorum(
+        &mut self,
+        name: &str,
+        service: &ServiceConfig,
+        weight: u64,
+        fail_open: bool,
+    ) -> Option<ServiceChange> {
+        let quorum = u64::from(service.quorum);
+        let hysteresis = u64::from(service.hysteresis);
+        let lower = quorum.saturating_sub(hysteresis);
+        let upper = quorum + hysteresis;
+
+        let required = if self.has_quorum() { lower } else { upper };
+        let up = fail_open || weight >= required;
+        let previous = self.quorum.replace(up);
+
+        // Like keepalived, report the initial quorum: scripts that announce the service wait for
+        // it.
+        let summary = match (previous, up) {
+            (None, true) => "Starting with quorum up",
+            (None, false) if service.sorry_server.is_some() => "Starting with quorum down",
+            (Some(false), true) => "Gained quorum",
+            (Some(true), false) => "Lost quorum",
+            _ => return None,
+        };
+
+        // keepalived prints `+` and `<=` in both directions.
+        let threshold = if up { upper } else { lower };
+        Some(quorum_change(name, service, up, || {
+            format!("{summary} {quorum}+{hysteresis}={threshold} <= {weight}")
+        }))
+    }
+
+    /// Returns the "down" notifications for the healthy servers and the quorum of a service that
+    /// ends.
+    pub(super) fn service_removed(
+        &self,
+        name: &str,
+        service: &ServiceConfig,
+    ) -> Vec<ServiceChange> {
+        let mut changes = self.servers_removed(name, service, &[]);
+        if self.has_quorum() {
+            let change = quorum_change(name, service, false, || SHUTDOWN_REASON.to_owned());
+            changes.push(change);
+        }
+        changes
+    }
+
+    /// Returns the "down" notifications for the healthy servers that are not in `remaining`.
+    pub(super) fn servers_removed(
+        &self,
+        name: &str,
+        service: &ServiceConfig,
+        remaining: &[RealServerConfig],
+    ) -> Vec<ServiceChange> {
+        let remaining: BTreeSet<SocketAddr> =
+            remaining.iter().map(|server| server.address).collect();
+
+        service
+            .servers
+            .iter()
+            .zip(&self.servers)
+            .filter(|(_, history)| history.is_some_and(|history| history.up))
+            .filter(|(server, _)| !remaining.contains(&server.address))
+            .map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON))
+            .collect()
+    }
+
+    /// Updates the history of each server, and returns the notifications and the servers that
+    /// changed state.
+    ///
+    /// A server without a result keeps its state. It starts as up, or as down if it has `alpha`.
+    fn update_servers(
+        &mut self,
+        now: Duration,
+        name: &str,
+        service: &ServiceConfig,
+        inputs: &[ServerInput],
+    ) -> (Vec<ServiceChange>, BTreeSet<usize>) {
+        self.servers.resize(service.servers.len(), None);
+
+        let mut changes = Vec::new();
+        let mut changed_servers = BTreeSet::new();
+        for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
+            let result = input.state.map(|state| state == TargetState::Up);
+            let initial = ServerHistory {
+                up: result.unwrap_or(!server.alpha),
+                ..ServerHistory::default()
+            };
+            let history = self.servers[index].get_or_insert(initial);
+
+            // A reload that removes all checks resets the server to its initial state.
+            let up = match result {
+                Some(up) => up,
+                None if server.checks.is_empty() => !server.alpha,
+                None => history.up,
+            };
+            let changed = up != history.up;
+            if changed {
+                history.up = up;
+                history.restored_at = up.then_some(now);
+            }
+
+            // As in keepalived, the first result is reported if it is a failure or the server has
+            // `alpha`.
+            let first_result = result.is_some() && !history.has_result;
+            history.has_result |= result.is_some();
+
+            // The first success of a server with `alpha` is not a recovery.
+            if (first_result && !up) || (changed && !first_result) {
+                changed_servers.insert(index);
+            }
+            if changed || (first_result && (server.alpha || !up)) {
+                let text = if up {
+                    "CHECK succeed on service"
+                } else {
+                    "CHECK failed on service"
+                };
+                changes.push(server_change(name, service, server, up, text));
+            }
+
+            let is_draining = input.admin_override == Some(RealServerOverride::Drain);
+            match (is_draining, history.draining_since) {
+                (true, None) => history.draining_since = Some(now),
+                (false, Some(_)) => {
+                    history.draining_since = None;
+                    history.restored_at = Some(now);
+                }
+                (true, Some(_)) | (false, None) => {}
+            }
+        }
+
+        (changes, changed_servers)
+    }
+}
+
+fn quorum_change(
+    name: &str,
+    service: &ServiceConfig,
+    up: bool,
+    text: impl FnOnce() -> String,
+) -> ServiceChange {
+    let script = if up {
+        &service.quorum_up
+    } else {
+        &service.quorum_down
+    };
+    let mail = service.mail.then(text);
+
+    ServiceChange {
+        service: service.keepalived_name(name),
+        server: None,
+        up,
+        script: script.clone(),
+        mail,
+    }
+}
+
+fn server_change(
+    name: &str,
+    service: &ServiceConfig,
+    server: &RealServerConfig,
+    up: bool,
+    text: &str,
+) -> ServiceChange {
+    let script = if up {
+        server.notify_up.as_deref()
+    } else {
+        server.notify_down.as_deref()
+    };
+    let title = hamesh_config::keepalived_endpoint(
+        service.protocol,
+        server.address.ip(),
+        server.address.port(),
+    );
+    let mail = server.mail.then(|| text.to_owned());
+
+    ServiceChange {
+        service: service.keepalived_name(name),
+        server: Some(title),
+        up,
+        script: script.cloned(),
+        mail,
+    }
+}
+
+fn is_withdrawn(input: &ServerInput) -> bool {
+    matches!(
+        input.admin_override,
+        Some(RealServerOverride::Disable | RealServerOverride::Drain)
+    )
+}
+
+fn full_weight(input: &ServerInput) -> u32 {
+    match input.admin_override {
+        Some(RealServerOverride::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
+        Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => input.weight,
+    }
+}
+
+/// Ramps linearly from 1 to `weight` over `duration`.
+fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 {
+    let scaled = u128::from(weight) * elapsed.as_nanos() / duration.as_nanos().max(1);
+    u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
+}
+
+/// The failed servers of an anycast service stay in the lookup table, and could leave no entries
+/// for a small weight.
+fn sorry_server_weight(service: &ServiceConfig) -> u32 {
+    let weights = service.servers.iter().map(|server| server.weight);
+    if service.anycast {
+        weights.fold(1, u32::max)
+    } else {
+        1
+    }
+}
+
+/// Orders the servers by address. A server with weight 0 keeps the lookup table entries of its
+/// configured weight.
+fn maglev_layout(
+    service: &ServiceConfig,
+    pool: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>,
+) -> ipvs::MaglevLayout {
+    let configured: BTreeMap<ipvs::Endpoint, u32> = service
+        .servers
+        .iter()
+        .map(|server| (server.address.into(), server.weight.max(1)))
+        .collect();
+
+    let entries = pool.iter().map(|(endpoint, server)| {
+        let weight = match server.weight {
+            0 => configured
+                .get(endpoint)
+                .copied()
+                .unwrap_or_else(|| sorry_server_weight(service)),
+            weight => weight,
+        };
+        (*endpoint, weight)
+    });
+    ipvs::MaglevLayout(entries.collect())
+}
+
+fn table(
+    service: &ServiceConfig,
+    servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::RealServer>>,
+    eviction: &ipvs::Eviction,
+) -> ipvs::Table {
+    let layout = service.anycast.then(|| maglev_layout(service, &servers));
+    let entry = |key: &ipvs::ServiceKey| {
+        let granularity = service
+            .granularity
+            .unwrap_or(ipvs::Granularity::single_address(key.family()));
+        let engine = service.engine.map(str::to_owned);
+        let persistence = service.persistence.map(|timeout| ipvs::Persistence {
+            timeout,
+            granularity,
+            engine,
+        });
+        let settings = ipvs::Settings {
+            scheduler: service.scheduler.to_owned(),
+            flags: service.flags,
+            one_packet: service.one_packet,
+            persistence,
+        };
+
+        let programmed = ipvs::Service {
+            settings,
+            servers: servers.clone(),
+            layout: layout.clone(),
+            eviction: eviction.clone(),
+        };
+        (*key, programmed)
+    };
+
+    service.listen.iter().map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,212 @@
+//! The HTTP and HTTPS probe: sends one GET request, and checks the status and the body.
+
+use super::error::ProbeError;
+use super::socket::connect_tcp;
+use super::tls::client_config;
+use hamesh_config::{ConnectOptions, HttpProbe, HttpVersion};
+use http_body_util::{BodyExt, Empty};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONNECTION, HOST, USER_AGENT};
+use hyper::{Request, Response, Version};
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::ServerName;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::TlsConnector;
+
+const MAX_HEADER_LEN: usize = 16 << 10;
+/// Regular expressions are matched against this many bytes at the start of the body.
+const MAX_MATCH_LEN: usize = 64 << 10;
+/// The limit for computing a digest. The body is not buffered.
+const MAX_BODY_LEN: usize = 16 << 20;
+
+pub(super) async fn get(
+    address: SocketAddr,
+    options: &ConnectOptions,
+    http: &HttpProbe,
+) -> Result<(), ProbeError> {
+    let stream = connect_tcp(address, options).await?;
+    let Some(tls) = &http.tls else {
+        return send_request(AbruptClose(stream), address, http).await;
+    };
+
+    // rustls sends no SNI for an IP address.
+    let name = match &tls.server_name {
+        Some(name) => ServerName::try_from(name.clone()).map_err(ProbeError::skipped)?,
+        None => ServerName::from(address.ip()),
+    };
+    let client = client_config(tls).map_err(ProbeError::skipped)?;
+
+    // Boxing keeps the large TLS state out of the futures of all other probes.
+    let secure = Box::pin(TlsConnector::from(client).connect(name, stream)).await;
+    let stream =
+        secure.map_err(|error| ProbeError::Failed(format!("TLS: {}", ProbeError::from(error))))?;
+
+    Box::pin(send_request(AbruptClose(stream), address, http)).await
+}
+
+/// A stream that neither requires nor performs a graceful shutdown.
+///
+/// Many servers omit TLS's `close_notify`. hyper still detects a truncated body if its length was
+/// declared.
+struct AbruptClose<S>(S);
+
+impl<S: AsyncRead + Unpin> AsyncRead for AbruptClose<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match std::task::ready!(Pin::new(&mut self.0).poll_read(cx, buffer)) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => Poll::Ready(read),
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for AbruptClose<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+async fn send_request(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    address: SocketAddr,
+    http: &HttpProbe,
+) -> Result<(), ProbeError> {
+    let mut builder = hyper::client::conn::http1::Builder::new();
+    builder.max_buf_size(MAX_HEADER_LEN);
+    let (mut sender, connection) = builder
+        .handshake(TokioIo::new(stream))
+        .await
+        .map_err(http_error)?;
+
+    let request = build_request(address, http)?;
+    let response = async {
+        let response = sender.send_request(request).await.map_err(http_error)?;
+        check_response(response, http).await
+    };
+
+    // The connection is polled here instead of in its own task, so it ends when the probe is
+    // cancelled.
+    tokio::pin!(response, connection);
+    tokio::select! {
+        response = &mut response => response,
+        ended = &mut connection => match ended {
+            Ok(()) => response.await,
+            Err(error) => Err(http_error(error)),
+        },
+    }
+}
+
+fn build_request(
+    address: SocketAddr,
+    http: &HttpProbe,
+) -> Result<Request<Empty<Bytes>>, ProbeError> {
+    let host = http.host.clone().unwrap_or_else(|| address.to_string());
+    let request = Request::get(&http.path)
+        .header(HOST, host)
+        .header(USER_AGENT, "hamesh");
+
+    let request = match http.version {
+        HttpVersion::Http10 => request.version(Version::HTTP_10),
+        HttpVersion::Http10Close => request
+            .version(Version::HTTP_10)
+            .header(CONNECTION, "close"),
+        HttpVersion::Http11 => request.header(CONNECTION, "close"),
+    };
+
+    request
+        .body(Empty::new())
+        .map_err(|error| ProbeError::skipped(format!("invalid request for {}: {error}", http.path)))
+}
+
+async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Result<(), ProbeError> {
+    let code = response.status().as_u16();
+    if !http.status.iter().any(|range| range.contains(&code)) {
+        return Err(ProbeError::Failed(format!("HTTP status {code}")));
+    }
+
+    let has_patterns = http.regex.is_some() || http.no_regex.is_some();
+    if http.digest.is_none() && !has_patterns {
+        return Ok(());
+    }
+
+    check_body(response.into_body(), http).await
+}
+
+async fn check_body(mut body: Incoming, http: &HttpProbe) -> Result<(), ProbeError> {
+    let mut hasher = md5::Context::new();
+    let mut length = 0;
+    let mut prefix = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(http_error)?;
+        let Some(data) = frame.data_ref() else {
+            continue;
+        };
+
+        length += data.len();
+        prefix.extend(data.iter().take(MAX_MATCH_LEN - prefix.len()));
+        if http.digest.is_some() {
+            hasher.consume(data);
+        } else if prefix.len() == MAX_MATCH_LEN {
+            break;
+        }
+
+        if length > MAX_BODY_LEN {
+            return Err(ProbeError::Failed(format!(
+                "the body exceeds {} MiB",
+                MAX_BODY_LEN >> 20
+            )));
+        }
+    }
+
+    if let Some(digest) = &http.digest {
+        let actual = hasher.finalize();
+        if actual.0 != *digest {
+            return Err(ProbeError::Failed(format!("unexpected digest {actual:x}")));
+        }
+    }
+
+    if let Some(pattern) = &http.regex
+        && !pattern.is_match(&prefix)
+    {
+        return Err(ProbeError::failed("the body does not match"));
+    }
+    if let Some(pattern) = &http.no_regex
+        && pattern.is_match(&prefix)
+    {
+        return Err(ProbeError::failed("the body matches a forbidden pattern"));
+    }
+
+    Ok(())
+}
+
+fn http_error(error: hyper::Error) -> ProbeError {
+    if error.is_parse() || error.is_parse_too_large() {
+        return ProbeError::failed("invalid HTTP response");
+    }
+
+    let cause =
+        std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
+    match cause {
+        Some(cause) => ProbeError::failed(cause.kind()),
+        None => ProbeError::failed(&error),
+    }
+}

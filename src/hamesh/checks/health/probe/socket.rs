@@ -1,0 +1,136 @@
+//! Opens probe sockets with the source address, interface and firewall mark of a check.
+
+use super::error::ProbeError;
+use hamesh_config::ConnectOptions;
+use socket2::{Domain, SockRef, Socket, Type};
+use std::io::{Error, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+/// Dropping the stream sends a reset, so neither side accumulates TIME_WAIT sockets.
+pub(super) async fn connect_tcp(
+    address: SocketAddr,
+    options: &ConnectOptions,
+) -> Result<TcpStream, ProbeError> {
+    finish_connect(start_connect(address, options)?, options).await
+}
+
+/// Connects and then resets the connection.
+///
+/// Probes start in batches, and a server on the LAN replies while the rest of the batch starts.
+/// Such a connection is never registered with epoll, which saves two of seven system calls.
+pub(super) async fn test_tcp(
+    address: SocketAddr,
+    options: &ConnectOptions,
+) -> Result<(), ProbeError> {
+    let socket = start_connect(address, options)?;
+    yield_now().await;
+
+    // `getpeername` succeeds only if the handshake is complete and the connection has not been
+    // reset.
+    if socket.peer_addr().is_ok() {
+        Ok(())
+    } else {
+        finish_connect(socket, options).await.map(drop)
+    }
+}
+
+/// Sends the SYN.
+fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, ProbeError> {
+    let socket = open_tcp(address, options).map_err(ProbeError::skipped)?;
+    match socket.connect(&address.into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(connect_error(error)),
+        Ok(()) | Err(_) => Ok(socket),
+    }
+}
+
+fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Error> {
+    let kind = Type::STREAM.nonblocking().cloexec();
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    socket.set_linger(Some(Duration::ZERO))?;
+    set_interface_and_mark(SockRef::from(&socket), options)?;
+
+    if options.source.is_some() || options.source_port != 0 {
+        socket.set_reuse_address(true)?;
+        socket.bind(&source_address(address.ip(), options).into())?;
+    }
+
+    Ok(socket)
+}
+
+/// Waits for the end of the handshake.
+async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
+    let connected = async {
+        let stream = TcpStream::from_std(socket.into())?;
+        stream.writable().await?;
+        stream.take_error()?.map_or(Ok(stream), Err)
+    };
+
+    match options.timeout {
+        None => connected.await.map_err(connect_error),
+        Some(time_limit) => match timeout(time_limit, connected).await {
+            Ok(connected) => connected.map_err(connect_error),
+            Err(_) => Err(ProbeError::Failed(format!(
+                "no connection within {time_limit:?}"
+            ))),
+        },
+    }
+}
+
+pub(super) async fn connect_udp(
+    address: SocketAddr,
+    options: &ConnectOptions,
+) -> Result<UdpSocket, ProbeError> {
+    let socket = open_udp(address, options).map_err(ProbeError::skipped)?;
+    socket.connect(address).await.map_err(connect_error)?;
+    Ok(socket)
+}
+
+fn open_udp(address: SocketAddr, options: &ConnectOptions) -> Result<UdpSocket, Error> {
+    let kind = Type::DGRAM.nonblocking().cloexec();
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+
+    // A link-local address can only be bound after the interface is set.
+    set_interface_and_mark(SockRef::from(&socket), options)?;
+    socket.bind(&source_address(address.ip(), options).into())?;
+
+    UdpSocket::from_std(socket.into())
+}
+
+pub(super) fn set_interface_and_mark(
+    socket: SockRef<'_>,
+    options: &ConnectOptions,
+) -> Result<(), Error> {
+    if let Some(interface) = &options.interface {
+        socket.bind_device(Some(interface.as_bytes()))?;
+    }
+    if let Some(mark) = options.mark {
+        socket.set_mark(mark.get())?;
+    }
+    Ok(())
+}
+
+/// The configured source, or the wildcard address of the destination's family.
+pub(super) fn source_address(destination: IpAddr, options: &ConnectOptions) -> SocketAddr {
+    let any = match destination {
+        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+    };
+    SocketAddr::new(options.source.unwrap_or(any), options.source_port)
+}
+
+/// A source address that is missing or in use is a local problem.
+fn connect_error(error: Error) -> ProbeError {
+    let is_local = matches!(
+        error.kind(),
+        ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse
+    );
+    if is_local {
+        ProbeError::skipped(error)
+    } else {
+        error.into()
+    }
+}

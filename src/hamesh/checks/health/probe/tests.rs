@@ -1,0 +1,690 @@
+//! Runs the probes against well-behaved and hostile servers on the loopback interface.
+
+use super::run;
+use crate::checks::health::{CheckResult, fixtures};
+use hamesh_config::{
+    BodyPattern, Check, ConnectOptions, Disk, DnsRecordType, HttpProbe, HttpVersion, Probe,
+    TlsConfig, TlsFiles, UdpReply,
+};
+use hamesh_testing::TIMEOUT;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::time::timeout;
+
+/// For checks that are expected to time out.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+fn get() -> HttpProbe {
+    let (path, status, version) = ("/healthz".to_owned(), vec![200..=299], HttpVersion::Http11);
+    HttpProbe {
+        path,
+        host: None,
+        version,
+        status,
+        digest: None,
+        regex: None,
+        no_regex: None,
+        tls: None,
+    }
+}
+
+fn http() -> Probe {
+    Probe::Http(get())
+}
+
+/// Runs a probe. The error is the reason shown to the operator.
+async fn check(address: SocketAddr, probe: &Probe, timeout: Duration) -> Result<(), String> {
+    check_with(address, probe, &ConnectOptions::default(), timeout).await
+}
+
+async fn check_with(
+    address: SocketAddr,
+    probe: &Probe,
+    options: &ConnectOptions,
+    timeout: Duration,
+) -> Result<(), String> {
+    let check = Check {
+        connect: options.clone(),
+        timeout,
+        ..fixtures::check(probe.clone())
+    };
+    let result = tokio::time::timeout(timeout + TIMEOUT, run(address, &check)).await;
+    match result.expect("the check ignored its timeout").result {
+        CheckResult::Up(_) => Ok(()),
+        CheckResult::Down(reason) => Err(reason),
+        CheckResult::Skipped(reason) => Err(format!("skipped: {reason}")),
+    }
+}
+
+/// A listener with a full accept queue drops SYN packets, like an unreachable host.
+#[tokio::test]
+async fn connect_timeout_applies_only_to_handshake() {
+    let listener =
+        socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    listener
+        .bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())
+        .unwrap();
+    listener.listen(0).unwrap();
+    let address = listener.local_addr().unwrap().as_socket().unwrap();
+    let mut full = Vec::new();
+    while let Ok(Ok(stream)) = timeout(SHORT_TIMEOUT, tokio::net::TcpStream::connect(address)).await
+    {
+        full.push(stream);
+    }
+    let options = ConnectOptions {
+        timeout: Some(Duration::from_millis(100)),
+        ..ConnectOptions::default()
+    };
+    assert_eq!(
+        check_with(address, &http(), &options, TIMEOUT).await,
+        Err("no connection within 100ms".to_owned())
+    );
+    let reason = check_with(address, &Probe::Tcp, &options, TIMEOUT).await;
+    assert_eq!(reason, Err("no connection within 100ms".to_owned()));
+    // This server accepts immediately but never completes a response.
+    let slow = server(b"", b"x").await;
+    assert_eq!(
+        check_with(slow, &Probe::Tcp, &options, TIMEOUT).await,
+        Ok(())
+    );
+    let reason = check_with(slow, &http(), &options, SHORT_TIMEOUT).await;
+    assert_ne!(reason, Err("no connection within 100ms".to_owned()));
+}
+
+/// Starts a server that sends `response`, then repeats `filler` until the client disconnects.
+async fn server(response: &'static [u8], filler: &'static [u8]) -> SocketAddr {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut request = [0; 1024];
+                let read = stream.read(&mut request).await.unwrap_or(0);
+                // 0x16 starts a TLS handshake.
+                if read > 0 && request[0] != 0x16 {
+                    assert!(
+                        request.starts_with(b"GET /healthz HTTP/1.1\r\n"),
+                        "{:?}",
+                        str::from_utf8(&request[..read])
+                    );
+                }
+                let mut sent = stream.write_all(response).await;
+                while sent.is_ok() && !filler.is_empty() {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    sent = stream.write_all(filler).await;
+                }
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn http_status_must_be_in_range() {
+    let good = server(b"HTTP/1.1 204 No Content\r\n\r\n", b"").await;
+    assert_eq!(check(good, &http(), TIMEOUT).await, Ok(()));
+    let old = server(b"HTTP/1.0 200 OK\r\n\r\nhello", b"").await;
+    assert_eq!(check(old, &http(), TIMEOUT).await, Ok(()));
+    let bad = server(
+        b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n",
+        b"",
+    )
+    .await;
+    assert_eq!(
+        check(bad, &http(), TIMEOUT).await,
+        Err("HTTP status 503".to_owned())
+    );
+    let redirect = server(
+        b"HTTP/1.1 301 Moved\r\nlocation: http://203.0.113.1/\r\n\r\n",
+        b"",
+    )
+    .await;
+    assert_eq!(
+        check(redirect, &http(), TIMEOUT).await,
+        Err("HTTP status 301".to_owned())
+    );
+}
+
+/// Thousands of these futures are allocated and moved every second.
+#[test]
+fn probe_future_is_small() {
+    let check = fixtures::check(http());
+    let size = size_of_val(&run((Ipv4Addr::LOCALHOST, 80).into(), &check));
+    assert!(size <= 1024, "{size} bytes");
+}
+
+#[tokio::test]
+async fn open_port_passes_and_closed_port_fails() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    assert_eq!(check(address, &Probe::Tcp, TIMEOUT).await, Ok(()));
+    // Unlike closing, this also stops a copy that a child process of another test has inherited.
+    socket2::SockRef::from(&listener)
+        .shutdown(std::net::Shutdown::Both)
+        .unwrap();
+    for probe in [Probe::Tcp, http()] {
+        assert_eq!(
+            check(address, &probe, TIMEOUT).await,
+            Err("connection refused".to_owned())
+        );
+    }
+}
+
+#[tokio::test]
+async fn hostile_http_server_cannot_stall_probe() {
+    let silent = server(b"", b"").await;
+    assert!(check(silent, &http(), TIMEOUT).await.is_err());
+    let garbage = server(b"\xff\xfe\x00 this is no HTTP at all\r\n\r\n", b"").await;
+    assert!(check(garbage, &http(), TIMEOUT).await.is_err());
+    let drips = server(b"HTTP/1.1 200 OK\r\nx", b"y").await;
+    assert!(check(drips, &http(), SHORT_TIMEOUT).await.is_err());
+    let endless_head = server(
+        b"HTTP/1.1 200 OK\r\n",
+        b"x-a: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n",
+    )
+    .await;
+    assert!(check(endless_head, &http(), SHORT_TIMEOUT).await.is_err());
+    // Without a digest or pattern, the body is not read.
+    let endless_body = server(
+        b"HTTP/1.1 200 OK\r\n\r\n",
+        b"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb",
+    )
+    .await;
+    assert_eq!(check(endless_body, &http(), TIMEOUT).await, Ok(()));
+}
+
+/// Starts a server that responds to each datagram with the datagrams that `replies` returns.
+async fn udp_server(replies: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> SocketAddr {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = socket.local_addr().unwrap();
+    tokio::spawn(async move {
+        let mut request = [0; 1024];
+        while let Ok((length, client)) = socket.recv_from(&mut request).await {
+            for reply in replies(&request[..length]) {
+                socket.send_to(&reply, client).await.unwrap();
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn udp_requires_reply_only_if_configured() {
+    let any = UdpReply {
+        prefix: String::new(),
+        length: 0..=65_507,
+    };
+    let udp = |reply: bool| Probe::Udp {
+        payload: Some(b"ping".to_vec()),
+        reply: reply.then(|| any.clone()),
+    };
+    let echo = udp_server(|request| vec![request.to_vec()]).await;
+    assert_eq!(check(echo, &udp(true), TIMEOUT).await, Ok(()));
+    let silent = udp_server(|_| Vec::new()).await;
+    assert_eq!(check(silent, &udp(false), SHORT_TIMEOUT).await, Ok(()));
+    assert_eq!(
+        check(silent, &udp(true), SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
+    let huge = udp_server(|_| vec![vec![0; 60_000]]).await;
+    assert_eq!(check(huge, &udp(true), TIMEOUT).await, Ok(()));
+    // A connected socket reserves the port, and the kernel rejects datagrams from other peers.
+    let reserved = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    reserved.connect(silent).await.unwrap();
+    let closed_port = reserved.local_addr().unwrap();
+    assert_eq!(
+        check(closed_port, &udp(false), TIMEOUT).await,
+        Err("port unreachable".to_owned())
+    );
+    let pong = |prefix: &str| Probe::Udp {
+        payload: None,
+        reply: Some(UdpReply {
+            prefix: prefix.to_owned(),
+            length: 0..=255,
+        }),
+    };
+    let pong_server = udp_server(|request| vec![[b"pong", request].concat()]).await;
+    assert_eq!(check(pong_server, &pong("706F6EXX"), TIMEOUT).await, Ok(()));
+    assert_eq!(
+        check(pong_server, &pong("706F6F"), TIMEOUT).await,
+        Err("unexpected reply of 36 bytes".to_owned())
+    );
+}
+
+#[tokio::test]
+async fn dns_requires_matching_response_without_error() {
+    let dns = Probe::Dns {
+        name: "example.org".to_owned(),
+        record: DnsRecordType::A,
+    };
+    let reply = |request: &[u8], flags: [u8; 2]| [&request[..2], &flags, &request[4..]].concat();
+    let good = udp_server(move |request| vec![reply(request, [0x81, 0x80])]).await;
+    assert_eq!(check(good, &dns, TIMEOUT).await, Ok(()));
+    let refuses = udp_server(move |request| vec![reply(request, [0x81, 0x85])]).await;
+    assert_eq!(
+        check(refuses, &dns, TIMEOUT).await,
+        Err("DNS response code REFUSED".to_owned())
+    );
+    // A truncated response, a wrong ID and an echo of the query are all ignored.
+    let garbage = udp_server(|request| {
+        vec![
+            request[..2].to_vec(),
+            [&[!request[0], request[1], 0x81, 0x80], &request[4..]].concat(),
+            request.to_vec(),
+        ]
+    })
+    .await;
+    assert_eq!(
+        check(garbage, &dns, SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
+}
+
+/// Starts a server with fixed replies for the greeting, HELO and QUIT.
+async fn smtp_server(greeting: &'static str, helo: &'static str, quit: &'static str) -> SocketAddr {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.write_all(greeting.as_bytes()).await.unwrap();
+        for (command, reply) in [("HELO lb.example.org\r\n", helo), ("QUIT\r\n", quit)] {
+            let mut line = vec![0; command.len()];
+            if stream.read_exact(&mut line).await.is_err() {
+                return;
+            }
+            assert_eq!(str::from_utf8(&line).unwrap(), command);
+            stream.write_all(reply.as_bytes()).await.unwrap();
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn smtp_checks_each_reply() {
+    let smtp = Probe::Smtp {
+        helo: "lb.example.org".to_owned(),
+    };
+    let good = smtp_server(
+        "220-one moment\r\n220 mx ESMTP\r\n",
+        "250 mx\r\n",
+        "221 bye\r\n",
+    )
+    .await;
+    assert_eq!(check(good, &smtp, TIMEOUT).await, Ok(()));
+    let busy = smtp_server("421 busy\r\n", "", "").await;
+    assert_eq!(
+        check(busy, &smtp, TIMEOUT).await,
+        Err("SMTP code 421 at the greeting".to_owned())
+    );
+    let strict = smtp_server("220 mx\r\n", "550 who?\r\n", "").await;
+    assert_eq!(
+        check(strict, &smtp, TIMEOUT).await,
+        Err("SMTP code 550 at HELO".to_owned())
+    );
+    let other = smtp_server("SSH-2.0-x\r\n", "", "").await;
+    assert_eq!(
+        check(other, &smtp, TIMEOUT).await,
+        Err("invalid SMTP reply".to_owned())
+    );
+    let slow = smtp_server("220 m", "", "").await;
+    assert_eq!(
+        check(slow, &smtp, SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
+    let chatty = smtp_server(
+        Box::leak("220-more\r\n".repeat(1000).into_boxed_str()),
+        "",
+        "",
+    )
+    .await;
+    assert_eq!(
+        check(chatty, &smtp, TIMEOUT).await,
+        Err("SMTP reply too long at the greeting".to_owned())
+    );
+}
+
+#[tokio::test]
+async fn http_body_must_match_digest_and_patterns() {
+    let page = server(b"HTTP/1.0 200 OK\r\n\r\nall is well\n", b"").await;
+    let digest = md5::compute(b"all is well\n").0;
+    let with = async |http: HttpProbe| check(page, &Probe::Http(http), TIMEOUT).await;
+    assert_eq!(
+        with(HttpProbe {
+            digest: Some(digest),
+            ..get()
+        })
+        .await,
+        Ok(())
+    );
+    let reason = with(HttpProbe {
+        digest: Some([0; 16]),
+        ..get()
+    })
+    .await
+    .unwrap_err();
+    assert_eq!(
+        reason,
+        format!("unexpected digest {:032x}", u128::from_be_bytes(digest))
+    );
+    let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
+    assert_eq!(
+        with(HttpProbe {
+            regex: pattern("is +well"),
+            ..get()
+        })
+        .await,
+        Ok(())
+    );
+    assert_eq!(
+        with(HttpProbe {
+            regex: pattern("^is"),
+            ..get()
+        })
+        .await,
+        Err("the body does not match".to_owned())
+    );
+    assert_eq!(
+        with(HttpProbe {
+            no_regex: pattern("ill"),
+            ..get()
+        })
+        .await,
+        Ok(())
+    );
+    let forbidden = with(HttpProbe {
+        no_regex: pattern("well"),
+        digest: Some(digest),
+        ..get()
+    })
+    .await;
+    assert_eq!(
+        forbidden,
+        Err("the body matches a forbidden pattern".to_owned())
+    );
+}
+
+#[tokio::test]
+async fn endless_body_is_read_only_up_to_limit() {
+    let endless = server(b"HTTP/1.1 200 OK\r\n\r\nwell", &[b'b'; 4096]).await;
+    let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
+    let (matching, mismatching) = (
+        HttpProbe {
+            regex: pattern("well"),
+            ..get()
+        },
+        HttpProbe {
+            regex: pattern("ill"),
+            ..get()
+        },
+    );
+    assert_eq!(
+        check(endless, &Probe::Http(matching), TIMEOUT).await,
+        Ok(())
+    );
+    assert_eq!(
+        check(endless, &Probe::Http(mismatching), TIMEOUT).await,
+        Err("the body does not match".to_owned())
+    );
+    let digest = HttpProbe {
+        digest: Some([0; 16]),
+        ..get()
+    };
+    assert_eq!(
+        check(endless, &Probe::Http(digest), SHORT_TIMEOUT).await,
+        Err("no response within 500ms".to_owned())
+    );
+    // The body is shorter than its Content-Length.
+    let short = server(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nwell", b"").await;
+    let matching = HttpProbe {
+        regex: pattern("well"),
+        ..get()
+    };
+    assert!(check(short, &Probe::Http(matching), TIMEOUT).await.is_err());
+}
+
+#[tokio::test]
+async fn connection_reset_fails_check() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            socket2::SockRef::from(&stream)
+                .set_linger(Some(Duration::ZERO))
+                .unwrap();
+            let mut request = [0; 1024];
+            assert!(stream.read(&mut request).await.unwrap_or(0) <= request.len());
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nwe")
+                .await
+                .ok();
+        }
+    });
+    let well = HttpProbe {
+        regex: Some(BodyPattern::new("well").unwrap()),
+        ..get()
+    };
+    for probe in [
+        Probe::Http(well),
+        Probe::Smtp {
+            helo: "lb".to_owned(),
+        },
+    ] {
+        assert!(
+            check(address, &probe, SHORT_TIMEOUT).await.is_err(),
+            "{probe:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn probe_uses_configured_source_and_interface() {
+    hamesh_testing::veth::with_veth_pair(async |_| {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let address: SocketAddr = ([127, 0, 0, 1], port).into();
+        let from_source = |source: [u8; 4]| ConnectOptions {
+            source: Some(source.into()),
+            mark: std::num::NonZeroU32::new(7),
+            ..ConnectOptions::default()
+        };
+        assert_eq!(
+            check_with(address, &Probe::Tcp, &from_source([127, 0, 0, 9]), TIMEOUT).await,
+            Ok(())
+        );
+        assert_eq!(
+            listener.accept().await.unwrap().1.ip(),
+            Ipv4Addr::new(127, 0, 0, 9)
+        );
+        let foreign_source = check_with(
+            address,
+            &Probe::Tcp,
+            &from_source([203, 0, 113, 77]),
+            TIMEOUT,
+        )
+        .await;
+        assert!(
+            foreign_source.unwrap_err().starts_with("skipped: "),
+            "the source address is not local"
+        );
+        let missing_interface = ConnectOptions {
+            interface: Some("no-such-if".to_owned()),
+            ..ConnectOptions::default()
+        };
+        assert!(
+            check_with(address, &Probe::Tcp, &missing_interface, TIMEOUT)
+                .await
+                .unwrap_err()
+                .starts_with("skipped: ")
+        );
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn udp_probe_can_use_link_local_source() {
+    hamesh_testing::veth::with_veth_pair(async |_| {
+        hamesh_testing::veth::add_ipv6_address("fe80::9").await;
+        let link: std::net::IpAddr = "fe80::9".parse().unwrap();
+        let options = ConnectOptions {
+            source: Some(link),
+            interface: Some("eth0".to_owned()),
+            ..ConnectOptions::default()
+        };
+        for probe in [
+            Probe::Udp {
+                payload: None,
+                reply: None,
+            },
+            Probe::Dns {
+                name: "example.org".to_owned(),
+                record: DnsRecordType::A,
+            },
+        ] {
+            let result = check_with(SocketAddr::new(link, 9), &probe, &options, TIMEOUT).await;
+            assert_eq!(result, Err("port unreachable".to_owned()));
+        }
+    });
+}
+
+/// Starts an HTTPS server that echoes the SNI name. Also returns its self-signed certificate for
+/// `lb.example.org`.
+async fn tls_server(
+    versions: &[&'static rustls::SupportedProtocolVersion],
+) -> (SocketAddr, String) {
+    let generated = rcgen::generate_simple_self_signed(["lb.example.org".to_owned()]).unwrap();
+    let key =
+        rustls_pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
+    let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(versions)
+        .unwrap();
+    let config = config
+        .with_no_client_auth()
+        .with_single_cert(vec![generated.cert.der().clone()], key)
+        .unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let acceptor = acceptor.clone();
+            tokio::spawn(async move {
+                let Ok(mut stream) = acceptor.accept(stream).await else {
+                    return;
+                };
+                let sni = stream
+                    .get_ref()
+                    .1
+                    .server_name()
+                    .unwrap_or("no-sni")
+                    .to_owned();
+                let mut request = [0; 1024];
+                assert!(stream.read(&mut request).await.unwrap_or(0) <= request.len());
+                // Sends neither Content-Length nor close_notify.
+                stream
+                    .write_all(format!("HTTP/1.0 200 OK\r\n\r\nfor {sni}").as_bytes())
+                    .await
+                    .unwrap();
+                stream.flush().await.unwrap();
+            });
+        }
+    });
+    (address, generated.cert.pem())
+}
+
+#[tokio::test]
+async fn tls_verifies_certificate_only_with_ca() {
+    let dir = tempfile::tempdir().unwrap();
+    for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+        let (address, pem) = tls_server(&[version]).await;
+        let (ca, other) = (dir.path().join("ca.pem"), dir.path().join("other.pem"));
+        std::fs::write(&ca, pem).unwrap();
+        std::fs::write(&other, tls_server(&[version]).await.1).unwrap();
+        let with = async |name: Option<&str>, ca: Option<&std::path::Path>, expected_sni: &str| {
+            let files = TlsFiles {
+                ca: ca.map(Into::into),
+                client: None,
+            };
+            let tls = Some(TlsConfig::load(name.map(str::to_owned), files, &Disk).unwrap());
+            let regex = Some(BodyPattern::new(&format!("^for {expected_sni}$")).unwrap());
+            check(
+                address,
+                &Probe::Http(HttpProbe {
+                    tls,
+                    regex,
+                    ..get()
+                }),
+                TIMEOUT,
+            )
+            .await
+        };
+        assert_eq!(with(None, None, "no-sni").await, Ok(()));
+        assert_eq!(
+            with(Some("www.example.org"), None, "www.example.org").await,
+            Ok(()),
+            "the name is not verified"
+        );
+        assert_eq!(
+            with(Some("lb.example.org"), Some(&ca), "lb.example.org").await,
+            Ok(())
+        );
+        for (name, ca) in [
+            (Some("www.example.org"), &ca),
+            (None, &ca),
+            (Some("lb.example.org"), &other),
+        ] {
+            let reason = with(name, Some(ca), "").await.unwrap_err();
+            assert!(
+                reason.starts_with("TLS: invalid peer certificate"),
+                "{reason}"
+            );
+        }
+    }
+    let plain = server(b"HTTP/1.1 200 OK\r\n\r\n", b"").await;
+    let tls = Some(TlsConfig::load(None, TlsFiles::default(), &Disk).unwrap());
+    assert!(
+        check(plain, &Probe::Http(HttpProbe { tls, ..get() }), TIMEOUT)
+            .await
+            .unwrap_err()
+            .starts_with("TLS: ")
+    );
+}
+
+/// The raw socket needs `CAP_NET_RAW`.
+#[test]
+#[ignore = "needs network namespaces"]
+fn ping_succeeds_on_loopback_and_times_out_on_unused_address() {
+    hamesh_testing::veth::with_veth_pair(async |_| {
+        let ping = async |ip: &str, interface: Option<&str>, timeout| {
+            let options = ConnectOptions {
+                interface: interface.map(str::to_owned),
+                ..ConnectOptions::default()
+            };
+            check_with(
+                SocketAddr::new(ip.parse().unwrap(), 0),
+                &Probe::Ping,
+                &options,
+                timeout,
+            )
+            .await
+        };
+        for ip in ["127.0.0.1", "127.9.9.9", "::1"] {
+            assert_eq!(ping(ip, None, TIMEOUT).await, Ok(()), "{ip}");
+        }
+        assert!(
+            ping("127.0.0.1", Some("no-such-if"), TIMEOUT)
+                .await
+                .unwrap_err()
+                .starts_with("skipped: ")
+        );
+        // Binding to `lo` keeps the request on this host, where the address is unassigned.
+        assert_eq!(
+            ping("192.0.2.1", Some("lo"), SHORT_TIMEOUT).await,
+            Err("no response within 500ms".to_owned())
+        );
+    });
+}

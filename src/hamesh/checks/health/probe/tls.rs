@@ -1,0 +1,95 @@
+//! The TLS client of HTTPS probes.
+
+use hamesh_config::{TlsConfig, TlsMaterial};
+use hamesh_kernel::thread::lock;
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use std::sync::{Arc, Mutex};
+
+/// Avoids parsing the certificates and keys again for every probe.
+static CLIENT_CACHE: Mutex<Vec<(Arc<TlsMaterial>, Arc<ClientConfig>)>> = Mutex::new(Vec::new());
+
+/// Returns a TLS 1.2 and 1.3 client. It verifies the server only if a CA is configured.
+pub(super) fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls::Error> {
+    let mut cache = lock(&CLIENT_CACHE);
+    if let Some((_, client)) = cache.iter().find(|(material, _)| *material == tls.material) {
+        return Ok(client.clone());
+    }
+
+    // Evict the entries of configurations that a reload has dropped.
+    cache.retain(|(material, _)| Arc::strong_count(material) > 1);
+
+    let client = Arc::new(build_client(&tls.material)?);
+    cache.push((tls.material.clone(), client.clone()));
+    Ok(client)
+}
+
+fn build_client(material: &TlsMaterial) -> Result<ClientConfig, rustls::Error> {
+    let provider = Arc::new(ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()?;
+
+    let builder = match &material.roots {
+        Some(certificates) => {
+            let mut roots = RootCertStore::empty();
+            for certificate in certificates {
+                roots.add(certificate.clone())?;
+            }
+            builder.with_root_certificates(roots)
+        }
+        None => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
+    };
+
+    let mut client = match &material.client {
+        Some((chain, key)) => builder.with_client_auth_cert(chain.clone(), key.clone_key())?,
+        None => builder.with_no_client_auth(),
+    };
+
+    // Every probe must exercise the full handshake.
+    client.resumption = Resumption::disabled();
+    Ok(client)
+}
+
+/// Accepts any certificate, even a malformed one.
+#[derive(Debug)]
+struct NoVerification(Arc<CryptoProvider>);
+
+impl ServerCertVerifier for NoVerification {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}

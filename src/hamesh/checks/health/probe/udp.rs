@@ -1,0 +1,77 @@
+//! The UDP probe.
+
+use super::error::ProbeError;
+use super::socket::connect_udp;
+use hamesh_config::{ConnectOptions, UdpReply};
+use std::io::{Error, ErrorKind};
+use std::net::SocketAddr;
+
+/// Sends `payload`, or 32 random bytes, and waits for a reply or an ICMP error. The caller applies
+/// the timeout.
+pub(super) async fn exchange(
+    address: SocketAddr,
+    options: &ConnectOptions,
+    payload: Option<&[u8]>,
+    reply: Option<&UdpReply>,
+) -> Result<(), ProbeError> {
+    let socket = connect_udp(address, options).await?;
+    let random: [u8; 32] = std::array::from_fn(|_| fastrand::u8(..));
+    socket
+        .send(payload.unwrap_or(&random))
+        .await
+        .map_err(udp_error)?;
+
+    let mut datagram = vec![0; usize::from(u16::MAX)];
+    let length = socket.recv(&mut datagram).await.map_err(udp_error)?;
+    if reply.is_some_and(|reply| !matches_reply(reply, &datagram[..length])) {
+        let reason = format!("unexpected reply of {length} bytes");
+        return Err(ProbeError::Failed(reason));
+    }
+
+    Ok(())
+}
+
+/// The prefix is hexadecimal, and `X` matches any digit.
+fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
+    let fits = u16::try_from(datagram.len()).is_ok_and(|length| reply.length.contains(&length));
+    if !fits || datagram.len() * 2 < reply.prefix.len() {
+        return false;
+    }
+
+    let digits = datagram.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
+    let expected = reply.prefix.chars().map(|digit| digit.to_digit(16));
+    expected
+        .zip(digits)
+        .all(|(digit, actual)| digit.is_none_or(|digit| digit == u32::from(actual)))
+}
+
+/// The kernel reports ICMP "port unreachable" as `ECONNREFUSED`.
+pub(super) fn udp_error(error: Error) -> ProbeError {
+    if error.kind() == ErrorKind::ConnectionRefused {
+        ProbeError::failed("port unreachable")
+    } else {
+        error.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reply_must_match_prefix_and_length() {
+        let reply = |prefix: &str, length| UdpReply {
+            prefix: prefix.to_owned(),
+            length,
+        };
+        assert!(matches_reply(&reply("", 0..=255), b""));
+        assert!(matches_reply(&reply("706FX7", 0..=255), b"poggle"));
+        assert!(!matches_reply(&reply("706FX8", 0..=255), b"poggle"));
+        assert!(!matches_reply(&reply("706F", 0..=255), b"p"));
+        assert!(
+            !matches_reply(&reply("70", 4..=5), b"pon")
+                && matches_reply(&reply("70", 4..=5), b"pong")
+                && !matches_reply(&reply("70", 4..=5), b"ponggg")
+        );
+    }
+}

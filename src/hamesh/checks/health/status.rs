@@ -1,0 +1,217 @@
+//! The status of services and real servers, as returned by the admin API.
+
+use derive_more::Display;
+use hamesh_config::ServiceConfig;
+use hamesh_gossip::observation::TargetState;
+use hamesh_model::ipvs::{Connections, ServiceKey, TableStats, Traffic};
+use hamesh_state::command::{NodeId, RealServerOverride};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use utoipa::ToSchema;
+
+/// The display names of the cluster's nodes.
+pub type NodeNames = BTreeMap<NodeId, String>;
+
+/// The status of a virtual service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ServiceStatus {
+    /// As in `[service.NAME]`.
+    pub name: String,
+    /// The VRRP instance that the service belongs to. `None` for a standalone service.
+    pub vip: Option<String>,
+    /// A comma-separated list of its addresses and ports, or firewall marks.
+    pub listen: String,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// The IPVS scheduler.
+    pub scheduler: String,
+    /// Whether the weights of the healthy servers reach the service's quorum.
+    pub quorum: bool,
+    /// The IPVS counters, if the service is programmed on this node.
+    pub traffic: Option<Traffic>,
+    /// The weight of the sorry server while it is in the pool.
+    pub sorry_server_weight: Option<u32>,
+    /// Counts all real servers, however many `servers` lists.
+    pub server_counts: ServerCounts,
+    /// The real servers that were requested. The full status has all of them, in configuration
+    /// order.
+    pub servers: Vec<ServerStatus>,
+}
+
+/// The number of real servers in each state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ServerCounts {
+    /// All checks pass.
+    pub up: usize,
+    /// A check fails.
+    pub down: usize,
+    /// There is no check or no result.
+    pub unknown: usize,
+}
+
+impl ServerCounts {
+    /// The number of real servers.
+    pub fn total(self) -> usize {
+        self.up + self.down + self.unknown
+    }
+}
+
+impl FromIterator<ServerState> for ServerCounts {
+    fn from_iter<I: IntoIterator<Item = ServerState>>(states: I) -> Self {
+        let mut counts = Self::default();
+        for state in states {
+            match state {
+                ServerState::Up => counts.up += 1,
+                ServerState::Down => counts.down += 1,
+                ServerState::Unknown => counts.unknown += 1,
+            }
+        }
+        counts
+    }
+}
+
+/// Selects one page of the real servers of a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerQuery {
+    /// Only servers in this state.
+    pub state: Option<ServerState>,
+    /// Only servers whose address and port contain this text.
+    pub search: String,
+    /// The number of matching servers to skip.
+    pub offset: usize,
+    /// The maximum number of servers.
+    pub limit: usize,
+}
+
+impl ServerQuery {
+    pub(super) fn matches(&self, address: SocketAddr, state: ServerState) -> bool {
+        self.state.is_none_or(|wanted| wanted == state)
+            && (self.search.is_empty() || address.to_string().contains(&self.search))
+    }
+}
+
+/// A service with one page of its real servers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ServicePage {
+    /// Lists the servers that are down first, then those that any director reports as down, then
+    /// the others.
+    pub service: ServiceStatus,
+    /// The number of matching servers on all pages.
+    pub matched: usize,
+}
+
+/// The status of a real server within one service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ServerStatus {
+    /// The address and port.
+    #[schema(value_type = String)]
+    pub address: SocketAddr,
+    /// The configured weight, adjusted by the checks.
+    pub weight: u32,
+    /// The combined result of all checks.
+    pub state: ServerState,
+    /// The weight for IPVS after overrides and slow start, or `None` if the server is out of the
+    /// pool.
+    pub effective_weight: Option<u32>,
+    /// A description of the administrator's override.
+    #[serde(rename = "override")]
+    pub admin_override: Option<String>,
+    /// Explains which directors' results determine `state`.
+    pub explanation: String,
+    /// The error from this director's latest probe.
+    pub reason: Option<String>,
+    /// The response time of the latest successful probe. With several checks, the longest.
+    pub response_ms: Option<f64>,
+    /// The current connections, if the server is programmed on this node.
+    pub connections: Option<Connections>,
+    /// The IPVS counters, if the server is programmed on this node.
+    pub traffic: Option<Traffic>,
+    /// The results of each director that checks the server.
+    pub observations: Vec<ObservationStatus>,
+}
+
+/// One director's result for a real server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ObservationStatus {
+    /// The director's name.
+    pub director: String,
+    /// The combined result of its checks.
+    pub state: ServerState,
+    /// The weight that its checks yield, if the server is up.
+    pub weight: Option<u32>,
+    /// The error that took the server down.
+    pub reason: Option<String>,
+}
+
+/// The health of a real server.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum ServerState {
+    /// All checks pass.
+    Up,
+    /// A check fails, or an `alpha` server has not passed yet.
+    Down,
+    /// The server has no checks or no result yet. It stays in the pool.
+    Unknown,
+}
+
+impl From<Option<TargetState>> for ServerState {
+    fn from(state: Option<TargetState>) -> Self {
+        match state {
+            Some(TargetState::Up) => Self::Up,
+            Some(TargetState::Down) => Self::Down,
+            None => Self::Unknown,
+        }
+    }
+}
+
+impl ServiceStatus {
+    /// Sums the counters of the service and its `servers` over all listen addresses and marks.
+    pub(super) fn new(
+        name: &str,
+        service: &ServiceConfig,
+        quorum: bool,
+        sorry_server_weight: Option<u32>,
+        server_counts: ServerCounts,
+        mut servers: Vec<ServerStatus>,
+        stats: &TableStats,
+    ) -> Self {
+        let mut total: Option<Traffic> = None;
+        for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
+            *total.get_or_insert_default() += stats.traffic;
+            for server in &mut servers {
+                if let Some((connections, traffic)) = stats.server(server.address.into()) {
+                    *server.connections.get_or_insert_default() += connections;
+                    *server.traffic.get_or_insert_default() += traffic;
+                }
+            }
+        }
+
+        let listen = service.listen.iter().map(|key| match key {
+            ServiceKey::Address(_, endpoint) => endpoint.to_string(),
+            ServiceKey::Mark(mark, _) => format!("fwmark {mark}"),
+        });
+        Self {
+            name: name.to_owned(),
+            vip: service.vip.clone(),
+            listen: listen.collect::<Vec<_>>().join(", "),
+            protocol: service.protocol.to_string().to_lowercase(),
+            scheduler: service.scheduler.to_owned(),
+            quorum,
+            traffic: total,
+            sorry_server_weight,
+            server_counts,
+            servers,
+        }
+    }
+}
+
+pub(super) fn describe_override(admin_override: RealServerOverride) -> String {
+    match admin_override {
+        RealServerOverride::Weight(weight) => format!("weight set to {weight}"),
+        RealServerOverride::Drain => "drained".to_owned(),
+        RealServerOverride::Disable => "disabled".to_owned(),
+    }
+}

@@ -1,0 +1,257 @@
+//! Combines check results across directors, and across the checks of one server.
+//!
+//! A director's own result always wins, because its own path to the server is the one that carries
+//! the traffic. The results of its peers apply while it has none, for example just after a
+//! failover.
+//!
+//! Anycast services are the exception. Their directors must all select the same servers, so the
+//! majority decides.
+
+use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
+use hamesh_model::ipvs::MAX_WEIGHT;
+use hamesh_state::command::NodeId;
+use std::collections::BTreeMap;
+
+/// A summary of several directors' observations of one target.
+///
+/// Where a method takes `min_agreement` and fewer peers report, all of them must agree.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Tally {
+    total: usize,
+    down: usize,
+    /// Only the weights that differ from the configured one.
+    weights: BTreeMap<NodeId, ObservedWeight>,
+}
+
+/// The state of a target, taking all directors into account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Verdict {
+    /// `None` until some director has a result.
+    pub(super) state: Option<TargetState>,
+    /// The target is down locally but up according to the peers, which points to a fault in the
+    /// network path.
+    pub(super) fails_only_here: bool,
+}
+
+impl Tally {
+    pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
+        self.total += 1;
+        self.down += usize::from(observation.state == TargetState::Down);
+        if observation.weight != ObservedWeight::default() {
+            self.weights.insert(node, observation.weight);
+        }
+    }
+
+    /// Reverts an earlier [`Self::add`].
+    pub(super) fn remove(&mut self, node: NodeId, observation: Observation) {
+        self.total -= 1;
+        self.down -= usize::from(observation.state == TargetState::Down);
+        self.weights.remove(&node);
+    }
+
+    /// Without a `local` result, the target is down if `min_agreement` peers report it down.
+    pub(super) fn verdict(&self, local: Option<TargetState>, min_agreement: usize) -> Verdict {
+        let peers = match self.total {
+            0 => None,
+            total if self.down >= min_agreement.min(total) => Some(TargetState::Down),
+            _ => Some(TargetState::Up),
+        };
+
+        let fails_only_here = local == Some(TargetState::Down) && peers == Some(TargetState::Up);
+        Verdict {
+            state: local.or(peers),
+            fails_only_here,
+        }
+    }
+
+    /// The target is down if more than half of the directors report it down. The tally must include
+    /// `local`.
+    ///
+    /// A fixed number of reports would let the directors of one disconnected rack remove the
+    /// servers everywhere.
+    pub(super) fn majority_verdict(&self, local: Option<TargetState>) -> Verdict {
+        let state = match self.total {
+            0 => None,
+            total if self.down > total / 2 => Some(TargetState::Down),
+            _ => Some(TargetState::Up),
+        };
+
+        Verdict {
+            state,
+            fails_only_here: local == Some(TargetState::Down) && state == Some(TargetState::Up),
+        }
+    }
+
+    /// Returns the median of the weights from the directors that report the target up. A tie
+    /// selects the higher one.
+    pub(super) fn majority_weight(&self, configured: u32) -> ObservedWeight {
+        self.agreed_weight(configured, (self.total - self.down) / 2 + 1)
+    }
+
+    /// The number of directors that report the target down, and the number that report it at all.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        (self.down, self.total)
+    }
+
+    /// Returns the n-th lowest reported weight, where n is `min_agreement`.
+    pub(super) fn agreed_weight(&self, configured: u32, min_agreement: usize) -> ObservedWeight {
+        if self.weights.is_empty() {
+            return ObservedWeight::default();
+        }
+
+        let unadjusted = self.total.saturating_sub(self.down + self.weights.len());
+        let mut weights: Vec<_> = self.weights.values().copied().collect();
+        weights.extend(std::iter::repeat_n(ObservedWeight::default(), unadjusted));
+        weights.sort_by_key(|weight| combine_weights(configured, &[*weight]));
+
+        let index = min_agreement.min(weights.len()).saturating_sub(1);
+        weights.get(index).copied().unwrap_or_default()
+    }
+}
+
+impl FromIterator<(NodeId, Observation)> for Tally {
+    fn from_iter<I: IntoIterator<Item = (NodeId, Observation)>>(observations: I) -> Self {
+        let mut tally = Self::default();
+        for (node, observation) in observations {
+            tally.add(node, observation);
+        }
+        tally
+    }
+}
+
+/// A server is down if any check is down, and up if it has checks and all are up.
+pub(super) fn combine_states(
+    states: impl Iterator<Item = Option<TargetState>>,
+) -> Option<TargetState> {
+    let rank = |state: &Option<TargetState>| match state {
+        Some(TargetState::Down) => 0,
+        None => 1,
+        Some(TargetState::Up) => 2,
+    };
+    states.min_by_key(rank).flatten()
+}
+
+/// Adds the adjustments of all checks to the configured weight, as keepalived does, then applies
+/// the lowest slow-response percentage. The percentage never reduces a weight to 0.
+pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u32 {
+    let deltas = weights.iter().map(|weight| match weight.adjustment {
+        WeightAdjustment::Relative(delta) => delta,
+        WeightAdjustment::Absolute(weight) => i64::from(weight) - i64::from(configured),
+        WeightAdjustment::Configured => 0,
+    });
+
+    // Peers can send arbitrary values.
+    let sum = deltas.fold(i64::from(configured), i64::saturating_add);
+    let weight = u32::try_from(sum.max(0))
+        .unwrap_or(u32::MAX)
+        .min(MAX_WEIGHT);
+
+    let percent = weights
+        .iter()
+        .map(|weight| weight.percent)
+        .min()
+        .unwrap_or(100);
+    let scaled = u64::from(weight) * u64::from(percent) / 100;
+    u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each letter is one director's result: `u` for up, `d` for down. `!` in the output means
+    /// "fails only here".
+    fn verdict(local: &str, peers: &str) -> String {
+        let state = |c: char| {
+            if c == 'u' {
+                TargetState::Up
+            } else {
+                TargetState::Down
+            }
+        };
+        let mut tally = Tally::default();
+        for (node, peer) in (1..).map(NodeId).zip(peers.chars()) {
+            tally.add(node, state(peer).into());
+            tally.remove(node, state(peer).into());
+            tally.add(node, state(peer).into());
+        }
+        let Verdict {
+            state,
+            fails_only_here,
+        } = tally.verdict(local.chars().next().map(state), 2);
+        let state = match state {
+            None => "?",
+            Some(TargetState::Up) => "u",
+            Some(TargetState::Down) => "d",
+        };
+        format!("{state}{}", if fails_only_here { "!" } else { "" })
+    }
+
+    #[test]
+    fn local_result_wins_and_peers_need_agreement() {
+        assert_eq!(verdict("", ""), "?");
+        assert_eq!(verdict("", "u"), "u");
+        assert_eq!(verdict("", "d"), "d", "a single peer decides");
+        assert_eq!(verdict("", "du"), "u", "one of two peers is not enough");
+        assert_eq!(verdict("", "ddu"), "d");
+        assert_eq!(verdict("u", "ddd"), "u", "the local result wins");
+        assert_eq!(verdict("d", "uu"), "d!");
+        assert_eq!(verdict("d", "du"), "d!");
+        assert_eq!(verdict("d", "dd"), "d");
+        assert_eq!(verdict("d", ""), "d");
+    }
+
+    #[test]
+    fn reduced_weight_needs_agreement() {
+        let agreed = |weights: &[Option<u32>]| {
+            let mut tally = Tally::default();
+            for (node, weight) in (1..).map(NodeId).zip(weights) {
+                let adjustment =
+                    weight.map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
+                let weight = ObservedWeight {
+                    adjustment,
+                    percent: 100,
+                };
+                tally.add(
+                    node,
+                    Observation {
+                        state: TargetState::Up,
+                        weight,
+                    },
+                );
+            }
+            tally.add(NodeId(9), TargetState::Down.into());
+            combine_weights(10, &[tally.agreed_weight(10, 2)])
+        };
+        assert_eq!(agreed(&[]), 10);
+        assert_eq!(agreed(&[Some(3)]), 3, "a single peer decides");
+        assert_eq!(agreed(&[Some(3), Some(5)]), 5);
+        assert_eq!(
+            agreed(&[Some(0), Some(5), Some(90)]),
+            5,
+            "a single low weight is ignored"
+        );
+        assert_eq!(agreed(&[Some(3), None, None]), 10);
+        assert_eq!(agreed(&[Some(90), Some(80), None]), 80);
+        let mut tally = Tally::default();
+        let weight = ObservedWeight {
+            adjustment: WeightAdjustment::Absolute(3),
+            percent: 100,
+        };
+        tally.add(
+            NodeId(1),
+            Observation {
+                state: TargetState::Up,
+                weight,
+            },
+        );
+        tally.remove(
+            NodeId(1),
+            Observation {
+                state: TargetState::Up,
+                weight,
+            },
+        );
+        assert_eq!(tally, Tally::default());
+    }
+}

@@ -1,0 +1,276 @@
+//! Reads tracked files whenever they change.
+//!
+//! Changes are detected with inotify. A file is polled instead where inotify would miss them: on
+//! network and pseudo file systems, behind a symbolic link, while its directory does not exist, and
+//! if only the supervisor may read it.
+
+use crate::checks::health::probe::local::parse_number;
+use crate::host::privsep;
+use hamesh_kernel::socket::register_descriptor;
+use nix::sys::statfs::{
+    self, BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC,
+};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use std::io::{self, ErrorKind, Read};
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Watched files are also read at this interval, because inotify does not report a mount or a
+/// renamed ancestor.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Merges the events of one update, and limits the read rate for a file that changes constantly.
+const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(20);
+const MAX_READ_BYTES: u64 = 64;
+/// nix does not define this for musl.
+const XFS_SUPER_MAGIC: FsType = FsType(0x5846_5342);
+const LOCAL_FILE_SYSTEMS: [FsType; 5] = [
+    TMPFS_MAGIC,
+    EXT4_SUPER_MAGIC,
+    XFS_SUPER_MAGIC,
+    BTRFS_SUPER_MAGIC,
+    OVERLAYFS_SUPER_MAGIC,
+];
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FileError {
+    #[error("cannot read the file, using 0: {0}")]
+    Read(#[from] io::Error),
+    #[error("not a number, using 0: {0:?}")]
+    NotANumber(String),
+}
+
+/// A path and the result of [`read_value`].
+type Reading = (PathBuf, Result<Option<i64>, FileError>);
+
+/// Watches a set of files until it is dropped.
+pub(super) struct FileWatcher {
+    readings: mpsc::Receiver<Reading>,
+    _tasks: JoinSet<()>,
+}
+
+impl FileWatcher {
+    /// Each file has its own task, so that a hung file system does not delay the others.
+    pub fn start(paths: Vec<PathBuf>) -> Self {
+        let (sender, readings) = mpsc::channel(1);
+        let mut tasks = JoinSet::new();
+        if paths.is_empty() {
+            return Self {
+                readings,
+                _tasks: tasks,
+            };
+        }
+
+        let inotify = match open_inotify() {
+            Ok(inotify) => Some(inotify),
+            Err(error) => {
+                tracing::warn!(%error, "inotify unavailable; polling tracked files");
+                None
+            }
+        };
+
+        let changed = watch::Sender::new(());
+        for path in &paths {
+            tasks.spawn(follow_file(
+                path.clone(),
+                inotify.clone(),
+                changed.subscribe(),
+                sender.clone(),
+            ));
+        }
+        if let Some(inotify) = inotify {
+            tasks.spawn(forward_events(inotify, paths, changed));
+        }
+
+        Self {
+            readings,
+            _tasks: tasks,
+        }
+    }
+
+    /// Waits for the next reading, which may repeat an earlier value. Returns `None` if there are
+    /// no files.
+    pub async fn next(&mut self) -> Option<Reading> {
+        self.readings.recv().await
+    }
+}
+
+fn open_inotify() -> io::Result<Arc<AsyncFd<OwnedFd>>> {
+    let descriptor = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
+    register_descriptor(descriptor).map(Arc::new)
+}
+
+/// Signals `changed` for every inotify event, except those for other files in a watched directory.
+async fn forward_events(
+    inotify: Arc<AsyncFd<OwnedFd>>,
+    paths: Vec<PathBuf>,
+    changed: watch::Sender<()>,
+) {
+    let names: Vec<&[u8]> = paths
+        .iter()
+        .filter_map(|path| Some(path.file_name()?.as_bytes()))
+        .collect();
+
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    while let Ok(mut ready) = inotify.readable().await {
+        sleep(EVENT_BATCH_WINDOW).await;
+
+        let mut events = inotify::Reader::new(inotify.get_ref(), &mut buffer);
+        while let Ok(event) = events.next() {
+            if event
+                .file_name()
+                .is_none_or(|name| names.contains(&name.to_bytes()))
+            {
+                changed.send_replace(());
+            }
+        }
+
+        ready.clear_ready();
+    }
+}
+
+async fn follow_file(
+    path: PathBuf,
+    inotify: Option<Arc<AsyncFd<OwnedFd>>>,
+    mut changed: watch::Receiver<()>,
+    readings: mpsc::Sender<Reading>,
+) {
+    loop {
+        let file = path.clone();
+        let inotify = inotify.clone();
+        // The file may have been replaced. Renew the watches before reading, so that no change is
+        // missed.
+        let read = spawn_blocking(move || {
+            let watched =
+                inotify.is_some_and(|inotify| add_watches(inotify.get_ref(), &file).is_ok());
+            (watched, read_value(&file))
+        });
+        let Ok((watched, value)) = read.await else {
+            return;
+        };
+
+        // The tracker needs further readings to time out an empty file, and an error may be
+        // transient.
+        let interval = if watched && matches!(value, Ok(Some(_))) {
+            RECHECK_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
+        if readings.send((path.clone(), value)).await.is_err() {
+            return;
+        }
+
+        tokio::select! {
+            Ok(()) = changed.changed() => {}
+            () = sleep(interval) => {}
+        }
+    }
+}
+
+/// Watches the directory for replacement of the file, and the file for writes. Fails if the file
+/// must be polled.
+fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
+    let directory = path.parent().ok_or(ErrorKind::NotFound)?;
+    let replacements =
+        WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MOVE_SELF;
+    add_watch(inotify, directory, replacements)?;
+
+    let writes = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::ATTRIB;
+    match add_watch(inotify, path, writes) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Fails with [`ErrorKind::Unsupported`] where inotify would miss changes.
+fn add_watch(inotify: &OwnedFd, path: &Path, flags: WatchFlags) -> io::Result<()> {
+    if path.ancestors().any(Path::is_symlink) {
+        return Err(ErrorKind::Unsupported.into());
+    }
+
+    let file_system = statfs::statfs(path)?.filesystem_type();
+    if !LOCAL_FILE_SYSTEMS.contains(&file_system) {
+        return Err(ErrorKind::Unsupported.into());
+    }
+
+    inotify::add_watch(inotify, path, flags)?;
+    Ok(())
+}
+
+/// Returns the integer at the start of the file: 0 if the file is missing, and `None` if it is
+/// empty.
+fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
+    let file = match privsep::open_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(0)),
+        result => result?,
+    };
+
+    let mut bytes = Vec::new();
+    file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
+
+    // The number may be followed by a comment in any encoding.
+    match String::from_utf8_lossy(&bytes).trim() {
+        "" => Ok(None),
+        text => parse_number(text)
+            .map(Some)
+            .ok_or_else(|| FileError::NotANumber(text.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+    use tokio::time::timeout;
+
+    /// Fails if the value is found only by the periodic recheck.
+    async fn expect_value(watcher: &mut FileWatcher, expected: i64) {
+        let found = async { while watcher.next().await.unwrap().1.unwrap() != Some(expected) {} };
+        assert!(
+            timeout(RECHECK_INTERVAL * 3 / 4, found).await.is_ok(),
+            "no reading of {expected}"
+        );
+    }
+
+    #[tokio::test]
+    async fn local_file_is_read_only_when_it_changes() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (path, other) = (dir.path().join("value"), dir.path().join("other"));
+        let mut watcher = FileWatcher::start(vec![path.clone()]);
+        expect_value(&mut watcher, 0).await;
+        fs::write(&other, "2").unwrap();
+        assert!(
+            timeout(POLL_INTERVAL * 2, watcher.next()).await.is_err(),
+            "read without a change"
+        );
+        fs::write(&path, "1").unwrap();
+        expect_value(&mut watcher, 1).await;
+        fs::rename(&other, &path).unwrap();
+        expect_value(&mut watcher, 2).await;
+        fs::write(&path, "3").unwrap();
+        expect_value(&mut watcher, 3).await;
+        fs::remove_file(&path).unwrap();
+        expect_value(&mut watcher, 0).await;
+    }
+
+    #[tokio::test]
+    async fn missing_directory_and_symbolic_link_are_polled() {
+        for name in ["later/value", "link"] {
+            let dir = tempfile::tempdir().unwrap();
+            std::os::unix::fs::symlink("later/value", dir.path().join("link")).unwrap();
+            let mut watcher = FileWatcher::start(vec![dir.path().join(name)]);
+            expect_value(&mut watcher, 0).await;
+            fs::create_dir(dir.path().join("later")).unwrap();
+            fs::write(dir.path().join("later/value"), "1").unwrap();
+            expect_value(&mut watcher, 1).await;
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! The tracking thread, which supplies the [`Tracker`] with results and performs its actions.
+
+use super::files::FileWatcher;
+use super::tracker::{Action, Event, TrackStatus, Tracker};
+use crate::checks::bfd::SessionStatus;
+use crate::checks::health::CheckResult;
+use crate::checks::health::probe::{self, local};
+use crate::host::privsep;
+use hamesh_config::{Config, TrackCheck, TrackScript, TrackTarget};
+use hamesh_gate::lease_now;
+use hamesh_kernel::process::{Job, Output};
+use hamesh_kernel::thread;
+use hamesh_model::InstanceName;
+use hamesh_model::track::TrackEffect;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
+use tokio::time::sleep;
+
+/// The connections of the tracking thread to the rest of the daemon.
+pub struct TrackInputs {
+    /// The current configuration. The thread exits when the sender is dropped.
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Whether each interface is up, after debouncing. An interface without an entry has no known
+    /// state yet.
+    pub interfaces: watch::Receiver<BTreeMap<String, bool>>,
+    /// The status of the BFD sessions.
+    pub bfd: watch::Receiver<Vec<SessionStatus>>,
+    /// Called when the effect on an instance changes, and again after each reload.
+    pub report: Box<dyn Fn(InstanceName, TrackEffect) + Send>,
+}
+
+/// Reads the status of tracked objects. The default handle tracks nothing.
+#[derive(Clone, Debug, Default)]
+pub struct TrackHandle {
+    tracker: Arc<Mutex<Tracker>>,
+    is_stopped: Arc<AtomicBool>,
+}
+
+impl TrackHandle {
+    /// The objects that `instance` tracks.
+    pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
+        self.lock().status(instance)
+    }
+
+    /// Ignores all further results, so that the last reported effects stay in force.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Tracker> {
+        thread::lock(&self.tracker)
+    }
+}
+
+/// Starts the tracking thread. It sets no timer while nothing is tracked.
+pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
+    let config = inputs.config.borrow_and_update().clone();
+    let tracker = Tracker::new(lease_now(), &config.instances, &config.scripts);
+    let handle = TrackHandle {
+        tracker: Arc::new(Mutex::new(tracker)),
+        is_stopped: Arc::default(),
+    };
+
+    let task = TrackTask {
+        inputs,
+        tracker: handle.clone(),
+        checks: JoinSet::new(),
+        runs: BTreeMap::new(),
+    };
+    thread::spawn("track", move || task.run())?;
+
+    Ok(handle)
+}
+
+struct TrackTask {
+    inputs: TrackInputs,
+    tracker: TrackHandle,
+    /// Script runs, probes and process counts in progress.
+    checks: JoinSet<Event>,
+    /// The latest run of each script and check. A reload can replace a run; the old result is then
+    /// ignored.
+    runs: BTreeMap<TrackTarget, AbortHandle>,
+}
+
+impl TrackTask {
+    async fn run(mut self) {
+        let mut files = self.watch_targets();
+        self.handle(Event::Tick);
+
+        loop {
+            let timeout = self
+                .tracker
+                .lock()
+                .next_deadline()
+                .map(|deadline| lease_now().wait_time(deadline));
+            tokio::select! {
+                Some(result) = self.checks.join_next_with_id() => self.finish_check(result),
+                Some((path, result)) = files.next() => self.handle(Event::FileRead(path, result)),
+                Ok(()) = self.inputs.interfaces.changed() => self.update_interfaces(),
+                Ok(()) = self.inputs.bfd.changed() => self.update_bfd_sessions(),
+                changed = self.inputs.config.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+
+                    self.reconfigure();
+                    files = self.watch_targets();
+                }
+                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
+                    self.handle(Event::Tick);
+                }
+            }
+        }
+    }
+
+    fn finish_check(&mut self, result: Result<(Id, Event), JoinError>) {
+        match result {
+            // A later run has replaced this one.
+            Ok((id, Event::RunFinished(target, _))) if self.runs[&target].id() != id => {}
+            Ok((_, event)) => self.handle(event),
+            Err(error) if error.is_cancelled() => {}
+            Err(error) => tracing::error!(%error, "tracking task failed"),
+        }
+    }
+
+    fn update_interfaces(&mut self) {
+        let interfaces = self.inputs.interfaces.borrow_and_update().clone();
+        for (name, up) in interfaces {
+            self.handle(Event::Interface(name, up));
+        }
+    }
+
+    fn update_bfd_sessions(&mut self) {
+        let sessions = self.inputs.bfd.borrow_and_update().clone();
+        for session in sessions {
+            if let Some(up) = session.up {
+                self.handle(Event::Bfd {
+                    name: session.name,
+                    up,
+                    reason: session.reason,
+                });
+            }
+        }
+    }
+
+    fn reconfigure(&mut self) {
+        let config = self.inputs.config.borrow_and_update().clone();
+        let actions =
+            self.tracker
+                .lock()
+                .reconfigure(lease_now(), &config.instances, &config.scripts);
+        self.perform(actions);
+    }
+
+    /// Requests the current state of all interfaces, BFD sessions and files, because some may be
+    /// newly tracked.
+    fn watch_targets(&mut self) -> FileWatcher {
+        self.inputs.interfaces.mark_changed();
+        self.inputs.bfd.mark_changed();
+
+        let path = |target: &TrackTarget| {
+            if let TrackTarget::File(path) = target {
+                Some(path.clone())
+            } else {
+                None
+            }
+        };
+        FileWatcher::start(self.tracker.lock().targets().filter_map(path).collect())
+    }
+
+    fn handle(&mut self, event: Event) {
+        let actions = self.tracker.lock().handle(lease_now(), event);
+        self.perform(actions);
+    }
+
+    fn start_run(
+        &mut self,
+        target: TrackTarget,
+        run: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) {
+        let key = target.clone();
+        let task = self
+            .checks
+            .spawn(async move { Event::RunFinished(target, run.await) });
+
+        if let Some(previous) = self.runs.insert(key, task) {
+            previous.abort();
+        }
+    }
+
+    fn perform(&mut self, actions: Vec<Action>) {
+        if self.tracker.is_stopped.load(Ordering::Relaxed) {
+            return;
+        }
+
+        for action in actions {
+            match action {
+                Action::RunScript(name, script) => {
+                    self.start_run(TrackTarget::Script(name), run_script(script));
+                }
+                Action::RunCheck(tracked) => {
+                    self.start_run(TrackTarget::Check(tracked.clone()), run_check(tracked));
+                }
+                Action::CountProcesses(process) => {
+                    self.checks.spawn(async move {
+                        let count = local::count_processes(&process).await;
+                        Event::ProcessesCounted(process, count)
+                    });
+                }
+                Action::Report(instance, effect) => {
+                    self.log_status(&instance);
+                    (self.inputs.report)(instance, effect);
+                }
+            }
+        }
+    }
+
+    fn log_status(&self, instance: &str) {
+        for status in self.tracker.status(instance) {
+            tracing::info!(
+                %instance,
+                object = status.object,
+                state = %status.state,
+                priority_delta = status.priority_delta,
+                fault = status.fault,
+                reason = status.reason,
+                "tracker status"
+            );
+        }
+    }
+}
+
+async fn run_script(script: TrackScript) -> Result<(), String> {
+    let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
+    privsep::run_script(job).await.into_result()
+}
+
+async fn run_check(tracked: Box<TrackCheck>) -> Result<(), String> {
+    match probe::run(tracked.address, &tracked.check).await.result {
+        CheckResult::Up(_) => Ok(()),
+        // The result is about this host, so a local problem is a failure too.
+        CheckResult::Down(reason) | CheckResult::Skipped(reason) => Err(reason),
+    }
+}

@@ -1,0 +1,548 @@
+//! Combines the states of tracked objects into a priority or FAULT for each VRRP instance, without
+//! I/O.
+
+use super::debounce::Debounce;
+use super::files::FileError;
+use crate::checks::health::probe::ProbeError;
+use derive_more::Display;
+use hamesh_config::{InstanceConfig, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::InstanceName;
+use hamesh_model::track::TrackEffect;
+use hamesh_vrrp::OWNER_PRIORITY;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// An empty file keeps its previous value for this long, because a writer truncates it first.
+const EMPTY_FILE_GRACE: Duration = Duration::from_secs(5);
+/// The limit on a file's contribution to the priority. As in keepalived, a larger reduction causes
+/// FAULT.
+const MAX_PRIORITY_DELTA: i64 = 253;
+
+#[derive(Debug)]
+pub(super) enum Event {
+    /// A script or check has finished. The error is the reason for its failure.
+    RunFinished(TrackTarget, Result<(), String>),
+    /// The value is `None` if the file is empty.
+    FileRead(PathBuf, Result<Option<i64>, FileError>),
+    /// Whether the interface is up and has carrier.
+    Interface(String, bool),
+    Bfd {
+        name: String,
+        up: bool,
+        reason: Option<String>,
+    },
+    ProcessesCounted(TrackProcess, Result<u32, ProbeError>),
+    /// [`Tracker::next_deadline`] was reached.
+    Tick,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Run the script, then send [`Event::RunFinished`].
+    RunScript(String, TrackScript),
+    /// Run the probe, then send [`Event::RunFinished`].
+    RunCheck(Box<TrackCheck>),
+    /// Count the matching processes, then send [`Event::ProcessesCounted`].
+    CountProcesses(TrackProcess),
+    /// Pass the new effect to the director.
+    Report(InstanceName, TrackEffect),
+}
+
+/// The state of a tracked object.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum TrackState {
+    /// There is no result yet.
+    Unknown,
+    /// The object is up.
+    Up,
+    /// The object is down.
+    Down,
+    /// The value of a tracked file.
+    #[serde(untagged)]
+    Value(i64),
+}
+
+/// A tracked object and its effect on one instance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct TrackStatus {
+    /// The type and name, such as `script web` or `interface eth1`.
+    pub object: String,
+    /// `unknown`, `up`, `down`, or the number in a tracked file.
+    #[schema(value_type = Value)]
+    pub state: TrackState,
+    /// The amount that the object currently adds to the priority.
+    pub priority_delta: i64,
+    /// Whether the object puts the instance into FAULT.
+    pub fault: bool,
+    /// Whether the object causes FAULT, lowers the priority, or fails to add its positive weight.
+    pub failing: bool,
+    /// The reason for the most recent failure.
+    pub reason: Option<String>,
+}
+
+/// The tracked objects of all local instances. Timers are stored as offsets from `started`.
+#[derive(Debug, Default)]
+pub(super) struct Tracker {
+    started: LeaseInstant,
+    instances: BTreeMap<InstanceName, TrackingInstance>,
+    targets: BTreeMap<TrackTarget, TargetState>,
+    schedules: BTreeMap<TrackTarget, Schedule>,
+    process_debounce: Debounce,
+    next_process_poll: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct TrackingInstance {
+    base_priority: u8,
+    tracks: Vec<Track>,
+    reported: Option<TrackEffect>,
+}
+
+#[derive(Debug, Default)]
+struct TargetState {
+    /// The value of a file; otherwise 1 for up and 0 for down. `None` before the first result.
+    value: Option<i64>,
+    /// The value comes from `init_fail`, and the script has not finished a run yet.
+    assumed: bool,
+    reason: Option<String>,
+    empty_since: Option<LeaseInstant>,
+}
+
+/// The periodic runs of a script or check.
+#[derive(Debug)]
+struct Schedule {
+    /// Starts one run.
+    action: Action,
+    interval: Duration,
+    rise: u32,
+    fall: u32,
+    /// Consecutive results that differ from the current state, counted towards `rise` or `fall`.
+    streak: u32,
+    next_run: Duration,
+    running: bool,
+}
+
+impl Schedule {
+    fn new(action: Action, interval: Duration, rise: u32, fall: u32) -> Self {
+        Self {
+            action,
+            interval,
+            rise,
+            fall,
+            streak: 0,
+            next_run: Duration::ZERO,
+            running: false,
+        }
+    }
+}
+
+impl Tracker {
+    pub fn new(
+        now: LeaseInstant,
+        instances: &BTreeMap<InstanceName, InstanceConfig>,
+        scripts: &BTreeMap<String, TrackScript>,
+    ) -> Self {
+        let mut tracker = Self {
+            started: now,
+            ..Self::default()
+        };
+        for (name, config) in instances {
+            tracker.add_instance(name, config);
+        }
+        tracker.prepare_targets(scripts);
+
+        tracker
+    }
+
+    fn add_instance(&mut self, name: &InstanceName, config: &InstanceConfig) {
+        if config.track.is_empty() {
+            return;
+        }
+        let Some(base_priority) = config.priority else {
+            return;
+        };
+
+        let instance = TrackingInstance {
+            base_priority,
+            tracks: config.track.clone(),
+            reported: None,
+        };
+        self.instances.insert(name.clone(), instance);
+
+        for track in &config.track {
+            self.targets
+                .insert(track.target.clone(), TargetState::default());
+        }
+    }
+
+    /// Sets up the schedules, the process polling and the initial states of the targets.
+    fn prepare_targets(&mut self, scripts: &BTreeMap<String, TrackScript>) {
+        let mut delays = BTreeMap::new();
+        for (target, state) in &mut self.targets {
+            match target {
+                TrackTarget::Interface(_) | TrackTarget::Bfd(_) | TrackTarget::File(_) => {}
+                TrackTarget::Process(process) => {
+                    self.next_process_poll = Some(Duration::ZERO);
+                    delays.insert(debounce_key(process), process.delays);
+                }
+                TrackTarget::Script(name) => {
+                    let Some(config) = scripts.get(name) else {
+                        continue;
+                    };
+                    if config.init_fail {
+                        state.value = Some(0);
+                        state.assumed = true;
+                        state.reason = Some("no successful run yet".to_owned());
+                    }
+
+                    let run = Action::RunScript(name.clone(), config.clone());
+                    let schedule = Schedule::new(run, config.interval, config.rise, config.fall);
+                    self.schedules.insert(target.clone(), schedule);
+                }
+                TrackTarget::Check(tracked) => {
+                    let run = Action::RunCheck(tracked.clone());
+                    let check = &tracked.check;
+                    let schedule =
+                        Schedule::new(run, check.interval, check.rise.into(), check.fall.into());
+                    self.schedules.insert(target.clone(), schedule);
+                }
+            }
+        }
+
+        self.process_debounce = Debounce::new(&delays);
+    }
+
+    /// Replaces the configuration and reports all known effects again. Objects that are still
+    /// tracked keep their state.
+    pub fn reconfigure(
+        &mut self,
+        now: LeaseInstant,
+        instances: &BTreeMap<InstanceName, InstanceConfig>,
+        scripts: &BTreeMap<String, TrackScript>,
+    ) -> Vec<Action> {
+        let previous = std::mem::replace(self, Self::new(self.started, instances, scripts));
+        self.process_debounce =
+            std::mem::take(&mut self.process_debounce).with_state_of(previous.process_debounce);
+
+        for (target, state) in previous.targets {
+            if let Some(new) = self.targets.get_mut(&target) {
+                *new = state;
+            }
+        }
+
+        for (target, schedule) in previous.schedules {
+            if let Some(new) = self.schedules.get_mut(&target)
+                && new.action == schedule.action
+            {
+                *new = schedule;
+            }
+        }
+
+        self.handle(now, Event::Tick)
+    }
+
+    pub fn targets(&self) -> impl Iterator<Item = &TrackTarget> {
+        self.targets.keys()
+    }
+
+    /// Processes an event. Events for objects that are not tracked are ignored.
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
+        self.record_event(now, event);
+
+        let mut actions = self.report_changed_effects();
+        self.start_due_checks(now.since(self.started), &mut actions);
+        actions
+    }
+
+    fn record_event(&mut self, now: LeaseInstant, event: Event) {
+        match event {
+            Event::RunFinished(target, result) => self.record_run(target, result),
+            Event::FileRead(path, result) => self.record_file(now, path, result),
+            Event::Interface(name, up) => {
+                let reason = (!up).then(|| "link down or no carrier".to_owned());
+                self.record(&TrackTarget::Interface(name), up.into(), reason);
+            }
+            Event::Bfd { name, up, reason } => {
+                let reason = if up { None } else { reason };
+                self.record(&TrackTarget::Bfd(name), up.into(), reason);
+            }
+            Event::ProcessesCounted(process, Ok(count)) => {
+                self.record_process_count(now, process, count);
+            }
+            // A failure to list processes leaves the state unchanged.
+            Event::ProcessesCounted(process, Err(error)) => {
+                if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
+                    state.reason = Some(error.to_string());
+                }
+            }
+            Event::Tick => {}
+        }
+    }
+
+    fn report_changed_effects(&mut self) -> Vec<Action> {
+        let mut actions = Vec::new();
+        for (name, instance) in &mut self.instances {
+            if let Some(effect) = instance.effect(&self.targets)
+                && instance.reported != Some(effect)
+            {
+                instance.reported = Some(effect);
+                actions.push(Action::Report(name.clone(), effect));
+            }
+        }
+
+        actions
+    }
+
+    /// When [`Event::Tick`] is due.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        let runs = self
+            .schedules
+            .values()
+            .filter(|schedule| !schedule.running)
+            .map(|schedule| schedule.next_run);
+
+        runs.chain(self.next_process_poll)
+            .min()
+            .map(|offset| self.started + offset)
+    }
+
+    pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
+        let Some(instance) = self.instances.get(instance) else {
+            return Vec::new();
+        };
+
+        instance
+            .tracks
+            .iter()
+            .map(|track| track_status(track, &self.targets[&track.target]))
+            .collect()
+    }
+
+    fn record(&mut self, target: &TrackTarget, value: i64, reason: Option<String>) {
+        if let Some(state) = self.targets.get_mut(target) {
+            *state = TargetState {
+                value: Some(value),
+                reason,
+                ..TargetState::default()
+            };
+        }
+    }
+
+    fn record_file(
+        &mut self,
+        now: LeaseInstant,
+        path: PathBuf,
+        result: Result<Option<i64>, FileError>,
+    ) {
+        let file = TrackTarget::File(path);
+        match result {
+            Ok(Some(value)) => self.record(&file, value, None),
+            Ok(None) => self.record_empty_file(now, &file),
+            Err(error) => self.record(&file, 0, Some(error.to_string())),
+        }
+    }
+
+    /// Records 0, but keeps a previous non-zero value for [`EMPTY_FILE_GRACE`].
+    fn record_empty_file(&mut self, now: LeaseInstant, file: &TrackTarget) {
+        if let Some(state) = self.targets.get_mut(file)
+            && state.value.is_some_and(|value| value != 0)
+        {
+            let empty_since = *state.empty_since.get_or_insert(now);
+            if now.since(empty_since) < EMPTY_FILE_GRACE {
+                return;
+            }
+        }
+
+        self.record(file, 0, None);
+    }
+
+    fn record_process_count(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
+        let in_range =
+            count >= process.min_count && process.max_count.is_none_or(|max| count <= max);
+        let up = self
+            .process_debounce
+            .update(now, &debounce_key(&process), in_range);
+
+        let reason = (!up).then(|| match process.max_count {
+            Some(max) => format!("{count} running, expected {} to {max}", process.min_count),
+            None => format!("{count} running, expected at least {}", process.min_count),
+        });
+        self.record(&TrackTarget::Process(process), up.into(), reason);
+    }
+
+    /// The first result sets the state. Later changes need `rise` or `fall` consecutive results.
+    fn record_run(&mut self, target: TrackTarget, result: Result<(), String>) {
+        let Some(schedule) = self.schedules.get_mut(&target) else {
+            return;
+        };
+
+        let state = self.targets.entry(target).or_default();
+        schedule.running = false;
+        state.assumed = false;
+
+        let (value, threshold) = if result.is_ok() {
+            (1, schedule.rise)
+        } else {
+            (0, schedule.fall)
+        };
+        schedule.streak += 1;
+        if state.value.is_none_or(|current| current == value) || schedule.streak >= threshold {
+            state.value = Some(value);
+            schedule.streak = 0;
+        }
+
+        // While the object is rising, keep the reason for its last failure.
+        if result.is_err() || state.value == Some(1) {
+            state.reason = result.err();
+        }
+    }
+
+    /// Runs of one script or check never overlap, and missed runs are skipped.
+    fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
+        for schedule in self.schedules.values_mut() {
+            if !schedule.running && schedule.next_run <= elapsed {
+                schedule.running = true;
+                schedule.next_run = elapsed + schedule.interval;
+                actions.push(schedule.action.clone());
+            }
+        }
+
+        if self.next_process_poll.is_some_and(|due| due <= elapsed) {
+            self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
+            for target in self.targets.keys() {
+                if let TrackTarget::Process(process) = target {
+                    actions.push(Action::CountProcesses(process.clone()));
+                }
+            }
+        }
+    }
+}
+
+impl TrackingInstance {
+    /// Returns `None` while a required first result is missing, unless another object has already
+    /// caused FAULT.
+    #[expect(
+        clippy::mutable_key_type,
+        reason = "the cache inside a regular expression does not affect the order"
+    )]
+    fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
+        let mut priority = i64::from(self.base_priority);
+        let mut incomplete = false;
+        let mut provisional = false;
+        let mut assumed_fault = false;
+
+        for track in &self.tracks {
+            let state = &targets[&track.target];
+            match (state.value, &track.target) {
+                (Some(value), _) => match priority_delta(track, value) {
+                    Some(delta) => priority += delta,
+                    None if state.assumed => assumed_fault = true,
+                    None => return Some(TrackEffect::Fault),
+                },
+                // As in keepalived, a weighted script starts without effect, and a weighted BFD
+                // session starts down.
+                (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => {
+                    provisional = true;
+                }
+                (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
+                    priority += priority_delta(track, 0).unwrap_or(0);
+                    provisional = true;
+                }
+                (None, _) => incomplete = true,
+            }
+        }
+
+        if incomplete {
+            return None;
+        }
+        if assumed_fault {
+            return Some(TrackEffect::Fault);
+        }
+
+        let priority = match self.base_priority {
+            OWNER_PRIORITY => OWNER_PRIORITY,
+            _ => u8::try_from(priority.clamp(1, 254)).unwrap_or(1),
+        };
+        if provisional {
+            Some(TrackEffect::Provisional(priority))
+        } else {
+            Some(TrackEffect::Priority(priority))
+        }
+    }
+}
+
+fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
+    let object = match &track.target {
+        TrackTarget::Interface(name) => format!("interface {name}"),
+        TrackTarget::Script(name) => format!("script {name}"),
+        TrackTarget::File(path) => format!("file {}", path.display()),
+        TrackTarget::Bfd(name) => format!("bfd {name}"),
+        TrackTarget::Process(process) => format!("process {process}"),
+        TrackTarget::Check(check) => format!("check {check}"),
+    };
+
+    let delta = match state.value {
+        Some(value) => priority_delta(track, value),
+        None => Some(0),
+    };
+    let failing = match delta {
+        None | Some(..0) => true,
+        Some(0) => has_other_state_bonus(track, state),
+        Some(1..) => false,
+    };
+
+    TrackStatus {
+        object,
+        state: match (&track.target, state.value) {
+            (_, None) => TrackState::Unknown,
+            (TrackTarget::File(_), Some(value)) => TrackState::Value(value),
+            (_, Some(0)) => TrackState::Down,
+            (_, Some(_)) => TrackState::Up,
+        },
+        priority_delta: delta.unwrap_or(0),
+        fault: delta.is_none(),
+        failing,
+        reason: state.reason.clone(),
+    }
+}
+
+/// Whether an object that is up or down would raise the priority if it were in the opposite state.
+fn has_other_state_bonus(track: &Track, state: &TargetState) -> bool {
+    if matches!(track.target, TrackTarget::File(_)) {
+        return false;
+    }
+    let Some(value) = state.value else {
+        return false;
+    };
+
+    let opposite = 1 - value;
+    priority_delta(track, opposite).is_some_and(|delta| delta > 0)
+}
+
+fn debounce_key(process: &TrackProcess) -> String {
+    format!("{process:?}")
+}
+
+/// The amount that `track` adds to the priority when its object has `value`, or `None` for FAULT.
+pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
+    let sign = if track.reverse { -1 } else { 1 };
+    let weight = sign * i64::from(track.weight);
+    let up = value != 0;
+
+    match (&track.target, track.weight) {
+        (TrackTarget::File(_), 0) => ((value == 0) != track.reverse).then_some(0),
+        (TrackTarget::File(_), _) => {
+            let delta = value.saturating_mul(weight);
+            (delta >= -MAX_PRIORITY_DELTA).then_some(delta.min(MAX_PRIORITY_DELTA))
+        }
+        (_, 0) => (up != track.reverse).then_some(0),
+        (_, 1..) => Some(if up { weight } else { 0 }),
+        (_, ..0) => Some(if up { 0 } else { weight }),
+    }
+}

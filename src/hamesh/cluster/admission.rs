@@ -1,0 +1,147 @@
+//! Creates join tokens, and gives the join protocol access to the replicated state.
+
+use super::certificate::{CertificateError, Certificates};
+use super::proposer::Proposer;
+use super::rpc::RpcError;
+use futures_util::future::BoxFuture;
+use hamesh_config::Config;
+use hamesh_mesh::join::{JoinToken, Registrar};
+use hamesh_mesh::pki::authority::{Authority, KeyHash};
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_mesh::transport::{ConnectError, HandlerError, Mesh};
+use hamesh_mesh::wall_now;
+use hamesh_model::digest::sha256;
+use hamesh_raft::Raft;
+use hamesh_state::command::{Command, InvitationId, NewMember, NodeId, Outcome, Role, WallTime};
+use hamesh_state::state::State;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Each director adds about 50 characters to a token, and 10 for each further link.
+const MAX_TOKEN_DIRECTORS: usize = 3;
+
+#[derive(Clone)]
+pub struct Admission {
+    pub identity: Arc<Identity>,
+    pub config: watch::Receiver<Arc<Config>>,
+    pub raft: Raft,
+    pub mesh: Mesh,
+    pub proposer: Proposer,
+    pub certificates: Certificates,
+}
+
+impl Admission {
+    /// The token becomes valid once its [`Command::Invite`] is committed.
+    pub fn generate_token(
+        &self,
+        role: Role,
+        expires_at: WallTime,
+    ) -> Result<JoinToken, CertificateError> {
+        let record = &self.identity.record;
+        let is_director = record.role == Role::Director;
+        let mut addresses = Vec::new();
+        let mut keys = Vec::new();
+
+        // This node is listed first, because it is known to be running.
+        if is_director {
+            let config = self.config.borrow().clone();
+            let links = config.node.address.links();
+            addresses.extend(links.iter().map(|link| self.mesh.address_of(link)));
+            keys.push(self.identity.credentials().key.hash());
+        }
+
+        for (node, member) in &self.state().members {
+            // With a key from the state, a witness could make the joining node send the secret to
+            // it.
+            if let Some((Role::Director, key)) = self.mesh.certified(*node)
+                && keys.len() < MAX_TOKEN_DIRECTORS
+            {
+                let links = member.address.links();
+                addresses.extend(links.iter().map(|link| self.mesh.address_of(link)));
+                keys.push(key);
+            }
+        }
+
+        let mut token = JoinToken::generate(role, record.cluster, addresses, keys)?;
+        if role == Role::Director {
+            token.secret = self
+                .certificates
+                .authority()?
+                .director_secret(token.invitation, expires_at);
+        }
+
+        // A witness must not vouch for a configuration, because the file can name scripts that run
+        // as root.
+        let text = self.cluster_toml();
+        token.config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
+
+        if token.director_keys.is_empty() {
+            Err(CertificateError::NoDirector)
+        } else {
+            Ok(token)
+        }
+    }
+}
+
+impl Registrar for Admission {
+    fn state(&self) -> Arc<State> {
+        self.raft.view().borrow().state.clone()
+    }
+
+    fn is_running(&self, node: NodeId) -> bool {
+        self.proposer.is_running(node)
+    }
+
+    fn now(&self) -> WallTime {
+        wall_now()
+    }
+
+    fn probe_joiner(
+        &self,
+        link: usize,
+        address: SocketAddr,
+        key: KeyHash,
+    ) -> BoxFuture<'_, Result<(), ConnectError>> {
+        Box::pin(self.mesh.probe_joiner(link, address, key))
+    }
+
+    fn propose(
+        &self,
+        invitation: InvitationId,
+        member: NewMember,
+        at: WallTime,
+    ) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
+        Box::pin(async move {
+            let command = Command::Join {
+                invitation,
+                member,
+                at,
+            };
+            let outcome = self.proposer.propose(command, QUORUM_TIMEOUT).await?;
+            let Outcome::Joined(node) = outcome else {
+                return Err(RpcError::UnexpectedMessage.into());
+            };
+
+            let mut view = self.raft.view();
+            let applied = view.wait_for(|view| view.state.members.contains_key(&node));
+            timeout(QUORUM_TIMEOUT, applied).await??;
+            Ok(node)
+        })
+    }
+
+    fn authority(&self) -> Result<Arc<Authority>, HandlerError> {
+        Ok(self.certificates.authority()?)
+    }
+
+    fn cluster_toml(&self) -> String {
+        self.config
+            .borrow()
+            .cluster_text()
+            .unwrap_or_default()
+            .to_owned()
+    }
+}

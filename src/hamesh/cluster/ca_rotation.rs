@@ -1,0 +1,189 @@
+//! Runs a CA rotation over the mesh. [`hamesh_mesh::pki::ca_rotation`] describes the steps.
+//!
+//! The steps bypass the Raft log, which a witness can write and read. A member accepts them only
+//! from a director.
+
+use super::certificate::{CertificateError, Certificates};
+use super::rpc::{CaRotationRequest, Reply, Request, RpcError};
+use futures_util::future::join_all;
+use hamesh_mesh::pki::authority::Authority;
+use hamesh_mesh::pki::ca_rotation::RotationStep;
+use hamesh_mesh::wall_now;
+use hamesh_state::command::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The time limit of one request, which includes disk writes. A failed step is also retried for
+/// this long.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, thiserror::Error)]
+pub enum CaRotationError {
+    #[error("cannot rotate the CA: {0}")]
+    Certificate(#[from] CertificateError),
+    #[error(
+        "cannot rotate the CA without {0}. Nothing was changed. Start or remove each such \
+         node, and run the command again"
+    )]
+    NotStarted(String),
+    #[error(
+        "the CA rotation is incomplete, and waits for {0}. All nodes keep working. Start or \
+         remove each such node, and run the command again"
+    )]
+    Incomplete(String),
+}
+
+/// Replaces the CA and the certificates of all members.
+pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> {
+    use CaRotationError::{Incomplete, NotStarted};
+
+    certificates.ensure_director()?;
+
+    let now = wall_now();
+    let authority = Authority::create(certificates.identity.record.cluster, now)
+        .map_err(CertificateError::from)?;
+    let mut members: BTreeSet<_> = certificates.state().members.keys().copied().collect();
+    members.insert(certificates.identity.record.id);
+    let rotation = Rotation {
+        certificates,
+        ca: authority.certificate().to_vec(),
+        members,
+    };
+
+    rotation
+        .broadcast(|_| Ok(RotationStep::Probe))
+        .await
+        .map_err(NotStarted)?;
+    rotation
+        .broadcast(|_| Ok(RotationStep::Trust))
+        .await
+        .map_err(Incomplete)?;
+    let signing_requests = rotation
+        .broadcast(|_| Ok(RotationStep::Confirm))
+        .await
+        .map_err(Incomplete)?;
+
+    let install = |node| {
+        let role = certificates.certified_role(node)?;
+        let certificate = authority
+            .sign(&signing_requests[&node], node, role, now)?
+            .to_vec();
+        Ok(RotationStep::Install {
+            certificate,
+            ca_key: authority.export_key(role),
+        })
+    };
+
+    rotation.broadcast(install).await.map_err(Incomplete)?;
+    rotation
+        .broadcast(|_| Ok(RotationStep::Retire))
+        .await
+        .map_err(Incomplete)?;
+
+    Ok(())
+}
+
+/// Applies and stores a step from a director, and returns a signing request for this node's key.
+pub(super) async fn handle_step(
+    certificates: &Certificates,
+    CaRotationRequest { ca, members, step }: CaRotationRequest,
+) -> Result<Vec<u8>, CertificateError> {
+    let state = certificates.state();
+    let cluster = certificates.identity.record.cluster;
+    if let Some((_, member)) = state
+        .members
+        .iter()
+        .find(|(node, _)| !members.contains(node))
+    {
+        return Err(CertificateError::MemberOmitted(member.name.clone()));
+    }
+
+    certificates
+        .update(move |credentials| Ok(step.apply(cluster, &ca.into(), credentials)?))
+        .await?;
+    Ok(certificates.identity.credentials().key.signing_request()?)
+}
+
+struct Rotation<'a> {
+    certificates: &'a Certificates,
+    ca: Vec<u8>,
+    members: BTreeSet<NodeId>,
+}
+
+impl Rotation<'_> {
+    /// Sends a step to every member. Returns their signing requests, or a list of the members that
+    /// failed, with causes.
+    async fn broadcast(
+        &self,
+        step_for: impl Fn(NodeId) -> Result<RotationStep, CertificateError>,
+    ) -> Result<BTreeMap<NodeId, Vec<u8>>, String> {
+        let requests = self
+            .members
+            .iter()
+            .map(|node| self.send_with_retries(*node, step_for(*node)));
+        let results = join_all(requests).await;
+
+        let mut replies = BTreeMap::new();
+        let mut failures = Vec::new();
+        for (&node, result) in self.members.iter().zip(results) {
+            match result {
+                Ok(reply) => {
+                    replies.insert(node, reply);
+                }
+                Err(error) => {
+                    let name = self.certificates.state().node_name(node);
+                    failures.push(format!("{name} ({error})"));
+                }
+            }
+        }
+
+        if failures.is_empty() {
+            Ok(replies)
+        } else {
+            Err(failures.join(", "))
+        }
+    }
+
+    async fn send_with_retries(
+        &self,
+        node: NodeId,
+        step: Result<RotationStep, CertificateError>,
+    ) -> Result<Vec<u8>, CertificateError> {
+        let request = CaRotationRequest {
+            ca: self.ca.clone(),
+            members: self.members.clone(),
+            step: step?,
+        };
+
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            match self.send(node, request.clone()).await {
+                Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        node: NodeId,
+        request: CaRotationRequest,
+    ) -> Result<Vec<u8>, CertificateError> {
+        if node == self.certificates.identity.record.id {
+            return handle_step(self.certificates, request).await;
+        }
+
+        let reply = self
+            .certificates
+            .rpc
+            .request(node, &Request::RotateCa(request), STEP_TIMEOUT)
+            .await?;
+        if let Reply::CaRotated(signing_request) = reply {
+            Ok(signing_request)
+        } else {
+            Err(RpcError::UnexpectedMessage.into())
+        }
+    }
+}

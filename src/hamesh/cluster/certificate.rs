@@ -1,0 +1,266 @@
+//! Renews this node's certificate, rotates its key, and issues certificates to other members.
+//!
+//! Renewal starts when a third of the lifetime remains, and keeps the node's key. A director signs
+//! its own certificate, and a witness sends a request to a director. A certificate proves only an
+//! identity and a role: the replicated state decides whether that identity is a member, and with
+//! which key.
+
+use super::proposer::{ProposalError, Proposer};
+use super::rpc::{Reply, Request, RpcClient, RpcError};
+use hamesh_mesh::pki::authority::{Authority, AuthorityError, LIFETIME, PrivateKey, expires_at};
+use hamesh_mesh::pki::ca_rotation::RotationError;
+use hamesh_mesh::pki::credentials::Credentials;
+use hamesh_mesh::pki::identity::{Identity, IdentityError};
+use hamesh_mesh::wall_now;
+use hamesh_raft::Raft;
+use hamesh_state::command::{Command, NodeId, Role, WallTime};
+use hamesh_state::state::State;
+use rustls_pki_types::CertificateDer;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::sleep;
+
+/// The renewal time is recomputed this often, because the wall clock can be stepped.
+const CHECK_INTERVAL: Duration = Duration::from_hours(1);
+const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const SIGNING_TIMEOUT: Duration = Duration::from_secs(2);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("{0} is a witness and has no CA key. Run the command on a director")]
+    Witness(String),
+    #[error("{0} has lost its CA key. Run `hamesh ca rotate` on a director")]
+    NoCaKey(String),
+    #[error("no director is reachable")]
+    NoDirector,
+    #[error("{0} is not connected")]
+    NotConnected(String),
+    #[error("a CA rotation is incomplete. Run `hamesh ca rotate` on a director")]
+    RotatingCa,
+    #[error("{0} is a member, but is not part of the rotation")]
+    MemberOmitted(String),
+    #[error(
+        "the new certificate expires no later than the current one; check the clocks of the \
+         directors"
+    )]
+    NotExtended,
+    #[error(transparent)]
+    Rotation(#[from] RotationError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum KeyRotationError {
+    #[error("cannot rotate the key: {0}. Nothing was changed")]
+    NoQuorum(ProposalError),
+    #[error("cannot rotate the key: {0}")]
+    Certificate(#[from] CertificateError),
+    #[error(
+        "this node uses a new key, but the old one may still be accepted: {0}. Run the \
+         command again"
+    )]
+    NotRegistered(ProposalError),
+}
+
+#[derive(Clone)]
+pub struct Certificates {
+    pub(super) identity: Arc<Identity>,
+    pub(super) rpc: RpcClient,
+    data_dir: PathBuf,
+    raft: Raft,
+    /// Held during a key rotation, so that keys are registered in the order of their creation.
+    rotating_key: Arc<Mutex<()>>,
+}
+
+impl Certificates {
+    pub fn new(identity: Arc<Identity>, data_dir: PathBuf, raft: Raft, rpc: RpcClient) -> Self {
+        Self {
+            identity,
+            data_dir,
+            raft,
+            rpc,
+            rotating_key: Arc::default(),
+        }
+    }
+
+    /// Returns the CA with its key. Fails during a CA rotation, which could miss the certificates
+    /// that it issues.
+    pub fn authority(&self) -> Result<Arc<Authority>, CertificateError> {
+        self.ensure_director()?;
+        let credentials = self.identity.credentials();
+        if credentials.is_rotating_ca() {
+            return Err(CertificateError::RotatingCa);
+        }
+
+        credentials
+            .authority
+            .clone()
+            .ok_or_else(|| CertificateError::NoCaKey(self.identity.record.name.clone()))
+    }
+
+    pub(super) fn ensure_director(&self) -> Result<(), CertificateError> {
+        match self.identity.record.role {
+            Role::Director => Ok(()),
+            Role::Witness => Err(CertificateError::Witness(self.identity.record.name.clone())),
+        }
+    }
+
+    /// Returns the role in the current certificate of `node`. The role in the replicated state
+    /// could be forged.
+    pub(super) fn certified_role(&self, node: NodeId) -> Result<Role, CertificateError> {
+        if node == self.identity.record.id {
+            return Ok(self.identity.record.role);
+        }
+
+        let role = self.rpc.mesh.certified(node).map(|(role, _)| role);
+        role.ok_or_else(|| CertificateError::NotConnected(self.state().node_name(node)))
+    }
+
+    /// Issues a certificate for the key in `request`, which must come from `node`.
+    pub fn sign(
+        &self,
+        node: NodeId,
+        request: &[u8],
+    ) -> Result<CertificateDer<'static>, CertificateError> {
+        let certificate =
+            self.authority()?
+                .sign(request, node, self.certified_role(node)?, wall_now())?;
+        tracing::info!(node = %self.state().node_name(node), "certificate issued");
+        Ok(certificate)
+    }
+
+    pub async fn renew_when_due(self) {
+        loop {
+            if time_until_renewal(&self.identity).is_zero()
+                && let Err(error) = self.renew().await
+            {
+                tracing::warn!(%error, "cannot renew the node certificate; retrying");
+            }
+
+            let delay = time_until_renewal(&self.identity);
+            sleep(delay.clamp(RENEWAL_RETRY_INTERVAL, CHECK_INTERVAL)).await;
+        }
+    }
+
+    async fn renew(&self) -> Result<(), CertificateError> {
+        let current = self.identity.credentials();
+        let certificate = self.obtain_certificate(&current.key).await?;
+        if expires_at(&certificate)? <= expires_at(&current.certificate)? {
+            return Err(CertificateError::NotExtended);
+        }
+
+        self.update(move |credentials| Ok(credentials.renew(certificate)?))
+            .await?;
+        tracing::info!("node certificate renewed");
+        Ok(())
+    }
+
+    /// Replaces this node's key and certificate, and returns the expiry time of the new
+    /// certificate.
+    ///
+    /// The peers accept the new key before it is registered, because the old key endorses it. An
+    /// interruption at any point therefore leaves the node connected.
+    pub async fn rotate_key(&self, proposer: &Proposer) -> Result<WallTime, KeyRotationError> {
+        let _rotating = self.rotating_key.lock().await;
+        let register = || {
+            let node = self.identity.record.id;
+            let key = self.identity.credentials().key.hash();
+            proposer.propose(Command::ReplaceKey { node, key }, QUORUM_TIMEOUT)
+        };
+
+        // Completes an interrupted rotation. Repeated failures would otherwise discard the
+        // registered key's endorsement.
+        register().await.map_err(KeyRotationError::NoQuorum)?;
+        let expiry = self.switch_to_new_key().await?;
+        register().await.map_err(KeyRotationError::NotRegistered)?;
+        Ok(expiry)
+    }
+
+    async fn switch_to_new_key(&self) -> Result<WallTime, CertificateError> {
+        let key = Arc::new(PrivateKey::generate()?);
+        let certificate = self.obtain_certificate(&key).await?;
+        let expiry = expires_at(&certificate)?;
+
+        self.update(move |credentials| Ok(credentials.replace_key(key, certificate)?))
+            .await?;
+        Ok(expiry)
+    }
+
+    async fn obtain_certificate(
+        &self,
+        key: &PrivateKey,
+    ) -> Result<CertificateDer<'static>, CertificateError> {
+        let request = key.signing_request()?;
+        if self.identity.credentials().authority.is_some() {
+            return self.sign(self.identity.record.id, &request);
+        }
+
+        let request = Request::Certificate(request);
+        let state = self.state();
+        let mut last_error = CertificateError::NoDirector;
+        for &director in state.members.keys() {
+            if !self.rpc.mesh.is_director(director) {
+                continue;
+            }
+
+            match self.rpc.request(director, &request, SIGNING_TIMEOUT).await {
+                Ok(Reply::Certificate(certificate)) => return Ok(certificate.into()),
+                Ok(_) => last_error = RpcError::UnexpectedMessage.into(),
+                Err(error) => last_error = error.into(),
+            }
+        }
+
+        Err(last_error)
+    }
+
+    /// Runs [`Identity::update`] on another thread, so that a slow disk cannot delay Raft.
+    pub(super) async fn update(
+        &self,
+        change: impl FnOnce(&mut Credentials) -> Result<(), CertificateError> + Send + 'static,
+    ) -> Result<(), CertificateError> {
+        let identity = self.identity.clone();
+        let data_dir = self.data_dir.clone();
+        spawn_blocking(move || identity.update(&data_dir, change)).await?
+    }
+
+    pub(super) fn state(&self) -> Arc<State> {
+        self.raft.view().borrow().state.clone()
+    }
+}
+
+/// Lets a director reconnect even if its certificate expired while it was stopped.
+pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
+    let record = &identity.record;
+    let credentials = identity.credentials();
+    let Some(authority) = &credentials.authority else {
+        return;
+    };
+    if !time_until_renewal(identity).is_zero() {
+        return;
+    }
+
+    let renewed = authority
+        .sign_own(&credentials.key, record.id, record.role, wall_now())
+        .map_err(IdentityError::from)
+        .and_then(|certificate| identity.renew(data_dir, certificate));
+    match renewed {
+        Ok(()) => tracing::info!("node certificate renewed"),
+        Err(error) => tracing::error!(%error, "cannot renew the node certificate"),
+    }
+}
+
+fn time_until_renewal(identity: &Identity) -> Duration {
+    let expiry = expires_at(&identity.credentials().certificate).unwrap_or(Duration::MAX);
+    expiry.saturating_sub(wall_now() + LIFETIME / 3)
+}

@@ -1,0 +1,66 @@
+//! Passes a member's request to another thread, so that answering it cannot delay Raft.
+
+use super::rpc::RpcError;
+use hamesh_mesh::transport::HandlerError;
+use hamesh_state::command::NodeId;
+use std::sync::{Arc, OnceLock};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
+
+/// Further requests fail, and their senders retry.
+const MAX_PENDING_REQUESTS: usize = 64;
+
+type Spawner<Request, Reply> = Box<
+    dyn Fn(NodeId, Request, OwnedSemaphorePermit) -> JoinHandle<Result<Reply, HandlerError>>
+        + Send
+        + Sync,
+>;
+
+/// The handler of one kind of request. It belongs to a component that starts after the mesh.
+pub struct Delegate<Request, Reply> {
+    spawner: OnceLock<Spawner<Request, Reply>>,
+    slots: Arc<Semaphore>,
+}
+
+impl<Request, Reply> Default for Delegate<Request, Reply> {
+    fn default() -> Self {
+        Self {
+            spawner: OnceLock::new(),
+            slots: Arc::new(Semaphore::new(MAX_PENDING_REQUESTS)),
+        }
+    }
+}
+
+impl<Request: Send + 'static, Reply: Send + 'static> Delegate<Request, Reply> {
+    /// Answers all later requests on `runtime`. `handler` receives a clone of `context`, the sender
+    /// and the request.
+    pub fn serve<C, F>(&self, runtime: &Handle, context: C, handler: fn(C, NodeId, Request) -> F)
+    where
+        C: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<Reply, HandlerError>> + Send + 'static,
+    {
+        let runtime = runtime.clone();
+        let spawner: Spawner<Request, Reply> = Box::new(move |from, request, slot| {
+            let context = context.clone();
+            runtime.spawn(async move {
+                let _slot = slot;
+                handler(context, from, request).await
+            })
+        });
+
+        self.spawner.get_or_init(|| spawner);
+    }
+
+    /// Fails at once before [`Self::serve`], or if too many requests are pending.
+    pub(super) async fn call(&self, from: NodeId, request: Request) -> Result<Reply, HandlerError> {
+        let spawn = self.spawner.get().ok_or(RpcError::Starting)?;
+        let slot = self
+            .slots
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| "the node has too many pending requests")?;
+
+        spawn(from, request, slot).await?
+    }
+}

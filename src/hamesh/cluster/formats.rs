@@ -1,0 +1,111 @@
+//! Compares the format levels that the members support with the level of the cluster.
+
+use hamesh_mesh::transport::PeerConnectivity;
+use hamesh_state::codec::{FormatLevel, LEVELS, LevelRange};
+use hamesh_state::command::NodeId;
+use hamesh_state::state::State;
+use std::collections::BTreeMap;
+
+/// The levels that each node supports.
+pub type SupportedLevels = BTreeMap<NodeId, LevelRange>;
+
+/// A member that prevents raising the cluster's format level.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RaiseError {
+    #[error(
+        "cannot raise the format level to {level}: {node} is unreachable. Start it, or remove it"
+    )]
+    Unreachable { level: FormatLevel, node: String },
+    #[error(
+        "cannot raise the format level to {level}: {node} supports {supported}. Upgrade it first"
+    )]
+    Unsupported {
+        level: FormatLevel,
+        node: String,
+        supported: LevelRange,
+    },
+}
+
+/// Returns the levels of `local` and of its connected peers, as they announced them in the
+/// handshake.
+pub fn supported_levels(
+    local: NodeId,
+    peers: &BTreeMap<NodeId, PeerConnectivity>,
+) -> SupportedLevels {
+    let peers = peers
+        .iter()
+        .filter_map(|(node, peer)| Some((*node, peer.outgoing?.levels)));
+    peers.chain([(local, LEVELS)]).collect()
+}
+
+/// Checks that every member is known to support `level`.
+pub fn check_raise(
+    state: &State,
+    supported: &SupportedLevels,
+    level: FormatLevel,
+) -> Result<(), RaiseError> {
+    for (id, member) in &state.members {
+        let node = member.name.clone();
+        let Some(&supported) = supported.get(id) else {
+            return Err(RaiseError::Unreachable { level, node });
+        };
+        if !supported.contains(level) {
+            return Err(RaiseError::Unsupported {
+                level,
+                node,
+                supported,
+            });
+        }
+    }
+
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_state::command::{ClusterEpoch, ClusterId, Command, Leadership, NewMember, Role};
+
+    #[test]
+    fn raise_needs_every_member_to_be_connected_and_upgraded() {
+        let (name, address) = ("lb1".to_owned(), ([10, 0, 0, 1], 7112).into());
+        let first_member = NewMember {
+            name,
+            role: Role::Director,
+            rack: String::new(),
+            address,
+            key: [0; 32],
+        };
+        let bootstrap = Command::Bootstrap {
+            cluster: ClusterId(1),
+            name: String::new(),
+            epoch: ClusterEpoch::FIRST,
+            first_member,
+        };
+        let mut state = State::default();
+        state.apply(1, Leadership::default(), &bootstrap);
+        let supported = LevelRange {
+            oldest: 7,
+            newest: 8,
+        };
+        let (levels, node) = (SupportedLevels::from([(NodeId(1), supported)]), || {
+            "lb1".to_owned()
+        });
+        assert_eq!(check_raise(&state, &levels, 8), Ok(()));
+        assert_eq!(
+            check_raise(&state, &levels, 9),
+            Err(RaiseError::Unsupported {
+                level: 9,
+                node: node(),
+                supported
+            })
+        );
+        assert_eq!(
+            check_raise(&state, &[].into(), 8),
+            Err(RaiseError::Unreachable {
+                level: 8,
+                node: node()
+            })
+        );
+    }
+}

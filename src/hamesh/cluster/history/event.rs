@@ -1,0 +1,356 @@
+//! The entries of the history. Their JSON field names are a stable interface.
+
+use chrono::{DateTime, SubsecRound, Utc};
+use derive_more::Display;
+use hamesh_config::VipMode;
+use hamesh_state::command::{GroupName, split_anycast_group};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Longer subjects and messages are cut, in characters.
+const MAX_TEXT_LENGTH: usize = 1000;
+/// The code of a holder that stopped serving while the replicated state could not change.
+pub(super) const INTERRUPTED: &str = "vip_interrupted";
+/// Like [`INTERRUPTED`], for one of several directors that announce an anycast VIP.
+pub(super) const ANNOUNCEMENT_INTERRUPTED: &str = "announcement_interrupted";
+/// The code of a holder that serves again under the same token.
+pub(super) const RESUMED: &str = "vip_resumed";
+
+/// A change in the cluster. It reads as one line: time, subject and message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Event {
+    /// The position in the history of the node that answers, from 1. It gives the order of arrival,
+    /// which can differ from the order of `time` after a partition.
+    pub sequence: u64,
+    /// By the clock of `node`.
+    pub time: DateTime<Utc>,
+    /// The node that recorded the event.
+    pub node: String,
+    /// The category.
+    pub kind: EventKind,
+    /// Identifies the type of event, such as `vip_moved` or `tracker_down`.
+    pub code: String,
+    /// How much attention the event needs.
+    pub severity: Severity,
+    /// The name of a VIP, sync group, node or service.
+    pub subject: String,
+    /// One line of text, such as `lb1 -> lb2: lb1 stopped renewing its lease (token 66)`.
+    pub message: String,
+    /// The VIPs that the event concerns. Empty if it concerns a whole node.
+    pub vips: Vec<String>,
+    /// Set if `kind` is `vip`.
+    pub transfer: Option<Transfer>,
+}
+
+/// Orders the transfers of one lease. All nodes compute the same value for the same transfer.
+pub(super) type TransferPosition = (u64, TransferPhase);
+
+/// The transfers under one fencing token, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TransferPhase {
+    Granted,
+    /// Only the holder records an interruption and its end, so its clock orders them.
+    Held(DateTime<Utc>),
+    Ended,
+}
+
+impl Event {
+    /// The group whose lease a transfer concerns.
+    pub(super) fn lease(&self) -> &str {
+        self.transfer
+            .as_ref()
+            .and_then(|transfer| transfer.lease.as_deref())
+            .unwrap_or(&self.subject)
+    }
+
+    pub(super) fn transfer_position(&self) -> Option<TransferPosition> {
+        let transfer = self.transfer.as_ref()?;
+        let phase = match (self.code.as_str(), &transfer.to) {
+            (INTERRUPTED | ANNOUNCEMENT_INTERRUPTED | RESUMED, _) => TransferPhase::Held(self.time),
+            (_, Some(_)) => TransferPhase::Granted,
+            (_, None) => TransferPhase::Ended,
+        };
+
+        Some((transfer.token, phase))
+    }
+}
+
+/// The category of an event. Each has its own size limit, so that a flapping server does not
+/// displace failovers.
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum EventKind {
+    /// The holder of a VIP changed, or stopped or resumed serving it, or a director announced or
+    /// withdrew it.
+    Vip,
+    /// A node started, stopped, joined, left or became unreachable, or the leader or the voters
+    /// changed.
+    Node,
+    /// A tracked script, process, file, check, interface or BFD session failed or recovered.
+    Tracker,
+    /// A real server or a service went down or came up.
+    Server,
+    /// A reload was applied or rejected.
+    Config,
+    /// An operator sent a command.
+    Command,
+    /// Another problem on a node began or ended.
+    Problem,
+}
+
+/// How much attention an event or a problem needs.
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Severity {
+    /// Service and redundancy are unaffected.
+    Info,
+    /// Something has failed, or one more failure would cause an outage.
+    Warning,
+    /// Clients are not served, or two hosts may serve one VIP.
+    Critical,
+}
+
+/// A change of the holder of a lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Transfer {
+    /// The previous holder, if there was one.
+    pub from: Option<String>,
+    /// The new holder, if there is one.
+    pub to: Option<String>,
+    /// The fencing token of `to`. Without a new holder, the last token of `from`.
+    pub token: u64,
+    /// The type of cause.
+    pub cause: TransferCause,
+    /// The cause in words, such as `lb1 stopped renewing its lease`.
+    pub reason: String,
+    /// For an anycast VIP, the director's own lease, such as `web@lb1`. Otherwise absent: the
+    /// subject names the lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub lease: Option<GroupName>,
+}
+
+impl Transfer {
+    pub(super) fn new(
+        from: Option<String>,
+        to: Option<String>,
+        token: u64,
+        cause: TransferCause,
+        reason: String,
+    ) -> Self {
+        Self {
+            from,
+            to,
+            token,
+            cause,
+            reason,
+            lease: None,
+        }
+    }
+}
+
+/// Why the holder of a lease changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferCause {
+    /// There was no holder, and a director became available.
+    Available,
+    /// The holder crashed, was paused or lost its connection to the quorum.
+    LeaseExpired,
+    /// hamesh was stopped on the holder.
+    Stopped,
+    /// hamesh was restarted on the holder.
+    Restarted,
+    /// A tracker or an interface put the holder into FAULT, or the holder could not bring the VIP
+    /// up.
+    Fault,
+    /// The holder could not reach real servers that other directors reach.
+    PathDegraded,
+    /// The other directors could not reach the holder on the VIP's LAN.
+    LanUnreachable,
+    /// A director with a higher priority took over.
+    Preempted,
+    /// `hamesh vip move`.
+    Moved,
+    /// `hamesh node drain`.
+    Drained,
+    /// The holder yielded to a VRRP router outside the cluster.
+    ExternalRouter,
+    /// A reload on the holder removed or replaced the VIP.
+    Reloaded,
+    /// The holder released the lease for another reason.
+    Released,
+}
+
+/// An event that has not been recorded yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewEvent(pub(super) Event);
+
+impl NewEvent {
+    /// Describes something that happens now. Control characters become spaces, and long texts are
+    /// cut.
+    pub fn new(
+        kind: EventKind,
+        code: &str,
+        severity: Severity,
+        subject: &str,
+        message: impl AsRef<str>,
+    ) -> Self {
+        Self(Event {
+            sequence: 0,
+            time: Utc::now().trunc_subsecs(3),
+            node: String::new(),
+            kind,
+            code: code.to_owned(),
+            severity,
+            subject: single_line(subject),
+            message: single_line(message.as_ref()),
+            vips: Vec::new(),
+            transfer: None,
+        })
+    }
+
+    /// The subject is the group, or for an anycast VIP the director, as in `lb2 announces web`.
+    pub(super) fn transfer(
+        code: &str,
+        severity: Severity,
+        group: &str,
+        mode: VipMode,
+        transfer: Transfer,
+    ) -> Self {
+        let Transfer {
+            from,
+            to,
+            token,
+            reason,
+            ..
+        } = &transfer;
+
+        let anycast = if mode == VipMode::Anycast {
+            split_anycast_group(group)
+        } else {
+            None
+        };
+        let (vip, subject) = anycast.unwrap_or((group, group));
+
+        let change = match (mode, from.as_deref(), to.as_deref()) {
+            (VipMode::Vrrp, from, to) => format!(
+                "{} -> {}: {reason}",
+                from.unwrap_or("none"),
+                to.unwrap_or("none")
+            ),
+            (VipMode::Routed, Some(from), Some(to)) if from == to => {
+                format!("route stays with {to}: {reason}")
+            }
+            (VipMode::Routed, Some(from), Some(to)) => {
+                format!("route moved from {from} to {to}: {reason}")
+            }
+            (VipMode::Routed, None, Some(to)) => format!("route announced by {to}: {reason}"),
+            (VipMode::Routed, from, None) => {
+                format!("route withdrawn by {}: {reason}", from.unwrap_or("none"))
+            }
+            (VipMode::Anycast, Some(_), Some(_)) => format!("announces {vip} again: {reason}"),
+            (VipMode::Anycast, None, Some(_)) => format!("announces {vip}"),
+            (VipMode::Anycast, _, None) => format!("withdrew {vip}: {reason}"),
+        };
+        let suffix = if to.is_some() {
+            format!(" (token {token})")
+        } else {
+            String::new()
+        };
+
+        let Self(event) = Self::new(EventKind::Vip, code, severity, subject, change + &suffix);
+        Self(Event {
+            transfer: Some(Transfer {
+                lease: anycast.map(|_| group.to_owned()),
+                ..transfer
+            }),
+            ..event
+        })
+    }
+
+    /// Sets the VIPs that the event concerns.
+    pub fn with_vips(self, vips: impl IntoIterator<Item = String>) -> Self {
+        Self(Event {
+            vips: vips.into_iter().collect(),
+            ..self.0
+        })
+    }
+
+    /// Sets the time at which the event happened, if that was before it was detected.
+    pub fn at(self, time: DateTime<Utc>) -> Self {
+        Self(Event {
+            time: time.trunc_subsecs(3),
+            ..self.0
+        })
+    }
+}
+
+/// Makes text from a script or another node safe to print on a terminal.
+pub(super) fn single_line(text: &str) -> String {
+    let mut characters = text.trim().chars().map(|character| {
+        if character.is_control() {
+            ' '
+        } else {
+            character
+        }
+    });
+
+    let mut line: String = characters.by_ref().take(MAX_TEXT_LENGTH - 1).collect();
+    if let Some(last) = characters.next() {
+        let is_cut = characters.next().is_some();
+        line.push(if is_cut { '…' } else { last });
+    }
+
+    line
+}
+
+/// Selects events. The default selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    /// Only events at or after this time.
+    pub since: Option<DateTime<Utc>>,
+    /// Only events with a greater [`Event::sequence`].
+    pub after: Option<u64>,
+    /// Only events that concern this VIP or sync group.
+    pub vip: Option<String>,
+    /// Only events of this kind.
+    pub kind: Option<EventKind>,
+    /// Only this many of the matching events, those that arrived last.
+    pub limit: Option<usize>,
+}
+
+impl EventFilter {
+    /// Applies all conditions except `after` and `limit`.
+    pub(super) fn matches(&self, event: &Event) -> bool {
+        let concerns = |vip: &String| {
+            event.vips.contains(vip) || (event.transfer.is_some() && event.lease() == vip)
+        };
+
+        self.since.is_none_or(|since| event.time >= since)
+            && self.kind.is_none_or(|kind| event.kind == kind)
+            && self.vip.as_ref().is_none_or(concerns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_becomes_one_bounded_line() {
+        assert_eq!(single_line("a\nb\x1b[2Jc\n"), "a b [2Jc");
+        let cut = single_line(&"é".repeat(5000));
+        assert_eq!(
+            (cut.chars().count(), cut.ends_with('…')),
+            (MAX_TEXT_LENGTH, true)
+        );
+        assert_eq!(single_line(&cut), cut);
+    }
+}

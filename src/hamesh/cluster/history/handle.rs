@@ -1,0 +1,425 @@
+//! The state that the history thread shares with the threads that record and read events.
+
+use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, single_line};
+use super::log::{EventLog, Record, Version, VersionVector};
+use super::problem::Problem;
+use chrono::{DateTime, Utc};
+use hamesh_kernel::thread::lock;
+use hamesh_state::command::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
+
+const STARTED: &str = "node_started";
+const STOPPING: &str = "node_stopping";
+const RESTARTING: &str = "node_restarting";
+/// The number of replaced reports to keep for each node. A transfer is recorded within about two
+/// seconds.
+const MAX_REPLACED_REPORTS: usize = 8;
+
+/// The current problems of a node, as it sends them to its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ProblemReport {
+    /// Concurrent exchanges can deliver reports out of order.
+    pub(super) version: Version,
+    pub(super) stopping: bool,
+    pub(super) problems: Vec<Problem>,
+}
+
+/// Records and reads events. No method performs I/O. Do not use it on the lease thread, which
+/// shares no lock with readers.
+#[derive(Clone)]
+pub struct History(Arc<Shared>);
+
+struct Shared {
+    node: NodeId,
+    name: String,
+    state: Mutex<State>,
+    last_sequence: watch::Sender<u64>,
+    /// Signals a change that the peers need: an event recorded here, or a new report.
+    local_changes: watch::Sender<()>,
+}
+
+struct State {
+    log: EventLog,
+    /// The version of this node's latest event or report.
+    version: Version,
+    /// Includes this node.
+    reports: BTreeMap<NodeId, Arc<ProblemReport>>,
+    /// The previous reports of each node, newest first.
+    replaced_reports: BTreeMap<NodeId, VecDeque<ReplacedReport>>,
+}
+
+struct ReplacedReport {
+    report: Arc<ProblemReport>,
+    replaced_at: DateTime<Utc>,
+}
+
+impl State {
+    fn next_version(&mut self) -> Version {
+        self.version.number += 1;
+        self.version
+    }
+
+    fn replace_report(&mut self, node: NodeId, report: ProblemReport) {
+        if let Some(previous) = self.reports.insert(node, Arc::new(report)) {
+            let replaced = self.replaced_reports.entry(node).or_default();
+            replaced.push_front(ReplacedReport {
+                report: previous,
+                replaced_at: Utc::now(),
+            });
+            replaced.truncate(MAX_REPLACED_REPORTS);
+        }
+    }
+}
+
+/// Makes the texts of a received event safe to print.
+fn sanitize_event(event: &mut Event) {
+    let Event {
+        node,
+        code,
+        subject,
+        message,
+        vips,
+        transfer,
+        ..
+    } = event;
+    for text in [node, code, subject, message].into_iter().chain(vips) {
+        *text = single_line(text);
+    }
+
+    if let Some(transfer) = transfer {
+        let names = [&mut transfer.from, &mut transfer.to, &mut transfer.lease];
+        for name in names.into_iter().flatten() {
+            *name = single_line(name);
+        }
+        transfer.reason = single_line(&transfer.reason);
+    }
+}
+
+impl History {
+    /// Creates an empty history that is neither stored nor replicated.
+    #[cfg(test)]
+    pub fn detached(node: NodeId, name: &str) -> Self {
+        Self::new(node, name, 1, EventLog::default())
+    }
+
+    pub(super) fn new(node: NodeId, name: &str, incarnation: u64, log: EventLog) -> Self {
+        Self(Arc::new(Shared {
+            node,
+            name: name.to_owned(),
+            last_sequence: watch::Sender::new(log.last_sequence()),
+            local_changes: watch::Sender::new(()),
+            state: Mutex::new(State {
+                log,
+                version: Version {
+                    incarnation,
+                    number: 0,
+                },
+                reports: BTreeMap::new(),
+                replaced_reports: BTreeMap::new(),
+            }),
+        }))
+    }
+
+    /// The name of this node.
+    pub fn node_name(&self) -> &str {
+        &self.0.name
+    }
+
+    /// Adds an event to the history of all nodes.
+    pub fn record(&self, NewEvent(event): NewEvent) {
+        let event = Arc::new(Event {
+            node: self.0.name.clone(),
+            ..event
+        });
+
+        self.change_log(|state| {
+            let version = state.next_version();
+            state.log.insert(Record {
+                origin: self.0.node,
+                version,
+                event,
+            });
+        });
+
+        self.0.local_changes.send_replace(());
+    }
+
+    /// Returns the matching events in order of arrival.
+    pub fn query(&self, filter: &EventFilter) -> Vec<Arc<Event>> {
+        self.read_log(|log| log.query(filter))
+    }
+
+    /// Watches the sequence number of the newest event. It is 0 while the history is empty.
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.0.last_sequence.subscribe()
+    }
+
+    /// The latest known change of the holder of a VIP or sync group.
+    pub fn last_transfer(&self, group: &str) -> Option<Arc<Event>> {
+        self.read_log(|log| log.last_transfer(group).cloned())
+    }
+
+    /// Publishes this node's problems to its peers.
+    pub fn set_problems(&self, problems: Vec<Problem>) {
+        self.update_report(|report| report.problems = problems);
+    }
+
+    /// The problems that `node` last reported. They are out of date while it is unreachable.
+    pub fn problems_of(&self, node: NodeId) -> Vec<Problem> {
+        self.report_of(node).problems.clone()
+    }
+
+    /// Records the start of this process, and whether the previous one ended without a stop.
+    /// Returns true if it did.
+    pub(super) fn record_start(&self) -> bool {
+        let previous = self.read_log(|log| {
+            let own = log
+                .after(0)
+                .rev()
+                .filter(|record| record.origin == self.0.node);
+            own.map(|record| record.event.code.clone())
+                .find(|code| [STARTED, STOPPING, RESTARTING].contains(&&**code))
+        });
+
+        let (severity, remark) = match previous.as_deref() {
+            Some(STARTED) => (Severity::Warning, " after a crash or power loss"),
+            Some(_) | None => (Severity::Info, ""),
+        };
+        let message = format!("started{remark} (version {})", env!("CARGO_PKG_VERSION"));
+        self.record_own(STARTED, severity, message);
+
+        severity == Severity::Warning
+    }
+
+    /// Records that the daemon is about to hand over its VIPs and exit, with the fatal error if
+    /// there is one.
+    pub fn record_stop(&self, error: Option<String>) {
+        self.update_report(|report| report.stopping = true);
+
+        match error {
+            Some(error) => self.record_own(
+                STOPPING,
+                Severity::Warning,
+                format!("is stopping after an error: {error}"),
+            ),
+            None => self.record_own(STOPPING, Severity::Info, "is stopping".to_owned()),
+        }
+    }
+
+    /// Records that the daemon is about to replace its process and keep its VIPs.
+    pub fn record_restart(&self) {
+        self.record_own(
+            RESTARTING,
+            Severity::Info,
+            "is restarting in place".to_owned(),
+        );
+    }
+
+    fn record_own(&self, code: &str, severity: Severity, message: String) {
+        self.record(NewEvent::new(
+            EventKind::Node,
+            code,
+            severity,
+            &self.0.name,
+            message,
+        ));
+    }
+
+    pub(super) fn node(&self) -> NodeId {
+        self.0.node
+    }
+
+    pub(super) fn local_changes(&self) -> watch::Receiver<()> {
+        self.0.local_changes.subscribe()
+    }
+
+    pub(super) fn read_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
+        read(&lock(&self.0.state).log)
+    }
+
+    pub(super) fn seen(&self) -> VersionVector {
+        self.read_log(|log| log.seen().clone())
+    }
+
+    /// Adds the records of a peer, and makes their texts safe to print.
+    pub(super) fn merge(&self, mut records: Vec<Record>) {
+        for record in &mut records {
+            sanitize_event(Arc::make_mut(&mut record.event));
+        }
+
+        self.change_log(|state| {
+            // Only this process creates its own records. Accepting a forged one would suppress all
+            // that follow.
+            let own_start = Version {
+                number: 0,
+                ..state.version
+            };
+            records.retain(|record| record.origin != self.0.node || record.version < own_start);
+
+            for record in records {
+                state.log.insert(record);
+            }
+        });
+    }
+
+    pub(super) fn report_of(&self, node: NodeId) -> Arc<ProblemReport> {
+        lock(&self.0.state)
+            .reports
+            .get(&node)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// The reports of `node` that were current at `time` or later, newest first.
+    pub(super) fn reports_since(
+        &self,
+        node: NodeId,
+        time: DateTime<Utc>,
+    ) -> Vec<Arc<ProblemReport>> {
+        let state = lock(&self.0.state);
+        let replaced = state.replaced_reports.get(&node).into_iter().flatten();
+        let recent = replaced
+            .filter(|replaced| replaced.replaced_at >= time)
+            .map(|replaced| &replaced.report);
+
+        state
+            .reports
+            .get(&node)
+            .into_iter()
+            .chain(recent)
+            .cloned()
+            .collect()
+    }
+
+    /// The report for the peers. Its version replaces any report of an earlier process.
+    pub(super) fn own_report(&self) -> Arc<ProblemReport> {
+        let State {
+            version, reports, ..
+        } = &mut *lock(&self.0.state);
+        let initial = || {
+            Arc::new(ProblemReport {
+                version: *version,
+                ..ProblemReport::default()
+            })
+        };
+        reports.entry(self.0.node).or_insert_with(initial).clone()
+    }
+
+    pub(super) fn accept_report(&self, node: NodeId, name: &str, mut report: ProblemReport) {
+        report.problems = report
+            .problems
+            .into_iter()
+            .map(|problem| problem.received_from(name))
+            .collect();
+
+        let mut state = lock(&self.0.state);
+        let known = state.reports.get(&node);
+        if known.is_none_or(|known| known.version < report.version) {
+            state.replace_report(node, report);
+        }
+    }
+
+    fn update_report(&self, update: impl FnOnce(&mut ProblemReport)) {
+        let mut state = lock(&self.0.state);
+        let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
+        let mut report = ProblemReport::clone(&current);
+        update(&mut report);
+
+        if report != *current {
+            report.version = state.next_version();
+            state.replace_report(self.0.node, report);
+            self.0.local_changes.send_replace(());
+        }
+    }
+
+    fn change_log(&self, change: impl FnOnce(&mut State)) {
+        let mut state = lock(&self.0.state);
+        change(&mut state);
+
+        let last = state.log.last_sequence();
+        self.0.last_sequence.send_if_modified(|published| {
+            let has_changed = *published != last;
+            *published = last;
+            has_changed
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LB1: NodeId = NodeId(1);
+
+    /// Starts the next process of the node, with the events that the previous one recorded.
+    fn restart(previous: &History, incarnation: u64) -> History {
+        let log = previous.read_log(|log| EventLog::restore(log.after(0).cloned()));
+        let history = History::new(LB1, "lb1", incarnation, log);
+        history.record_start();
+        history
+    }
+
+    fn reports_crash(history: &History) -> bool {
+        history
+            .query(&EventFilter::default())
+            .last()
+            .unwrap()
+            .message
+            .contains("after a crash")
+    }
+
+    #[test]
+    fn start_reports_a_crash_only_without_a_preceding_stop() {
+        let first = restart(&History::detached(LB1, "lb1"), 1);
+        assert!(!reports_crash(&first));
+        let second = restart(&first, 2);
+        assert!(reports_crash(&second));
+        second.record_stop(None);
+        let third = restart(&second, 3);
+        assert!(!reports_crash(&third));
+        third.record_restart();
+        assert!(!reports_crash(&restart(&third, 4)));
+    }
+
+    #[test]
+    fn replaced_report_is_kept_for_a_transfer_of_its_time() {
+        let history = History::detached(LB1, "lb1");
+        let start = Utc::now();
+        for stopping in [true, false] {
+            history.update_report(|report| report.stopping = stopping);
+        }
+
+        let since = |time| {
+            history
+                .reports_since(LB1, time)
+                .iter()
+                .map(|report| report.stopping)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(since(start), [false, true]);
+        assert_eq!(since(DateTime::<Utc>::MAX_UTC), [false]);
+    }
+
+    #[test]
+    fn delayed_report_does_not_replace_a_newer_one() {
+        let history = History::detached(LB1, "lb1");
+        let report = |incarnation, number, stopping| {
+            let report = ProblemReport {
+                version: Version {
+                    incarnation,
+                    number,
+                },
+                stopping,
+                problems: Vec::new(),
+            };
+            history.accept_report(NodeId(2), "lb2", report);
+            history.report_of(NodeId(2)).stopping
+        };
+        assert!(report(1, 5, true));
+        assert!(report(1, 4, false));
+        assert!(!report(2, 0, false));
+    }
+}

@@ -1,0 +1,353 @@
+//! Finds the times at which this node holds a lease but does not serve, without I/O.
+//!
+//! Without a quorum nobody can commit the end of a lease, so the replicated state shows no change
+//! of holder.
+
+use super::event::{
+    ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause,
+};
+use chrono::{DateTime, TimeDelta, Utc};
+use hamesh_config::VipMode;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_state::command::GroupName;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A planned move closes the gate shortly before the state changes. That is no interruption.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+
+/// The leases that the replicated state assigns to this node, at one instant.
+pub struct LeaseSample {
+    /// By group.
+    pub groups: BTreeMap<GroupName, HeldGroup>,
+    /// The time until the leases run out.
+    pub remaining: Duration,
+    /// The lease duration.
+    pub ttl: Duration,
+}
+
+/// One lease of this node.
+pub struct HeldGroup {
+    /// Its fencing token.
+    pub token: u64,
+    /// Whether the gate is open.
+    pub is_served: bool,
+    /// How its VIPs are announced.
+    pub mode: VipMode,
+    /// Whether another director also announced the VIP in the last state that this node received.
+    pub has_other_holder: bool,
+    /// The VIPs that it covers.
+    pub vips: Vec<String>,
+}
+
+/// Turns successive samples into events.
+pub struct InterruptionTracker {
+    node: String,
+    follows_crash: bool,
+    /// `None` before the first sample.
+    groups: Option<BTreeMap<(GroupName, u64), Service>>,
+}
+
+#[derive(Clone, Copy)]
+enum Service {
+    /// The lease is being claimed.
+    New,
+    /// The lease runs until this time at least.
+    Served(DateTime<Utc>),
+    /// The gate may have been closed since this time. It counts as an interruption from
+    /// `confirmed_at`.
+    Uncertain {
+        since: DateTime<Utc>,
+        confirmed_at: LeaseInstant,
+        is_inherited: bool,
+    },
+    Interrupted,
+}
+
+impl InterruptionTracker {
+    /// `follows_crash` is true if the previous process ended without a stop.
+    pub fn new(node: &str, follows_crash: bool) -> Self {
+        Self {
+            node: node.to_owned(),
+            follows_crash,
+            groups: None,
+        }
+    }
+
+    /// `time` is `now` on the wall clock.
+    pub fn update(
+        &mut self,
+        now: LeaseInstant,
+        time: DateTime<Utc>,
+        sample: LeaseSample,
+    ) -> Vec<NewEvent> {
+        let previous = self.groups.take();
+        let mut groups = BTreeMap::new();
+        let mut events = Vec::new();
+
+        for (group, held) in sample.groups {
+            let key = (group, held.token);
+            let service = match &previous {
+                Some(previous) => previous.get(&key).copied().unwrap_or(Service::New),
+                // The gate of the previous process can stay open for one more lease duration.
+                None => Service::Uncertain {
+                    since: time,
+                    confirmed_at: now + sample.ttl,
+                    is_inherited: true,
+                },
+            };
+
+            let lease = OwnLease {
+                node: &self.node,
+                group: &key.0,
+                held: &held,
+            };
+            let served =
+                Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
+            let next = match (service, held.is_served) {
+                (Service::Interrupted, true) => {
+                    events.push(lease.describe_resumption().at(time));
+                    served
+                }
+                (
+                    Service::Uncertain {
+                        is_inherited: true, ..
+                    },
+                    true,
+                ) if self.follows_crash => {
+                    events.push(lease.describe_crash_recovery().at(time));
+                    served
+                }
+                (_, true) => served,
+                (Service::Served(until), false) => Service::Uncertain {
+                    since: until.min(time),
+                    confirmed_at: now + CONFIRMATION_TIME,
+                    is_inherited: false,
+                },
+                (
+                    Service::Uncertain {
+                        since,
+                        confirmed_at,
+                        is_inherited,
+                    },
+                    false,
+                ) if now.reached(confirmed_at) => {
+                    events.push(lease.describe_interruption(is_inherited).at(since));
+                    Service::Interrupted
+                }
+                (unchanged, false) => unchanged,
+            };
+            groups.insert(key, next);
+        }
+
+        self.groups = Some(groups);
+        events
+    }
+}
+
+/// Creates the events about one lease of this node.
+struct OwnLease<'a> {
+    node: &'a str,
+    group: &'a str,
+    held: &'a HeldGroup,
+}
+
+impl OwnLease<'_> {
+    fn describe_resumption(&self) -> NewEvent {
+        let node = self.node;
+        let reason = format!("{node} renewed its lease and serves again");
+
+        let transfer = Transfer::new(
+            None,
+            Some(node.to_owned()),
+            self.held.token,
+            TransferCause::Available,
+            reason,
+        );
+        self.describe(RESUMED, Severity::Info, transfer)
+    }
+
+    fn describe_crash_recovery(&self) -> NewEvent {
+        let node = self.node;
+        let reason = format!(
+            "{node} resumed its lease after a crash, which was an outage if it outlasted the lease"
+        );
+
+        let transfer = Transfer::new(
+            Some(node.to_owned()),
+            Some(node.to_owned()),
+            self.held.token,
+            TransferCause::Restarted,
+            reason,
+        );
+        self.describe(RESUMED, Severity::Warning, transfer)
+    }
+
+    fn describe_interruption(&self, is_inherited: bool) -> NewEvent {
+        let node = self.node;
+        let reason = if is_inherited {
+            format!(
+                "{node} restarted and cannot renew its lease; the outage may have begun earlier"
+            )
+        } else {
+            format!(
+                "{node} stopped serving, and cannot reach a quorum to renew or hand over its lease"
+            )
+        };
+        let (code, severity) = if self.held.has_other_holder {
+            (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)
+        } else {
+            (INTERRUPTED, Severity::Critical)
+        };
+
+        let transfer = Transfer::new(
+            Some(node.to_owned()),
+            None,
+            self.held.token,
+            TransferCause::LeaseExpired,
+            reason,
+        );
+        self.describe(code, severity, transfer)
+    }
+
+    fn describe(&self, code: &str, severity: Severity, transfer: Transfer) -> NewEvent {
+        NewEvent::transfer(code, severity, self.group, self.held.mode, transfer)
+            .with_vips(self.held.vips.iter().cloned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::history::event::Event;
+
+    /// Each sample is a time in seconds and the token with its gate, if there is a lease.
+    type Samples<'a> = &'a [(u32, Option<(u64, bool)>)];
+
+    fn track(
+        follows_crash: bool,
+        mode: VipMode,
+        has_other_holder: bool,
+        samples: Samples<'_>,
+    ) -> Vec<Event> {
+        let mut tracker = InterruptionTracker::new("lb1", follows_crash);
+        let name = if mode == VipMode::Anycast {
+            "web@lb1"
+        } else {
+            "web"
+        };
+        let events = samples.iter().flat_map(|&(seconds, lease)| {
+            let group = lease.map(|(token, is_served)| {
+                (
+                    name.into(),
+                    HeldGroup {
+                        token,
+                        is_served,
+                        mode,
+                        has_other_holder,
+                        vips: Vec::new(),
+                    },
+                )
+            });
+            let (remaining, ttl) = (Duration::from_secs(1), Duration::from_secs(3));
+            let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
+            let time = DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds.into());
+            tracker.update(
+                now,
+                time,
+                LeaseSample {
+                    groups: group.into_iter().collect(),
+                    remaining,
+                    ttl,
+                },
+            )
+        });
+        events.map(|NewEvent(event)| event).collect()
+    }
+
+    /// Returns the times and texts of the events of a VRRP VIP.
+    fn events(follows_crash: bool, samples: Samples<'_>) -> Vec<(i64, String)> {
+        let events = track(follows_crash, VipMode::Vrrp, false, samples).into_iter();
+        events
+            .map(|event| {
+                (
+                    event.time.timestamp(),
+                    event.message.split(':').next().unwrap().into(),
+                )
+            })
+            .collect()
+    }
+
+    const OPEN: Option<(u64, bool)> = Some((7, true));
+    const CLOSED: Option<(u64, bool)> = Some((7, false));
+
+    #[test]
+    fn lost_quorum_is_dated_to_the_end_of_the_lease() {
+        let samples = [
+            (0, None),
+            (1, OPEN),
+            (5, CLOSED),
+            (6, CLOSED),
+            (7, CLOSED),
+            (8, OPEN),
+            (9, OPEN),
+        ];
+        assert_eq!(
+            events(false, &samples),
+            [(2, "lb1 -> none".into()), (8, "none -> lb1".into())]
+        );
+    }
+
+    #[test]
+    fn lost_quorum_interrupts_an_anycast_vip_only_on_its_last_director() {
+        let samples = [(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED), (8, OPEN)];
+        for (has_other_holder, expected) in [
+            (true, (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)),
+            (false, (INTERRUPTED, Severity::Critical)),
+        ] {
+            let [withdrawn, resumed] =
+                &track(false, VipMode::Anycast, has_other_holder, &samples)[..]
+            else {
+                unreachable!("expected exactly two events")
+            };
+            assert_eq!((&*withdrawn.code, withdrawn.severity), expected);
+            assert!(
+                withdrawn.message.starts_with("withdrew web: "),
+                "{withdrawn:?}"
+            );
+            assert!(withdrawn.transfer_position() < resumed.transfer_position());
+        }
+    }
+
+    #[test]
+    fn slow_claim_planned_move_and_restart_in_place_are_no_interruptions() {
+        assert_eq!(
+            events(
+                true,
+                &[
+                    (0, None),
+                    (1, CLOSED),
+                    (9, CLOSED),
+                    (10, OPEN),
+                    (11, CLOSED),
+                    (12, None)
+                ]
+            ),
+            []
+        );
+        assert_eq!(events(false, &[(0, CLOSED), (2, CLOSED), (3, OPEN)]), []);
+    }
+
+    #[test]
+    fn lease_that_outlives_a_crash_is_recorded() {
+        assert_eq!(
+            events(true, &[(0, CLOSED), (1, OPEN), (2, OPEN)]),
+            [(1, "lb1 -> lb1".into())]
+        );
+        let without_quorum = [(0, CLOSED), (3, CLOSED), (9, OPEN)];
+        assert_eq!(
+            events(true, &without_quorum),
+            [(0, "lb1 -> none".into()), (9, "none -> lb1".into())]
+        );
+    }
+}

@@ -1,0 +1,339 @@
+//! One node's copy of the history, in memory.
+
+use super::event::{Event, EventFilter, EventKind, TransferPhase, TransferPosition};
+use hamesh_state::command::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+/// The number of VIP events that are kept. One failover can move a thousand VIPs.
+const VIP_CAPACITY: usize = 5000;
+/// The number of events that are kept of each other kind.
+const DEFAULT_CAPACITY: usize = 1000;
+
+/// Orders the events that one node records, also across its restarts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Version {
+    pub(super) incarnation: u64,
+    pub(super) number: u64,
+}
+
+/// The newest event of each node that a log has received.
+pub(super) type VersionVector = BTreeMap<NodeId, Version>;
+
+/// An event with its cluster-wide identity, as it is stored and sent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) origin: NodeId,
+    pub(super) version: Version,
+    pub(super) event: Arc<Event>,
+}
+
+/// Identifies a transfer by its lease and position.
+type TransferKey = (String, TransferPosition);
+
+/// A bounded set of events without duplicates.
+#[derive(Default)]
+pub(super) struct EventLog {
+    /// By [`Event::sequence`].
+    records: BTreeMap<u64, Record>,
+    /// The sequence numbers of each kind, oldest first.
+    by_kind: BTreeMap<EventKind, VecDeque<u64>>,
+    transfers: BTreeMap<TransferKey, Arc<Event>>,
+    seen: VersionVector,
+}
+
+impl EventLog {
+    /// Restores a log from its records, which keep their sequence numbers.
+    pub(super) fn restore(records: impl IntoIterator<Item = Record>) -> Self {
+        let mut log = Self::default();
+        for record in records {
+            if record.event.sequence > log.last_sequence() && log.admit(&record) {
+                log.store(record);
+            }
+        }
+
+        log
+    }
+
+    /// Adds a record under the next sequence number, unless it is known. Each node's records must
+    /// arrive in order.
+    pub(super) fn insert(&mut self, mut record: Record) {
+        if self.admit(&record) {
+            Arc::make_mut(&mut record.event).sequence = self.last_sequence() + 1;
+            self.store(record);
+        }
+    }
+
+    /// Marks `record` as seen. Returns false if it was seen before, or another node has recorded
+    /// the same transfer.
+    fn admit(&mut self, record: &Record) -> bool {
+        if has_seen(&self.seen, record) {
+            return false;
+        }
+
+        self.seen.insert(record.origin, record.version);
+        transfer_key(&record.event).is_none_or(|key| !self.transfers.contains_key(&key))
+    }
+
+    fn store(&mut self, record: Record) {
+        let Event { kind, sequence, .. } = *record.event;
+        if let Some(key) = transfer_key(&record.event) {
+            self.transfers.insert(key, record.event.clone());
+        }
+        self.records.insert(sequence, record);
+
+        let sequences = self.by_kind.entry(kind).or_default();
+        sequences.push_back(sequence);
+
+        let capacity = if kind == EventKind::Vip {
+            VIP_CAPACITY
+        } else {
+            DEFAULT_CAPACITY
+        };
+        if sequences.len() > capacity {
+            self.evict_oldest(kind);
+        }
+    }
+
+    fn evict_oldest(&mut self, kind: EventKind) {
+        let Some(sequence) = self.by_kind.get_mut(&kind).and_then(VecDeque::pop_front) else {
+            return;
+        };
+        let Some(oldest) = self.records.remove(&sequence) else {
+            return;
+        };
+
+        if let Some(key) = transfer_key(&oldest.event) {
+            self.transfers.remove(&key);
+        }
+    }
+
+    /// 0 if the log is empty.
+    pub(super) fn last_sequence(&self) -> u64 {
+        self.records
+            .last_key_value()
+            .map_or(0, |(sequence, _)| *sequence)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    pub(super) fn seen(&self) -> &VersionVector {
+        &self.seen
+    }
+
+    /// The records with a sequence number above `sequence`, in order.
+    pub(super) fn after(&self, sequence: u64) -> impl DoubleEndedIterator<Item = &Record> {
+        self.records
+            .range((Excluded(sequence), Unbounded))
+            .map(|(_, record)| record)
+    }
+
+    /// The records that a log with the vector `seen` lacks, in an order that it can insert.
+    pub(super) fn missing_from<'a>(
+        &'a self,
+        seen: &'a VersionVector,
+    ) -> impl Iterator<Item = &'a Record> {
+        self.records
+            .values()
+            .filter(|record| !has_seen(seen, record))
+    }
+
+    /// The matching events, in order of arrival.
+    pub(super) fn query(&self, filter: &EventFilter) -> Vec<Arc<Event>> {
+        let newest_first = self
+            .after(filter.after.unwrap_or(0))
+            .rev()
+            .map(|record| &record.event);
+        let matching = newest_first
+            .filter(|event| filter.matches(event))
+            .take(filter.limit.unwrap_or(usize::MAX));
+
+        let mut events: Vec<_> = matching.cloned().collect();
+        events.reverse();
+        events
+    }
+
+    /// The latest known change of the holder of `group`, whenever it arrived.
+    pub(super) fn last_transfer(&self, group: &str) -> Option<&Arc<Event>> {
+        let last_possible = (group.to_owned(), (u64::MAX, TransferPhase::Ended));
+        let ((lease, _), event) = self.transfers.range(..=last_possible).next_back()?;
+        (lease == group).then_some(event)
+    }
+}
+
+fn has_seen(seen: &VersionVector, record: &Record) -> bool {
+    seen.get(&record.origin)
+        .is_some_and(|version| *version >= record.version)
+}
+
+fn transfer_key(event: &Event) -> Option<TransferKey> {
+    event
+        .transfer_position()
+        .map(|position| (event.lease().to_owned(), position))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::cluster::history::event::{NewEvent, Severity, Transfer, TransferCause};
+
+    pub(in crate::cluster::history) fn record(origin: u64, number: u64, kind: EventKind) -> Record {
+        let event = NewEvent::new(
+            kind,
+            "test",
+            Severity::Info,
+            "web",
+            format!("{origin}.{number}"),
+        )
+        .0;
+        Record {
+            origin: NodeId(origin),
+            version: Version {
+                incarnation: 1,
+                number,
+            },
+            event: Arc::new(event),
+        }
+    }
+
+    fn transfer(origin: u64, number: u64, token: u64, to: Option<&str>) -> Record {
+        let mut record = record(origin, number, EventKind::Vip);
+        let (to, cause) = (to.map(str::to_owned), TransferCause::Released);
+        Arc::make_mut(&mut record.event).transfer =
+            Some(Transfer::new(None, to, token, cause, String::new()));
+        record
+    }
+
+    fn log_of(records: impl IntoIterator<Item = Record>) -> EventLog {
+        let mut log = EventLog::default();
+        records.into_iter().for_each(|record| log.insert(record));
+        log
+    }
+
+    fn messages(log: &EventLog, filter: EventFilter) -> Vec<String> {
+        log.query(&filter)
+            .iter()
+            .map(|event| event.message.clone())
+            .collect()
+    }
+
+    #[test]
+    fn flapping_server_does_not_displace_other_kinds() {
+        let flaps = (2..5000).map(|number| record(1, number, EventKind::Server));
+        let log = log_of([record(1, 1, EventKind::Node)].into_iter().chain(flaps));
+        assert_eq!(log.len(), DEFAULT_CAPACITY + 1);
+        assert_eq!(
+            messages(
+                &log,
+                EventFilter {
+                    kind: Some(EventKind::Node),
+                    ..EventFilter::default()
+                }
+            ),
+            ["1.1"]
+        );
+        assert_eq!(
+            messages(
+                &log,
+                EventFilter {
+                    limit: Some(2),
+                    ..EventFilter::default()
+                }
+            ),
+            ["1.4998", "1.4999"]
+        );
+        assert_eq!(
+            messages(
+                &log,
+                EventFilter {
+                    after: Some(4998),
+                    ..EventFilter::default()
+                }
+            ),
+            ["1.4999"]
+        );
+        assert!(
+            messages(
+                &log,
+                EventFilter {
+                    after: Some(u64::MAX),
+                    ..EventFilter::default()
+                }
+            )
+            .is_empty()
+        );
+    }
+
+    #[test]
+    fn evicted_transfers_leave_the_index() {
+        let log = log_of((1..7000).map(|number| transfer(1, number, number, Some("lb1"))));
+        assert_eq!(
+            (log.len(), log.transfers.len()),
+            (VIP_CAPACITY, VIP_CAPACITY)
+        );
+    }
+
+    #[test]
+    fn transfer_recorded_by_two_nodes_appears_once() {
+        let (first, second) = (
+            transfer(1, 1, 7, Some("lb1")),
+            transfer(2, 1, 7, Some("lb1")),
+        );
+        let (mut log, other) = (log_of([first.clone()]), log_of([second.clone()]));
+        log.insert(second);
+        log.insert(first);
+        assert_eq!(messages(&log, EventFilter::default()), ["1.1"]);
+        assert_eq!(
+            other.missing_from(log.seen()).count(),
+            0,
+            "the duplicate would be sent again"
+        );
+    }
+
+    #[test]
+    fn anycast_leases_with_the_same_token_are_distinct() {
+        let granted = |number, lease: &str| {
+            let mut record = transfer(1, number, 7, Some("lb1"));
+            Arc::make_mut(&mut record.event)
+                .transfer
+                .as_mut()
+                .unwrap()
+                .lease = Some(lease.to_owned());
+            record
+        };
+        let log = log_of([
+            granted(1, "web@lb1"),
+            granted(2, "dns@lb1"),
+            granted(3, "web@lb1"),
+        ]);
+        assert_eq!(messages(&log, EventFilter::default()), ["1.1", "1.2"]);
+        assert_eq!(log.last_transfer("dns@lb1").unwrap().message, "1.2");
+    }
+
+    #[test]
+    fn last_transfer_follows_tokens_instead_of_arrival() {
+        let log = log_of([
+            transfer(1, 1, 9, None),
+            transfer(2, 1, 9, Some("lb2")),
+            transfer(3, 1, 7, Some("lb1")),
+        ]);
+        assert_eq!(log.last_transfer("web").unwrap().message, "1.1");
+        assert!(log.last_transfer("we").is_none() && log.last_transfer("web2").is_none());
+    }
+
+    #[test]
+    fn restored_log_keeps_sequence_numbers_and_versions() {
+        let log = log_of((1..1500).map(|number| record(1, number, EventKind::Server)));
+        let mut restored = EventLog::restore(log.after(0).cloned());
+        assert_eq!(
+            restored.query(&EventFilter::default()),
+            log.query(&EventFilter::default())
+        );
+        restored.insert(record(1, 3, EventKind::Server));
+        assert_eq!(restored.last_sequence(), 1499);
+    }
+}

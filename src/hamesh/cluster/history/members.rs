@@ -1,0 +1,44 @@
+//! Describes changes of the members and voters.
+
+use super::event::{EventKind, NewEvent, Severity};
+use hamesh_state::ClusterView;
+
+/// Returns an event for each node that joined, left, or gained or lost its vote between `before`
+/// and `after`.
+pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Vec<NewEvent> {
+    let event = |code, name: &str, message: &str| {
+        NewEvent::new(EventKind::Node, code, Severity::Info, name, message)
+    };
+    let old = &before.state.members;
+    let new = &after.state.members;
+    let old_voters = before.membership.voters();
+    let new_voters = after.membership.voters();
+
+    let mut events = Vec::new();
+    for (node, member) in new {
+        if !old.contains_key(node) {
+            let message = format!(
+                "joined as a {} in rack {}, at {}",
+                member.role, member.rack, member.address
+            );
+            events.push(event("node_joined", &member.name, &message));
+        }
+
+        match (old_voters.contains(node), new_voters.contains(node)) {
+            (false, true) => events.push(event("voter_added", &member.name, "became a voter")),
+            (true, false) => {
+                events.push(event("voter_removed", &member.name, "is no longer a voter"));
+            }
+            (true, true) | (false, false) => {}
+        }
+    }
+
+    for (node, member) in old {
+        if !new.contains_key(node) {
+            let message = "was removed from the cluster";
+            events.push(event("node_removed", &member.name, message));
+        }
+    }
+
+    events
+}

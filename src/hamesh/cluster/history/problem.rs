@@ -1,0 +1,88 @@
+//! Conditions that currently need an operator's attention.
+
+use super::event::{Severity, single_line};
+use hamesh_model::text::list_first;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use utoipa::ToSchema;
+
+/// A condition that lasts until it is fixed. `Display` gives one line with all fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Problem {
+    /// Identifies the type of problem, such as `no_standby`.
+    pub code: String,
+    /// How much attention the problem needs.
+    pub severity: Severity,
+    /// The node that has the problem, or null if it concerns the cluster.
+    pub node: Option<String>,
+    /// The affected VIPs. Empty if the problem is not specific to some VIPs.
+    pub vips: Vec<String>,
+    /// Whether the problem puts `vips` into FAULT on `node`.
+    pub fault: bool,
+    /// The condition, such as `process haproxy is down`.
+    pub message: String,
+    /// The next step for the operator.
+    pub advice: Option<String>,
+}
+
+impl Problem {
+    /// The code of a tracker that causes FAULT or lowers a priority.
+    pub const TRACKER_DOWN: &str = "tracker_down";
+    /// The code of a VIP that could not be brought up after it was granted.
+    pub const CLAIM_FAILED: &str = "claim_failed";
+    /// The code of a director that cannot reach real servers that others reach.
+    pub const PATH_DEGRADED: &str = "path_degraded";
+    /// The message of [`Self::PATH_DEGRADED`].
+    pub const PATH_DEGRADED_MESSAGE: &str = "cannot reach real servers that other directors reach";
+    /// The code of a router outside the cluster that is MASTER of a VIP without a holder.
+    pub const EXTERNAL_MASTER: &str = "external_master";
+    /// The code of a router outside the cluster that is MASTER of a VIP with a holder.
+    pub const FOREIGN_MASTER: &str = "foreign_master";
+    /// The code of a member that is connected on the mesh port, but not on the lease port.
+    pub const LEASE_PORT_BLOCKED: &str = "lease_port_blocked";
+    /// The code of a member to which the node has no mesh connection.
+    pub const NODE_UNREACHABLE: &str = "node_unreachable";
+
+    /// Whether the problem lists `vip`.
+    pub fn concerns(&self, vip: &str) -> bool {
+        self.vips.iter().any(|name| name == vip)
+    }
+
+    /// Attributes a received problem to its sender, and makes its texts safe to print.
+    pub(super) fn received_from(self, node: &str) -> Self {
+        Self {
+            code: single_line(&self.code),
+            node: Some(node.to_owned()),
+            vips: self.vips.iter().map(|vip| single_line(vip)).collect(),
+            message: single_line(&self.message),
+            advice: self.advice.as_deref().map(single_line),
+            ..self
+        }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(node) = &self.node {
+            write!(f, "{node}: ")?;
+        }
+        if !self.vips.is_empty() {
+            write!(f, "vip.{}: ", summarize_names(&self.vips))?;
+        }
+        if self.fault {
+            f.write_str("FAULT, ")?;
+        }
+
+        f.write_str(&self.message)?;
+        if let Some(advice) = &self.advice {
+            write!(f, ". {advice}")?;
+        }
+
+        Ok(())
+    }
+}
+
+/// Lists up to three names, or else two and the number of the others.
+pub fn summarize_names(names: &[String]) -> String {
+    list_first(if names.len() > 3 { 2 } else { 3 }, names)
+}

@@ -1,0 +1,317 @@
+//! Copies events and node reports between members.
+//!
+//! Two nodes compare version vectors and send each other the records that are missing, including
+//! those of third nodes. A node starts such an exchange with a peer when they connect, and after
+//! each local change.
+
+use super::handle::{History, ProblemReport};
+use super::log::{Record, VersionVector};
+use crate::cluster::rpc::{Reply, Request, RpcClient, RpcError};
+use futures_util::future::join_all;
+use hamesh_state::ClusterView;
+use hamesh_state::command::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// The size of the records in one message. Raft shares the connection, which may be as slow as 1
+/// Mbit/s.
+const BATCH_BYTES: usize = 16 << 10;
+/// Limits the problems in a report, so that a message stays below the limit of the mesh.
+const MAX_REPORT_BYTES: usize = 128 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The minimum time between two exchanges with one peer, so that a burst of events travels
+/// together.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A request or a reply, encoded as JSON so that later versions can add fields.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Message {
+    /// The sender's version vector.
+    seen: VersionVector,
+    /// Records that the recipient lacks. The first request has none, because the recipient's vector
+    /// is not known yet.
+    records: Vec<Record>,
+    /// The sender's report. Only the first request and its reply have one.
+    report: Option<Arc<ProblemReport>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ExchangeError {
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error("malformed message: {0}")]
+    Json(#[from] serde_json::Error),
+}
+
+#[derive(Clone)]
+pub(super) struct Replicator {
+    pub(super) history: History,
+    pub(super) rpc: RpcClient,
+    pub(super) view: watch::Receiver<ClusterView>,
+}
+
+impl Replicator {
+    /// Keeps all current and future members up to date.
+    pub(super) async fn run(self) {
+        let mut connectivity = self.rpc.mesh.connectivity();
+        let mut workers = JoinSet::new();
+        let mut peers = BTreeSet::new();
+
+        loop {
+            for &peer in connectivity.borrow_and_update().keys() {
+                let is_new = peers.insert(peer);
+                if is_new {
+                    workers.spawn(self.clone().follow(peer));
+                }
+            }
+
+            tokio::select! {
+                Ok(()) = connectivity.changed() => {}
+                Some(Ok(former)) = workers.join_next() => drop(peers.remove(&former)),
+                else => return,
+            }
+        }
+    }
+
+    /// Exchanges with `peer` whenever that is due. Returns it when it is no longer a member.
+    async fn follow(self, peer: NodeId) -> NodeId {
+        let mut connectivity = self.rpc.mesh.connectivity();
+        let mut changes = self.history.local_changes();
+
+        loop {
+            changes.mark_unchanged();
+            let Some(connection) = connectivity
+                .borrow_and_update()
+                .get(&peer)
+                .map(|state| state.outgoing)
+            else {
+                return peer;
+            };
+
+            if connection.is_some() {
+                if let Err(error) = self.exchange(peer).await {
+                    tracing::debug!(peer = self.name_of(peer), %error, "cannot exchange events");
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
+                sleep(MIN_INTERVAL).await;
+            }
+
+            // A change of any connection counts: a third node may have failed after it reached only
+            // one of the two.
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                Ok(()) = connectivity.changed() => {}
+                else => return peer,
+            }
+        }
+    }
+
+    /// Exchanges with all connected peers. Failures are left to [`Self::run`].
+    pub(super) async fn exchange_with_all(&self) {
+        let connectivity = self.rpc.mesh.connectivity().borrow().clone();
+        let connected = connectivity
+            .iter()
+            .filter(|(_, state)| state.outgoing.is_some());
+        join_all(connected.map(|(peer, _)| self.exchange(*peer))).await;
+    }
+
+    async fn exchange(&self, peer: NodeId) -> Result<(), ExchangeError> {
+        let send = |request: Message| async move {
+            let request = Request::History(serde_json::to_vec(&request)?);
+            let Reply::History(reply) = self.rpc.request(peer, &request, REQUEST_TIMEOUT).await?
+            else {
+                return Err(RpcError::UnexpectedMessage.into());
+            };
+            Ok(serde_json::from_slice(&reply)?)
+        };
+
+        synchronize(&self.history, peer, &self.name_of(peer), send).await
+    }
+
+    /// Answers a request of [`Self::exchange`].
+    pub(super) fn respond(&self, peer: NodeId, request: &[u8]) -> serde_json::Result<Vec<u8>> {
+        let name = self.name_of(peer);
+        let request = serde_json::from_slice(request)?;
+
+        let reply = respond(&self.history, peer, &name, request);
+        serde_json::to_vec(&reply)
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        self.view.borrow().state.node_name(node)
+    }
+}
+
+/// Sends requests until a round trip adds nothing to either log.
+async fn synchronize<E, F: Future<Output = Result<Message, E>>>(
+    history: &History,
+    peer: NodeId,
+    name: &str,
+    send: impl Fn(Message) -> F,
+) -> Result<(), E> {
+    let mut request = Message {
+        seen: history.seen(),
+        records: Vec::new(),
+        report: Some(bounded_report(history)),
+    };
+    let mut previous = None;
+
+    loop {
+        let reply = send(request).await?;
+        let has_received = !reply.records.is_empty();
+        let peer_seen = receive(history, peer, name, reply);
+        request = Message {
+            seen: history.seen(),
+            records: next_batch(history, &peer_seen),
+            report: None,
+        };
+
+        let vectors = Some((request.seen.clone(), peer_seen));
+        if (!has_received && request.records.is_empty()) || vectors == previous {
+            return Ok(());
+        }
+        previous = vectors;
+    }
+}
+
+fn respond(history: &History, peer: NodeId, name: &str, request: Message) -> Message {
+    let report = request.report.is_some().then(|| bounded_report(history));
+    let peer_seen = receive(history, peer, name, request);
+
+    Message {
+        seen: history.seen(),
+        records: next_batch(history, &peer_seen),
+        report,
+    }
+}
+
+/// Returns the version vector of the peer.
+fn receive(history: &History, peer: NodeId, name: &str, message: Message) -> VersionVector {
+    if let Some(report) = message.report {
+        history.accept_report(peer, name, Arc::unwrap_or_clone(report));
+    }
+
+    history.merge(message.records);
+    message.seen
+}
+
+fn next_batch(history: &History, peer_seen: &VersionVector) -> Vec<Record> {
+    history.read_log(|log| take_bytes(log.missing_from(peer_seen), BATCH_BYTES))
+}
+
+fn bounded_report(history: &History) -> Arc<ProblemReport> {
+    let report = history.own_report();
+    Arc::new(ProblemReport {
+        problems: take_bytes(report.problems.iter(), MAX_REPORT_BYTES),
+        ..*report
+    })
+}
+
+/// Takes items until their JSON has reached `limit` bytes.
+fn take_bytes<'a, T: Clone + Serialize + 'a>(
+    items: impl Iterator<Item = &'a T>,
+    limit: usize,
+) -> Vec<T> {
+    let mut taken = Vec::new();
+    let mut total = 0;
+    for item in items {
+        if total >= limit {
+            break;
+        }
+
+        total += serde_json::to_vec(item).map_or(0, |json| json.len());
+        taken.push(item.clone());
+    }
+
+    taken
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent, Severity};
+    use crate::cluster::history::log::tests::record;
+    use futures_util::FutureExt;
+    use std::cell::Cell;
+
+    fn node(id: u64, events: usize) -> History {
+        let history = History::detached(NodeId(id), &format!("lb{id}"));
+        for number in 0..events {
+            history.record(NewEvent::new(
+                EventKind::Node,
+                "test",
+                Severity::Info,
+                "",
+                format!("{id}.{number}"),
+            ));
+        }
+        history
+    }
+
+    /// Returns the number of requests.
+    fn exchange(client: &History, server: &History) -> usize {
+        let requests = Cell::new(0);
+        let send = |request| {
+            requests.set(requests.get() + 1);
+            let reply =
+                serde_json::to_vec(&respond(server, client.node(), client.node_name(), request))
+                    .unwrap();
+            std::future::ready(serde_json::from_slice(&reply))
+        };
+        synchronize(client, server.node(), server.node_name(), send)
+            .now_or_never()
+            .unwrap()
+            .unwrap();
+        requests.get()
+    }
+
+    fn messages(history: &History) -> BTreeSet<String> {
+        history
+            .query(&EventFilter::default())
+            .iter()
+            .map(|event| event.message.clone())
+            .collect()
+    }
+
+    #[test]
+    fn events_reach_a_third_node_in_batches_and_only_once() {
+        let (first, second, third) = (node(1, 400), node(2, 300), node(3, 1));
+        assert!(exchange(&first, &second) > 3);
+        exchange(&third, &second);
+        assert_eq!(
+            (messages(&third).len(), *third.subscribe().borrow()),
+            (701, 701)
+        );
+        exchange(&first, &third);
+        assert_eq!(messages(&first), messages(&second));
+        assert_eq!(exchange(&first, &second), 1);
+    }
+
+    #[test]
+    fn exchange_carries_both_reports() {
+        let (first, second) = (node(1, 0), node(2, 0));
+        first.record_stop(None);
+        second.record_stop(None);
+        exchange(&first, &second);
+        assert!(first.report_of(NodeId(2)).stopping && second.report_of(NodeId(1)).stopping);
+    }
+
+    #[test]
+    fn forged_record_neither_silences_its_victim_nor_is_sent_forever() {
+        let (victim, forger) = (node(1, 0), node(2, 0));
+        forger.merge(vec![record(1, u64::MAX, EventKind::Node)]);
+        assert!(exchange(&victim, &forger) <= 2 && exchange(&forger, &victim) <= 2);
+        victim.record_restart();
+        assert_eq!(
+            messages(&victim),
+            ["is restarting in place".to_owned()].into()
+        );
+    }
+}

@@ -1,0 +1,396 @@
+//! The history thread: it records changes of the replicated state, stores the history and
+//! replicates it.
+
+use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer};
+use super::file::HistoryFile;
+use super::handle::History;
+use super::members::membership_events;
+use super::replication::Replicator;
+use super::transfers::{Circumstances, HolderChange, RecentPreemptors, find_changes};
+use crate::cluster::leases::public_name;
+use crate::cluster::rpc::RpcClient;
+use crate::cluster::rpc_server::Delegates;
+use chrono::{TimeDelta, Utc};
+use hamesh_config::Config;
+use hamesh_director::PeerLinks;
+use hamesh_gossip::{Gossip, live_facts};
+use hamesh_kernel::thread::{self, lock};
+use hamesh_raft::Raft;
+use hamesh_state::ClusterView;
+use hamesh_state::command::NodeId;
+use std::cell::LazyCell;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// How long the leader waits for the cause of a transfer before it records the event.
+const LEADER_DELAY: Duration = Duration::from_millis(250);
+/// The other nodes wait longer, and record the transfer only if the leader's event has not arrived.
+const FOLLOWER_DELAY: Duration = Duration::from_millis(1000);
+/// How long a transfer waits for an exchange with the peers, which may be paused.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A reload counts as the cause of a release within this time.
+const RELOAD_WINDOW: TimeDelta = TimeDelta::seconds(3);
+/// A problem that ended this long before a release can still be its cause.
+const REPORT_WINDOW: TimeDelta = TimeDelta::milliseconds(500);
+/// Written events are synced to disk after this time, so that they do not compete with Raft's
+/// writes during a failover.
+const SYNC_DELAY: Duration = Duration::from_secs(1);
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The time limit of each step of [`HistoryTask::flush`]. A restart in place has to finish within
+/// the lease.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The connections of the history thread to the rest of the daemon.
+pub struct HistoryInputs {
+    /// This node.
+    pub node: NodeId,
+    /// The name of this node.
+    pub name: String,
+    /// The start counter of this process.
+    pub incarnation: u64,
+    /// Provides the data directory and the sync groups.
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Provides the replicated state and the leader.
+    pub raft: Raft,
+    /// Provides the sync groups that are not in this node's configuration.
+    pub gossip: Gossip,
+    /// Sends requests to the peers.
+    pub rpc: RpcClient,
+    /// Provides the requests from the peers.
+    pub delegates: Arc<Delegates>,
+}
+
+/// Controls the history thread, which exits when this is dropped.
+pub struct HistoryTask {
+    history: History,
+    follows_crash: bool,
+    runtime: Handle,
+    file: Arc<Mutex<HistoryFile>>,
+    flushes: mpsc::Sender<oneshot::Sender<()>>,
+}
+
+impl HistoryTask {
+    /// Loads the stored history, records the start of this process, and starts the thread.
+    pub async fn start(inputs: HistoryInputs) -> io::Result<Self> {
+        let HistoryInputs {
+            node,
+            name,
+            incarnation,
+            config,
+            raft,
+            gossip,
+            rpc,
+            delegates,
+        } = inputs;
+
+        let directory = config.borrow().node.data_dir.clone();
+        let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
+        let file = Arc::new(Mutex::new(file));
+        let history = History::new(node, &name, incarnation, log);
+        let follows_crash = history.record_start();
+
+        let replicator = Replicator {
+            history: history.clone(),
+            rpc,
+            view: raft.view(),
+        };
+        let view = raft.view().borrow().clone();
+        let recorder = Recorder {
+            history: history.clone(),
+            replicator: replicator.clone(),
+            incarnation,
+            config,
+            raft,
+            gossip,
+            view,
+            pending: Vec::new(),
+            preemptors: RecentPreemptors::default(),
+        };
+
+        let (flushes, flush_requests) = mpsc::channel(1);
+        let runtime = thread::spawn("history", move || recorder.run(flush_requests))?;
+        runtime.spawn(keep_saved(file.clone(), history.clone()));
+        delegates.history.serve(
+            &runtime,
+            replicator.clone(),
+            |replicator, from, request| async move { Ok(replicator.respond(from, &request)?) },
+        );
+        runtime.spawn(replicator.run());
+
+        Ok(Self {
+            history,
+            follows_crash,
+            runtime,
+            file,
+            flushes,
+        })
+    }
+
+    /// The handle for recording and reading events.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Whether the previous process ended without a stop.
+    pub fn follows_crash(&self) -> bool {
+        self.follows_crash
+    }
+
+    /// The runtime of the thread, for tasks that produce events.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Records pending transfers, and sends all events to the peers and to the file. Waits for 200
+    /// ms at most.
+    pub async fn flush(&self) {
+        let (done, completion) = oneshot::channel();
+        if self.flushes.try_send(done).is_ok() {
+            timeout(FLUSH_TIMEOUT, completion).await.ok();
+        }
+
+        timeout(FLUSH_TIMEOUT, save(&self.file, &self.history))
+            .await
+            .ok();
+    }
+}
+
+async fn save(file: &Arc<Mutex<HistoryFile>>, history: &History) -> io::Result<()> {
+    let file = file.clone();
+    let history = history.clone();
+    spawn_blocking(move || lock(&file).save(&history)).await?
+}
+
+/// Writes each event at once, so that it survives a crash of the process. A failed disk only causes
+/// a log line.
+async fn keep_saved(file: Arc<Mutex<HistoryFile>>, history: History) {
+    let mut changes = history.subscribe();
+    changes.mark_changed();
+
+    let mut sync_at = None;
+    let mut has_failed = false;
+    loop {
+        let result = tokio::select! {
+            Ok(()) = changes.changed() => {
+                sync_at.get_or_insert_with(|| Instant::now() + SYNC_DELAY);
+                save(&file, &history).await
+            }
+            () = sleep_until(sync_at.unwrap_or_else(Instant::now)), if sync_at.is_some() => {
+                sync_at = None;
+                let file = file.clone();
+                spawn_blocking(move || lock(&file).sync()).await.unwrap_or(Ok(()))
+            }
+        };
+
+        if let Err(error) = &result {
+            if !has_failed {
+                tracing::warn!(
+                    %error,
+                    "cannot store the event history; new events are kept in memory"
+                );
+            }
+            sleep(WRITE_RETRY_INTERVAL).await;
+            changes.mark_changed();
+        }
+        has_failed = result.is_err();
+    }
+}
+
+/// Turns changes of the replicated state into events.
+struct Recorder {
+    history: History,
+    replicator: Replicator,
+    incarnation: u64,
+    config: watch::Receiver<Arc<Config>>,
+    raft: Raft,
+    gossip: Gossip,
+    /// The last view that was examined.
+    view: ClusterView,
+    pending: Vec<HolderChange>,
+    preemptors: RecentPreemptors,
+}
+
+impl Recorder {
+    async fn run(mut self, mut flushes: mpsc::Receiver<oneshot::Sender<()>>) {
+        let mut views = self.raft.view();
+        let mut status = self.raft.status();
+        let replicator = self.replicator.clone();
+        views.mark_changed();
+        status.mark_changed();
+
+        // The exchange fetches the previous holder's report. A node that was cut off also learns
+        // that the others have recorded the transfers that it is only now applying.
+        let exchange_at = async |due: Instant| {
+            sleep_until(due).await;
+            timeout(EXCHANGE_TIMEOUT, replicator.exchange_with_all())
+                .await
+                .ok();
+        };
+
+        let mut due = None;
+        let mut led_term = None;
+        loop {
+            tokio::select! {
+                Ok(()) = views.changed() => {
+                    let view = views.borrow_and_update().clone();
+                    self.examine(view);
+                    if due.is_none() && !self.pending.is_empty() {
+                        let at = Instant::now() + self.recording_delay();
+                        due = Some((self.pending.len(), Box::pin(exchange_at(at))));
+                    }
+                }
+                Ok(()) = status.changed() => {
+                    let term = status.borrow_and_update().term;
+                    if self.is_leader() && led_term != Some(term) {
+                        led_term = Some(term);
+                        self.record_election(term);
+                    }
+                }
+                Some(count) = async {
+                    let (count, exchange) = due.as_mut()?;
+                    exchange.await;
+                    Some(*count)
+                } => {
+                    // Later changes get a full delay of their own.
+                    self.record_transfers(count);
+                    due = None;
+                    views.mark_changed();
+                }
+                request = flushes.recv() => {
+                    let Some(done) = request else { return };
+                    self.examine(views.borrow().clone());
+                    self.record_transfers(self.pending.len());
+                    due = None;
+                    replicator.exchange_with_all().await;
+                    done.send(()).ok();
+                }
+            }
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.raft.status().borrow().leader == Some(self.history.node())
+    }
+
+    fn recording_delay(&self) -> Duration {
+        if self.is_leader() {
+            LEADER_DELAY
+        } else {
+            FOLLOWER_DELAY
+        }
+    }
+
+    fn record_election(&self, term: u64) {
+        let name = self.history.node_name();
+        let message = format!("became the Raft leader (term {term})");
+        self.history.record(NewEvent::new(
+            EventKind::Node,
+            "leader_elected",
+            Severity::Info,
+            name,
+            message,
+        ));
+    }
+
+    fn examine(&mut self, view: ClusterView) {
+        let before = std::mem::replace(&mut self.view, view);
+
+        // The entries before this process registered may be old, and their times are unknown.
+        let own = before.state.members.get(&self.history.node());
+        if own.is_none_or(|member| member.incarnation < self.incarnation) {
+            return;
+        }
+
+        if self.is_leader() {
+            for event in membership_events(&before, &self.view) {
+                self.history.record(event);
+            }
+        }
+
+        let now = Utc::now();
+        self.preemptors.update(&before.state, &self.view.state, now);
+        find_changes(
+            &mut self.pending,
+            &before.state,
+            &self.view.state,
+            now,
+            &self.preemptors,
+        );
+    }
+
+    /// Logs the oldest `count` pending changes, and records those that the history lacks.
+    fn record_transfers(&mut self, count: usize) {
+        let config = self.config.borrow().clone();
+        let facts = self.gossip.facts().borrow().clone();
+        let links = LazyCell::new(|| {
+            let live = live_facts(&facts);
+            PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)))
+        });
+        let reloads = self.history.query(&EventFilter {
+            kind: Some(EventKind::Config),
+            ..EventFilter::default()
+        });
+
+        for change in self.pending.drain(..count) {
+            let mut vips = config.instances_of(&change.group);
+            if vips.is_empty() {
+                vips.extend(links.instances_of(&change.group).cloned());
+            }
+            if vips.is_empty() {
+                vips.push(public_name(&change.group).to_owned());
+            }
+
+            let holder = change.previous_holder().unwrap_or_default();
+            let reports = self
+                .history
+                .reports_since(holder, change.released_at() - REPORT_WINDOW);
+            let name = self.view.state.node_name(holder);
+            let has_reloaded = reloads.iter().any(|event| {
+                event.node == name
+                    && event.severity == Severity::Info
+                    && (event.time - change.time()).abs() < RELOAD_WINDOW
+            });
+            let circumstances = Circumstances {
+                reports: &reports,
+                has_reloaded,
+            };
+
+            let Some(event) = change.into_event(vips, &circumstances) else {
+                continue;
+            };
+
+            let known = self.history.last_transfer(event.0.lease());
+            log_transfer(&event.0);
+            if known.is_none_or(|known| known.transfer_position() < event.0.transfer_position()) {
+                self.history.record(event);
+            }
+        }
+    }
+}
+
+fn log_transfer(event: &Event) {
+    let Some(Transfer {
+        from,
+        to,
+        token,
+        reason,
+        ..
+    }) = &event.transfer
+    else {
+        return;
+    };
+
+    let vip = event.lease();
+    let from = from.as_deref().unwrap_or("none");
+    let to = to.as_deref().unwrap_or("none");
+    if event.severity == Severity::Info {
+        tracing::info!(%vip, %from, %to, token, reason, "VIP holder changed");
+    } else {
+        tracing::warn!(%vip, %from, %to, token, reason, "VIP holder changed");
+    }
+}

@@ -1,0 +1,518 @@
+//! Applies real commands to a cluster of lb1 (priority 200) and lb2 (priority 100), in which lb1
+//! holds `web`.
+
+use super::*;
+use crate::cluster::history::event::{Event, TransferPhase};
+use hamesh_state::command::{
+    ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId, Leadership,
+    NewMember, Outcome, Role, SessionId, anycast_group,
+};
+use std::time::Duration;
+
+const LB1: NodeId = NodeId(1);
+const LB2: NodeId = NodeId(2);
+
+#[derive(Default)]
+struct Cluster {
+    state: Arc<State>,
+    index: u64,
+    vrid: u8,
+    pending: Vec<HolderChange>,
+    preemptors: RecentPreemptors,
+    time: DateTime<Utc>,
+    /// The report of the previous holder.
+    report: ProblemReport,
+    has_reloaded: bool,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self::without_vips(1);
+        cluster.elect_lb1();
+        assert_eq!(
+            cluster.messages(),
+            ["none -> lb1: lb1 was the best available director (token 10)"]
+        );
+        cluster
+    }
+
+    /// Both directors announce `web`.
+    fn anycast() -> Self {
+        let mut cluster = Self::without_vips(0);
+        let grants = Vec::from_iter(
+            [LB1, LB2].map(|node| (cluster.anycast_group(node), cluster.session(node))),
+        );
+        for node in [LB1, LB2] {
+            cluster.declare(node, cluster.anycast_group(node), 100);
+        }
+        cluster.apply(Command::Grant { grants });
+        assert_eq!(
+            cluster.lines(),
+            [
+                "lb1 announces web (token 10)",
+                "lb2 announces web (token 10)"
+            ]
+        );
+        cluster
+    }
+
+    fn without_vips(vrid: u8) -> Self {
+        let member = |name: &str| NewMember {
+            name: name.to_owned(),
+            role: Role::Director,
+            rack: String::new(),
+            address: ([10, 0, 0, 1], 7112).into(),
+            key: [0; 32],
+        };
+        let mut cluster = Self {
+            vrid,
+            ..Self::default()
+        };
+        let (epoch, invitation) = (ClusterEpoch::FIRST, InvitationId(1));
+        let first_member = member("lb1");
+        cluster.apply(Command::Bootstrap {
+            cluster: ClusterId(1),
+            name: String::new(),
+            epoch,
+            first_member,
+        });
+        let (role, expires_at) = (Role::Director, Duration::MAX);
+        cluster.apply(Command::Invite {
+            id: invitation,
+            secret_hash: [0; 32],
+            role,
+            expires_at,
+            count: 1,
+        });
+        cluster.apply(Command::Join {
+            invitation,
+            member: member("lb2"),
+            at: Duration::ZERO,
+        });
+        cluster.start(LB1, 1);
+        cluster.start(LB2, 1);
+        cluster
+    }
+
+    fn elect_lb1(&mut self) {
+        self.campaign(LB1, 200);
+        self.campaign(LB2, 100);
+        self.grant(LB1);
+    }
+
+    fn apply(&mut self, command: Command) {
+        let before = self.state.clone();
+        self.index += 1;
+        let outcome =
+            Arc::make_mut(&mut self.state).apply(self.index, Leadership::default(), &command);
+        assert!(
+            !matches!(outcome, Outcome::Refused(_)),
+            "{command:?}: {outcome:?}"
+        );
+        self.preemptors.update(&before, &self.state, self.time);
+        find_changes(
+            &mut self.pending,
+            &before,
+            &self.state,
+            self.time,
+            &self.preemptors,
+        );
+    }
+
+    fn start(&mut self, node: NodeId, incarnation: u64) {
+        self.apply(Command::Register {
+            node,
+            incarnation,
+            rack: String::new(),
+            address: ([10, 0, 0, 1], 1).into(),
+        });
+        let (ttl, gate) = (Duration::from_secs(1), GateId(node.0.into()));
+        let closed_gate = Some(gate);
+        self.apply(Command::OpenSession {
+            node,
+            incarnation,
+            attempt: 1,
+            ttl,
+            promise: ttl,
+            lengthened: false,
+            gate,
+            closed_gate,
+        });
+    }
+
+    fn session(&self, node: NodeId) -> SessionId {
+        *self
+            .state
+            .sessions
+            .iter()
+            .rfind(|(_, session)| session.node == node)
+            .unwrap()
+            .0
+    }
+
+    fn campaign(&mut self, node: NodeId, priority: u8) {
+        self.declare(node, "web".into(), priority);
+    }
+
+    fn declare(&mut self, node: NodeId, group: GroupName, priority: u8) {
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: self.vrid,
+            addresses: vec![[10, 0, 0, 100].into()],
+        };
+        let sid = self.session(node);
+        self.apply(Command::DeclareCandidacy {
+            sid,
+            group,
+            definition,
+            priority,
+            preempt: true,
+        });
+    }
+
+    fn anycast_group(&self, node: NodeId) -> GroupName {
+        anycast_group("web", &self.state.node_name(node))
+    }
+
+    fn withdraw(&mut self, node: NodeId) {
+        let group = self.anycast_group(node);
+        self.apply(Command::Release {
+            token: self.state.holder(&group).unwrap().token,
+            group,
+            to: None,
+        });
+    }
+
+    fn to(&self, node: NodeId) -> Vec<(GroupName, SessionId)> {
+        vec![("web".into(), self.session(node))]
+    }
+
+    fn grant(&mut self, node: NodeId) {
+        self.apply(Command::Grant {
+            grants: self.to(node),
+        });
+    }
+
+    fn release(&mut self) {
+        self.apply(Command::Release {
+            group: "web".into(),
+            token: self.state.holder("web").unwrap().token,
+            to: None,
+        });
+    }
+
+    fn transfer_to_lb2(&mut self) {
+        self.apply(Command::PrepareTransfer {
+            sid: self.session(LB1),
+            successors: self.to(LB2),
+        });
+        self.release();
+    }
+
+    fn report(&mut self, code: &str, vip: &str, fault: bool, message: &str) {
+        let (code, vips, message) = (code.to_owned(), vec![vip.to_owned()], message.to_owned());
+        let problem = Problem {
+            code,
+            severity: Severity::Warning,
+            node: None,
+            vips,
+            fault,
+            message,
+            advice: None,
+        };
+        self.report.problems.push(problem);
+    }
+
+    fn events(&mut self) -> Vec<Event> {
+        let circumstances = Circumstances {
+            reports: &[Arc::new(self.report.clone())],
+            has_reloaded: self.has_reloaded,
+        };
+        let events = self
+            .pending
+            .drain(..)
+            .filter_map(|change| change.into_event(vec!["web".into()], &circumstances));
+        events.map(|event| event.0).collect()
+    }
+
+    fn messages(&mut self) -> Vec<String> {
+        self.events()
+            .into_iter()
+            .map(|event| event.message)
+            .collect()
+    }
+
+    /// The events as `hamesh events` prints them, without the time.
+    fn lines(&mut self) -> Vec<String> {
+        self.events()
+            .into_iter()
+            .map(|event| format!("{} {}", event.subject, event.message))
+            .collect()
+    }
+
+    fn cause(&mut self) -> TransferCause {
+        let [event] = &self.events()[..] else {
+            unreachable!("expected exactly one event")
+        };
+        event.transfer.as_ref().unwrap().cause
+    }
+}
+
+#[test]
+fn expired_lease_names_the_holder_despite_its_outdated_report() {
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::TRACKER_DOWN, "web", false, "script old is down");
+    let sid = cluster.session(LB1);
+    cluster.apply(Command::Fence { sid });
+    cluster.apply(Command::Expire {
+        sid,
+        measured_by: Leadership::default(),
+        grants: cluster.to(LB2),
+    });
+    assert_eq!(
+        cluster.messages(),
+        ["lb1 -> lb2: lb1 stopped renewing its lease (token 12)"]
+    );
+}
+
+#[test]
+fn release_and_grant_become_one_event_with_the_fault() {
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::TRACKER_DOWN, "db", true, "script other is down");
+    cluster.report(
+        Problem::TRACKER_DOWN,
+        "web",
+        true,
+        "process haproxy is down",
+    );
+    cluster.release();
+    cluster.grant(LB2);
+    assert_eq!(
+        cluster.messages(),
+        ["lb1 -> lb2: lb1 entered FAULT: process haproxy is down (token 12)"]
+    );
+}
+
+#[test]
+fn release_without_successor_is_critical_and_ordered_after_the_grant() {
+    let mut cluster = Cluster::new();
+    cluster.release();
+    let [event] = &cluster.events()[..] else {
+        unreachable!()
+    };
+    assert_eq!(
+        (&*event.message, event.severity),
+        ("lb1 -> none: lb1 released it", Severity::Critical)
+    );
+    assert_eq!(event.transfer_position(), Some((10, TransferPhase::Ended)));
+}
+
+#[test]
+fn quick_succession_of_holders_gives_one_event_each() {
+    let mut cluster = Cluster::new();
+    for (old, new) in [(LB1, LB2), (LB2, LB1)] {
+        cluster.release();
+        cluster.grant(new);
+        cluster.campaign(old, 100);
+    }
+    cluster.release();
+    let holders = cluster
+        .messages()
+        .iter()
+        .map(|message| message.split(':').next().unwrap().to_owned())
+        .collect::<Vec<_>>();
+    assert_eq!(holders, ["lb1 -> lb2", "lb2 -> lb1", "lb1 -> none"]);
+}
+
+#[test]
+fn preemption_names_the_priorities_and_the_tracker() {
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::TRACKER_DOWN, "web", false, "script load is down");
+    cluster.campaign(LB1, 50);
+    cluster.transfer_to_lb2();
+    let expected = "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1. On lb1, script load is down (token 12)";
+    assert_eq!(cluster.messages(), [expected]);
+}
+
+#[test]
+fn transfer_names_a_lower_priority_that_has_just_been_restored() {
+    let cause_after = |priority, elapsed| {
+        let mut cluster = Cluster::new();
+        cluster.campaign(LB1, priority);
+        cluster.campaign(LB1, 200);
+        cluster.time += elapsed;
+        cluster.transfer_to_lb2();
+        cluster.cause()
+    };
+    assert_eq!(
+        cause_after(0, TimeDelta::seconds(1)),
+        TransferCause::PathDegraded
+    );
+    assert_eq!(
+        cause_after(50, TimeDelta::seconds(1)),
+        TransferCause::Preempted
+    );
+    assert_eq!(
+        cause_after(0, PREEMPTION_WINDOW),
+        TransferCause::LanUnreachable
+    );
+}
+
+#[test]
+fn each_planned_transfer_has_its_own_cause() {
+    let cause_after = |prepare: fn(&mut Cluster)| {
+        let mut cluster = Cluster::new();
+        prepare(&mut cluster);
+        cluster.transfer_to_lb2();
+        cluster.cause()
+    };
+    assert_eq!(
+        cause_after(|c| c.apply(Command::Pin {
+            group: "web".into(),
+            node: Some(LB2)
+        })),
+        TransferCause::Moved
+    );
+    assert_eq!(
+        cause_after(|c| c.apply(Command::Drain {
+            node: LB1,
+            drained: true
+        })),
+        TransferCause::Drained
+    );
+    assert_eq!(
+        cause_after(|c| c.report.stopping = true),
+        TransferCause::Stopped
+    );
+    assert_eq!(
+        cause_after(|c| c.report(Problem::PATH_DEGRADED, "web", false, "")),
+        TransferCause::PathDegraded
+    );
+    assert_eq!(cause_after(|_| {}), TransferCause::LanUnreachable);
+}
+
+#[test]
+fn each_release_has_its_own_cause() {
+    let cause_after = |prepare: fn(&mut Cluster)| {
+        let mut cluster = Cluster::new();
+        prepare(&mut cluster);
+        cluster.release();
+        cluster.cause()
+    };
+    assert_eq!(
+        cause_after(|c| c.has_reloaded = true),
+        TransferCause::Reloaded
+    );
+    assert_eq!(
+        cause_after(|c| c.report(Problem::CLAIM_FAILED, "web", false, "")),
+        TransferCause::Fault
+    );
+    assert_eq!(
+        cause_after(|c| c.report(Problem::FOREIGN_MASTER, "web", false, "")),
+        TransferCause::ExternalRouter
+    );
+}
+
+#[test]
+fn ended_session_is_a_stop_unless_a_new_one_replaces_it() {
+    let mut cluster = Cluster::new();
+    cluster.apply(Command::CloseSession {
+        sid: cluster.session(LB1),
+        grants: cluster.to(LB2),
+    });
+    assert_eq!(cluster.cause(), TransferCause::Stopped);
+    cluster.start(LB2, 2);
+    assert_eq!(cluster.cause(), TransferCause::Restarted);
+}
+
+#[test]
+fn new_session_of_the_same_process_names_the_blocked_lease_port() {
+    let mut cluster = Cluster::new();
+    cluster.report(
+        Problem::LEASE_PORT_BLOCKED,
+        "",
+        false,
+        "cannot reach the lease port of lb2",
+    );
+    let (ttl, gate) = (Duration::from_secs(1), GateId(1));
+    let closed_gate = Some(gate);
+    cluster.apply(Command::OpenSession {
+        node: LB1,
+        incarnation: 1,
+        attempt: 2,
+        ttl,
+        promise: ttl,
+        lengthened: false,
+        gate,
+        closed_gate,
+    });
+    let expected =
+        "lb1 -> none: lb1 could not renew its lease in time: it cannot reach the lease port of lb2";
+    assert_eq!(cluster.messages(), [expected]);
+}
+
+#[test]
+fn routed_vip_reports_its_route() {
+    let mut cluster = Cluster::without_vips(0);
+    cluster.elect_lb1();
+    assert_eq!(
+        cluster.lines(),
+        ["web route announced by lb1: lb1 was the best available director (token 10)"]
+    );
+    cluster.apply(Command::Drain {
+        node: LB1,
+        drained: true,
+    });
+    cluster.transfer_to_lb2();
+    assert_eq!(
+        cluster.lines(),
+        ["web route moved from lb1 to lb2: an operator drained lb1 (token 12)"]
+    );
+    cluster.release();
+    assert_eq!(
+        cluster.lines(),
+        ["web route withdrawn by lb2: lb2 released it"]
+    );
+}
+
+#[test]
+fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
+    let summary = |cluster: &mut Cluster| {
+        let [event] = &cluster.events()[..] else {
+            unreachable!("expected exactly one event")
+        };
+        format!(
+            "{} {}: {} {}",
+            event.severity, event.code, event.subject, event.message
+        )
+    };
+    let mut cluster = Cluster::anycast();
+    cluster.apply(Command::Drain {
+        node: LB2,
+        drained: true,
+    });
+    cluster.withdraw(LB2);
+    assert_eq!(
+        summary(&mut cluster),
+        "info vip_withdrawn: lb2 withdrew web: an operator drained lb2"
+    );
+    cluster.report(Problem::TRACKER_DOWN, "web", true, "script bgp is down");
+    cluster.withdraw(LB1);
+    assert_eq!(
+        summary(&mut cluster),
+        "critical vip_lost: lb1 withdrew web: lb1 entered FAULT: script bgp is down"
+    );
+
+    let mut cluster = Cluster::anycast();
+    let sid = cluster.session(LB1);
+    cluster.apply(Command::Fence { sid });
+    cluster.apply(Command::Expire {
+        sid,
+        measured_by: Leadership::default(),
+        grants: Vec::new(),
+    });
+    assert_eq!(
+        summary(&mut cluster),
+        "warning vip_withdrawn: lb1 withdrew web: lb1 stopped renewing its lease"
+    );
+}

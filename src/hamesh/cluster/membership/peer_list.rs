@@ -1,0 +1,268 @@
+//! Keeps the peer lists of the mesh and of gossip up to date.
+//!
+//! The list normally comes from the replicated state. A node that is new or was offline has an old
+//! state, which may not contain the current leader. It would refuse that leader and never catch up.
+//! A node without a state therefore starts with the list in `members.toml`, and any node requests a
+//! newer list when an unknown peer connects.
+//!
+//! A reverted node may know none of the current members. It requests the list from a director that
+//! has joined later.
+
+use super::relocation::Relocations;
+use crate::cluster::rpc::{MemberList, Reply, Request, RpcClient};
+use hamesh_gossip::Gossip;
+use hamesh_mesh::peers;
+use hamesh_mesh::pki::identity::{Peer, write_members};
+use hamesh_mesh::transport::{HandshakeRefusal, Mesh, PeerConnectivity, RefusedPeer};
+use hamesh_raft::Raft;
+use hamesh_state::LogFault;
+use hamesh_state::command::{NodeId, Role};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// `received` is used until the local state is at least as new.
+pub async fn maintain(
+    node: NodeId,
+    raft: Raft,
+    rpc: RpcClient,
+    gossip: Gossip,
+    data_dir: PathBuf,
+    relocations: Relocations,
+    mut received: MemberList,
+) {
+    let mut views = raft.view();
+    let mut refusals = rpc.mesh.refused();
+    let (unsaved, lists) = watch::channel(BTreeMap::new());
+    tokio::spawn(save_lists(data_dir, lists));
+    let mut relocated = relocations.subscribe();
+
+    let mut registered = BTreeMap::new();
+    let mut installed = BTreeMap::new();
+    let mut reported = BTreeSet::new();
+    let mut next_request = Instant::now();
+
+    loop {
+        let view = views.borrow_and_update().clone();
+        let refused = refusals.borrow_and_update().clone();
+        let log = rpc.mesh.log();
+        let local = if log.fault == Some(LogFault::Reverted) {
+            add_later_directors(&mut received, &refused, log.last_node);
+            received.clone()
+        } else {
+            MemberList {
+                applied: view.applied,
+                members: peers(&view.state),
+            }
+        };
+
+        let newest = newer_list(node, &local, &received).members.clone();
+        let previous = std::mem::replace(&mut registered, newest);
+        let members = &relocations.apply(&previous, &registered);
+        if *members != installed && !members.is_empty() {
+            rpc.mesh.set_members(members.clone());
+            gossip.set_members(members.keys().copied().collect());
+            installed.clone_from(members);
+            unsaved.send_replace(members.clone());
+        }
+
+        let mut has_unknown_peer = false;
+        for (peer, refusal) in &refused {
+            let RefusedPeer {
+                address, reason, ..
+            } = refusal;
+            if *reason != HandshakeRefusal::Unknown || installed.contains_key(peer) {
+                continue;
+            }
+            if !view.state.was_removed(*peer) {
+                has_unknown_peer = true;
+                continue;
+            }
+
+            let is_first_refusal = reported.insert(*peer);
+            if is_first_refusal {
+                tracing::warn!(
+                    %address,
+                    "refused a connection from a removed node; stop hamesh there"
+                );
+            }
+        }
+
+        tokio::select! {
+            Ok(()) = views.changed() => {}
+            Ok(()) = refusals.changed() => {}
+            Ok(()) = relocated.changed() => {}
+            () = sleep_until(next_request), if has_unknown_peer => {
+                next_request = Instant::now() + REQUEST_INTERVAL;
+                if let Some(list) = request_list(&rpc, local.applied.max(received.applied)).await {
+                    tracing::info!(members = list.members.len(), "received a newer member list");
+                    received = list;
+                }
+            }
+            else => return,
+        }
+    }
+}
+
+/// Adds the refused directors that have joined after `last_node`, unless a member has already sent
+/// its list.
+fn add_later_directors(
+    list: &mut MemberList,
+    refused: &BTreeMap<NodeId, RefusedPeer>,
+    last_node: NodeId,
+) {
+    if list.applied > 0 {
+        return;
+    }
+
+    for (&node, refusal) in refused {
+        let RefusedPeer {
+            address,
+            role,
+            key,
+            ref reason,
+        } = *refusal;
+        if node > last_node && role == Role::Director && *reason == HandshakeRefusal::Unknown {
+            let peer = Peer {
+                name: format!("node {node}"),
+                role,
+                address: address.into(),
+                key,
+                incarnation: 0,
+            };
+            list.members.entry(node).or_insert(peer);
+        }
+    }
+}
+
+/// Keeps `members.toml` current, so that the node finds its peers after it has lost its log.
+async fn save_lists(data_dir: PathBuf, mut lists: watch::Receiver<BTreeMap<NodeId, Peer>>) {
+    while lists.changed().await.is_ok() {
+        let members = lists.borrow_and_update().clone();
+        let directory = data_dir.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || write_members(&directory, &members)).await {
+            tracing::debug!(%error, "cannot save the member list; retrying");
+            sleep(WRITE_RETRY_INTERVAL).await;
+            lists.mark_changed();
+        }
+    }
+}
+
+/// Makes Raft contact a peer as soon as it reconnects.
+pub async fn reset_backoff_on_reconnect(mesh: Mesh, raft: Raft) {
+    let mut connectivity = mesh.connectivity();
+    let mut previous = BTreeSet::new();
+    while connectivity.changed().await.is_ok() {
+        let connected = PeerConnectivity::connected_peers(&connectivity.borrow_and_update());
+        for node in connected.difference(&previous) {
+            raft.reset_backoff(*node);
+        }
+        previous = connected;
+    }
+}
+
+/// A local list without `node` predates that node's join.
+fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList) -> &'a MemberList {
+    if local.applied >= received.applied && local.members.contains_key(&node) {
+        local
+    } else {
+        received
+    }
+}
+
+async fn request_list(rpc: &RpcClient, newer_than: u64) -> Option<MemberList> {
+    let connectivity = rpc.mesh.connectivity().borrow().clone();
+    for (node, peer) in connectivity {
+        if peer.outgoing.is_some()
+            && let Ok(Reply::Members(list)) =
+                rpc.request(node, &Request::Members, REQUEST_TIMEOUT).await
+            && list.applied > newer_than
+        {
+            return Some(list);
+        }
+    }
+
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(applied: u64, nodes: &[u64]) -> MemberList {
+        let peer = Peer {
+            name: String::new(),
+            role: Role::Director,
+            address: ([10, 0, 0, 1], 7112).into(),
+            key: [0; 32],
+            incarnation: 1,
+        };
+        MemberList {
+            applied,
+            members: nodes
+                .iter()
+                .map(|node| (NodeId(*node), peer.clone()))
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn join_response_is_used_until_local_state_contains_the_node() {
+        let at_join = list(0, &[1, 2, 3, 4]);
+        for local in [list(0, &[]), list(2, &[1]), list(20, &[1, 2, 3])] {
+            assert_eq!(newer_list(NodeId(4), &local, &at_join), &at_join);
+        }
+        let local = list(21, &[1, 2, 4]);
+        assert_eq!(newer_list(NodeId(4), &local, &at_join), &local);
+    }
+
+    #[test]
+    fn only_later_directors_are_added_and_only_to_the_own_list() {
+        let address = ([10, 0, 0, 2], 7112).into();
+        let unknown = |role| RefusedPeer {
+            address,
+            role,
+            key: [0; 32],
+            reason: HandshakeRefusal::Unknown,
+        };
+        let removed = (NodeId(2), unknown(Role::Director));
+        let refused = [
+            removed,
+            (NodeId(3), unknown(Role::Witness)),
+            (NodeId(4), unknown(Role::Director)),
+        ]
+        .into();
+
+        for (mut members, expected) in
+            [(list(0, &[1]), vec![1, 4]), (list(50, &[1, 5]), vec![1, 5])]
+        {
+            add_later_directors(&mut members, &refused, NodeId(2));
+            assert_eq!(
+                members
+                    .members
+                    .keys()
+                    .map(|node| node.0)
+                    .collect::<Vec<_>>(),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn received_list_is_used_until_local_state_catches_up() {
+        let received = list(50, &[1, 2, 3, 4, 5]);
+        assert_eq!(
+            newer_list(NodeId(2), &list(30, &[1, 2]), &received),
+            &received
+        );
+        let local = list(50, &[2, 3, 4, 5]);
+        assert_eq!(newer_list(NodeId(2), &local, &received), &local);
+    }
+}

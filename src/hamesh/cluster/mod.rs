@@ -1,0 +1,22 @@
+//! This node's participation in the cluster: Raft proposals, requests between members, membership,
+//! certificates and the history of events.
+
+pub(crate) mod admission;
+pub(crate) mod ca_rotation;
+pub(crate) mod certificate;
+pub(crate) mod delegate;
+pub(crate) mod facts;
+pub(crate) mod formats;
+pub mod history;
+pub(crate) mod leases;
+pub(crate) mod log_observer;
+pub(crate) mod membership;
+pub(crate) mod power_fencing;
+pub(crate) mod proposer;
+pub(crate) mod refusals;
+pub(crate) mod registration;
+pub(crate) mod report;
+// Public for the end-to-end test of a hostile witness.
+#[doc(hidden)]
+pub mod rpc;
+pub(crate) mod rpc_server;

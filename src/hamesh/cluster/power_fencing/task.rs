@@ -1,0 +1,360 @@
+//! Exchanges heartbeats with the peer, and runs the fence agent when [`PowerFencing`] requests it.
+
+use super::agent::{self, AgentError};
+use super::record;
+use crate::cluster::rpc::{Reply, Request, RpcClient};
+use anyhow::Result;
+use futures_util::future::BoxFuture;
+use hamesh_config::{Config, PowerFencingConfig};
+use hamesh_fencing::power::{
+    AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage,
+};
+use hamesh_raft::Raft;
+use hamesh_state::ClusterView;
+use hamesh_state::command::NodeId;
+use std::future::pending;
+use std::sync::Arc;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until};
+
+const MAX_QUEUED_REQUESTS: usize = 8;
+
+/// Returns whether this node could serve a VIP that no other host advertises.
+pub type VipCheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// The state of power fencing on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PowerStatus {
+    /// `None` unless power fencing is configured, and the cluster consists of this director and the
+    /// configured peer.
+    pub record: Option<Record>,
+    /// Why the last run of the agent, or the last write of the record, has failed.
+    pub error: Option<String>,
+}
+
+impl PowerStatus {
+    /// Whether this node must not serve, because its peer may have taken over.
+    pub fn is_waiting(&self) -> bool {
+        self.record
+            .is_some_and(|record| matches!(record.stage, Stage::Booted | Stage::PeerOff))
+    }
+}
+
+/// A cloneable handle to the task.
+#[derive(Clone)]
+pub struct PowerHandle {
+    heartbeats: mpsc::Sender<oneshot::Sender<Answer>>,
+    status: watch::Receiver<PowerStatus>,
+}
+
+impl PowerHandle {
+    /// Reads the record and starts the task, which runs on every node.
+    pub fn start(
+        node: NodeId,
+        config: watch::Receiver<Arc<Config>>,
+        raft: Raft,
+        rpc: RpcClient,
+        could_restore_vip: VipCheck,
+    ) -> Result<Self> {
+        let data_dir = config.borrow().node.data_dir.clone();
+        let stored = record::load(&data_dir)?
+            .map(|stored| stored.current())
+            .transpose()?;
+
+        let (status_sender, status) = watch::channel(PowerStatus {
+            record: stored,
+            error: None,
+        });
+        let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let task = PowerTask {
+            node,
+            config,
+            view: raft.view(),
+            raft,
+            rpc,
+            could_restore_vip,
+            status: status_sender,
+            fencing: stored.map(|record| PowerFencing::new(node, record)),
+            stored,
+            agent: None,
+            agent_error: None,
+        };
+        tokio::spawn(task.run(queue));
+
+        Ok(Self { heartbeats, status })
+    }
+
+    pub fn status(&self) -> PowerStatus {
+        self.status.borrow().clone()
+    }
+
+    /// Returns `None` if the peer must not receive an answer.
+    pub async fn answer_heartbeat(&self) -> Option<Answer> {
+        let (reply, answer) = oneshot::channel();
+        self.heartbeats.try_send(reply).ok()?;
+        answer.await.ok()
+    }
+
+    /// Waits until this node may serve.
+    pub async fn wait_until_cleared(&self) {
+        self.wait_for(|status| !status.is_waiting()).await;
+    }
+
+    /// Waits until the record says that the peer is off. The next process then takes over.
+    pub async fn wait_for_takeover(&self) {
+        self.wait_for(|status| {
+            status.error.is_none() && status.record.is_some_and(|it| it.stage == Stage::PeerOff)
+        })
+        .await;
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&PowerStatus) -> bool) {
+        if self.status.clone().wait_for(condition).await.is_err() {
+            pending::<()>().await;
+        }
+    }
+}
+
+struct PowerTask {
+    node: NodeId,
+    config: watch::Receiver<Arc<Config>>,
+    view: watch::Receiver<ClusterView>,
+    raft: Raft,
+    rpc: RpcClient,
+    could_restore_vip: VipCheck,
+    status: watch::Sender<PowerStatus>,
+    /// `None` while power fencing is inactive.
+    fencing: Option<PowerFencing>,
+    /// The record on disk.
+    stored: Option<Record>,
+    agent: Option<AgentRun>,
+    agent_error: Option<String>,
+}
+
+/// Dropping it kills the agent.
+struct AgentRun {
+    task: AgentTask,
+    result: BoxFuture<'static, Result<Power, AgentError>>,
+}
+
+enum HeartbeatResult {
+    /// `membership` is the index of the membership under which the heartbeat was sent.
+    Answered { answer: Answer, membership: u64 },
+    Missed {
+        peer: NodeId,
+        could_restore_vip: bool,
+    },
+}
+
+impl PowerTask {
+    async fn run(mut self, mut received: mpsc::Receiver<oneshot::Sender<Answer>>) {
+        let mut heartbeat: Option<BoxFuture<'static, HeartbeatResult>> = None;
+        let mut next_heartbeat = Instant::now();
+
+        loop {
+            let config = self.config.borrow_and_update().clone();
+            let active = config
+                .power_fencing
+                .as_ref()
+                .and_then(|settings| Some((settings, self.find_peer(settings)?)));
+            if let Some((_, peer)) = active {
+                self.fencing
+                    .get_or_insert_with(|| PowerFencing::new(self.node, Record::NEW));
+                if heartbeat.is_none() {
+                    let send_at = next_heartbeat.max(Instant::now());
+                    heartbeat = Some(self.send_heartbeat(peer, send_at));
+                    next_heartbeat = send_at + HEARTBEAT_INTERVAL;
+                }
+            } else {
+                self.fencing = None;
+                self.agent_error = None;
+                heartbeat = None;
+            }
+
+            self.store_and_publish(&config).await;
+            self.update_agent(active.map(|(settings, _)| settings));
+
+            tokio::select! {
+                Some(result) = async { Some(heartbeat.as_mut()?.await) } => {
+                    heartbeat = None;
+                    self.on_heartbeat_result(&result, &config);
+                }
+                Some(result) = async { Some(self.agent.as_mut()?.result.as_mut().await) } => {
+                    self.on_agent_exit(result);
+                }
+                reply = received.recv() => match reply {
+                    Some(reply) => self.answer(reply),
+                    None => return,
+                },
+                Ok(()) = self.config.changed() => {
+                    // A running agent has the old options.
+                    self.agent = None;
+                    if let Some(fencing) = &mut self.fencing {
+                        fencing.request_test();
+                    }
+                }
+                Ok(()) = self.view.changed(), if config.power_fencing.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns the configured peer, if it and this node are a pair. A tie-breaker replaces power
+    /// fencing on both.
+    fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
+        let state = self.view.borrow().state.clone();
+        let peer = state.peer_of(self.node)?;
+        if state.tie_breaker.is_some() {
+            return None;
+        }
+
+        (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
+    }
+
+    fn send_heartbeat(
+        &self,
+        peer: NodeId,
+        send_at: Instant,
+    ) -> BoxFuture<'static, HeartbeatResult> {
+        let rpc = self.rpc.clone();
+        let view = self.view.clone();
+        let could_restore_vip = self.could_restore_vip.clone();
+
+        Box::pin(async move {
+            sleep_until(send_at).await;
+            let membership = view.borrow().effective.index;
+            match rpc
+                .request(peer, &Request::Heartbeat, HEARTBEAT_INTERVAL)
+                .await
+            {
+                Ok(Reply::Heartbeat(answer)) => HeartbeatResult::Answered { answer, membership },
+                Ok(_) | Err(_) => HeartbeatResult::Missed {
+                    peer,
+                    could_restore_vip: could_restore_vip().await,
+                },
+            }
+        })
+    }
+
+    fn on_heartbeat_result(&mut self, result: &HeartbeatResult, config: &Config) {
+        let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else {
+            return;
+        };
+
+        match *result {
+            HeartbeatResult::Answered { answer, membership } => {
+                fencing.on_answer(answer, membership);
+            }
+            HeartbeatResult::Missed {
+                peer,
+                could_restore_vip,
+            } => {
+                let ClusterView {
+                    state, effective, ..
+                } = self.view.borrow().clone();
+                let is_in_service = state
+                    .members
+                    .get(&self.node)
+                    .is_some_and(|own| !own.drained && !own.stopping);
+                let has_peer_stopped = state.members.get(&peer).is_some_and(|peer| peer.stopping);
+                let can_begin_epoch = self.raft.disk_health().fault.is_none();
+
+                let is_useful =
+                    could_restore_vip && is_in_service && can_begin_epoch && !has_peer_stopped;
+                fencing.on_missed(config.lease.ttl + settings.delay, &effective, is_useful);
+            }
+        }
+    }
+
+    fn answer(&mut self, reply: oneshot::Sender<Answer>) {
+        if let Some(fencing) = &mut self.fencing {
+            let may_answer = fencing.on_heartbeat();
+            if !may_answer {
+                return;
+            }
+        }
+
+        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
+        self.kill_other_agent(task);
+
+        let is_active = self.fencing.is_some() && self.stored.is_some();
+        let answer = if is_active {
+            Answer::Active
+        } else {
+            Answer::Inactive
+        };
+        reply.send(answer).ok();
+    }
+
+    fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
+        // A node that cannot store its decision could not take over either.
+        let is_stored = self.stored == self.fencing.as_ref().map(PowerFencing::record);
+        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
+        let task = task.filter(|task| is_stored || *task != AgentTask::PowerOff);
+        self.kill_other_agent(task);
+
+        let (None, Some(task), Some(settings)) = (&self.agent, task, settings) else {
+            return;
+        };
+
+        let settings = settings.clone();
+        let result: BoxFuture<'static, _> = if task == AgentTask::PowerOff {
+            tracing::warn!(peer = settings.peer, "peer is unreachable; powering it off");
+            Box::pin(async move { agent::power_off(&settings).await.map(|()| Power::Off) })
+        } else {
+            Box::pin(async move { agent::read_power(&settings).await })
+        };
+        self.agent = Some(AgentRun { task, result });
+    }
+
+    /// Kills the running agent, unless it performs `task`.
+    fn kill_other_agent(&mut self, task: Option<AgentTask>) {
+        if let Some(run) = &self.agent
+            && Some(run.task) != task
+        {
+            self.agent = None;
+        }
+    }
+
+    fn on_agent_exit(&mut self, result: Result<Power, AgentError>) {
+        let (Some(fencing), Some(run)) = (&mut self.fencing, self.agent.take()) else {
+            return;
+        };
+
+        fencing.on_agent_exit(result.as_ref().ok().copied());
+
+        let previous = self.agent_error.take();
+        match result {
+            Ok(Power::Off) if run.task == AgentTask::Test => {
+                self.agent_error = Some("the agent reports the running peer as off".to_owned());
+            }
+            Ok(Power::Off) => tracing::warn!("fence agent confirms that the peer is off"),
+            Ok(Power::On) => {}
+            Err(error) => {
+                self.agent_error = Some(error.to_string());
+                if self.agent_error != previous {
+                    tracing::error!(%error, output = error.output(), "fence agent failed");
+                }
+            }
+        }
+    }
+
+    /// A failed write is repeated after the next event.
+    async fn store_and_publish(&mut self, config: &Config) {
+        let record = self.fencing.as_ref().map(PowerFencing::record);
+        let mut error = self.agent_error.clone();
+
+        if record != self.stored {
+            let data_dir = config.node.data_dir.clone();
+            let write = spawn_blocking(move || record::store(&data_dir, record));
+            match write.await.unwrap_or_else(|cause| Err(cause.into())) {
+                Ok(()) => self.stored = record,
+                Err(cause) => error = Some(format!("{cause:#}")),
+            }
+        }
+
+        let status = PowerStatus { record, error };
+        self.status
+            .send_if_modified(|current| std::mem::replace(current, status.clone()) != status);
+    }
+}

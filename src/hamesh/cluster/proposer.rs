@@ -1,0 +1,529 @@
+//! Delivers commands to the Raft leader, and authorises them there.
+
+use super::formats::{check_raise, supported_levels};
+use super::rpc::{Reply, Request, RpcClient, RpcError};
+use hamesh_config::MAX_LEASE_TTL;
+use hamesh_director::membership::planner::is_demoted;
+use hamesh_fencing::grantor::Grantor;
+use hamesh_kernel::thread::lock;
+use hamesh_mesh::transport::PeerConnectivity;
+use hamesh_raft::{Applied, ProposeError, Raft};
+use hamesh_state::codec::{LEVELS, WIRE};
+use hamesh_state::command::{Command, GroupName, Leadership, NodeId, Outcome, Role, SessionId};
+use hamesh_state::state::State;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+/// A leader that has lost its quorum may never reply.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A commit can wait for a pending write and then its own, and the local disk is only a sample.
+const WRITES_PER_COMMIT: u32 = 3;
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Short, so that the holder's next attempt reaches a new leader soon.
+const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Allows for a slow disk. A lost leadership fails the proposal immediately.
+const GRANTOR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A command from the lease thread. The grantor's commands are valid only under the given
+/// leadership.
+type QueuedProposal = (Option<Leadership>, Command);
+
+/// Unless the command was refused, it may still be applied later.
+#[derive(Debug, thiserror::Error)]
+pub enum ProposalError {
+    #[error("{0}")]
+    Refused(String),
+    #[error("the cluster has no leader")]
+    NoLeader,
+    #[error("timed out waiting for a quorum")]
+    Timeout,
+    #[error("{0} is not authorised to propose this command")]
+    Unauthorised(String),
+    #[error("{0} is still connected at its registered address")]
+    StillConnected(String),
+    #[error("{0} is still in the Raft membership")]
+    NotDemoted(String),
+    #[error(transparent)]
+    Raft(#[from] ProposeError),
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+}
+
+#[derive(Clone)]
+pub struct Proposer {
+    node: NodeId,
+    incarnation: u64,
+    raft: Raft,
+    rpc: RpcClient,
+    grantor: Arc<Mutex<Grantor>>,
+}
+
+impl Proposer {
+    pub fn new(
+        node: NodeId,
+        incarnation: u64,
+        raft: Raft,
+        rpc: RpcClient,
+        grantor: Arc<Mutex<Grantor>>,
+    ) -> Self {
+        Self {
+            node,
+            incarnation,
+            raft,
+            rpc,
+            grantor,
+        }
+    }
+
+    /// Waits until the leader has applied `command`, and retries failed attempts for `retry_for`.
+    pub async fn propose(
+        &self,
+        command: Command,
+        retry_for: Duration,
+    ) -> Result<Outcome, ProposalError> {
+        let deadline = Instant::now() + retry_for;
+        let mut last_error = ProposalError::NoLeader;
+        let mut redirect = None;
+        // Callers that make a single attempt at a time must not always try the same member.
+        let mut cursor = usize::from(fastrand::u8(..));
+
+        loop {
+            // A rejoining node receives no heartbeats, so its last known leader may be long gone.
+            let leader = self.raft.status().borrow().leader;
+            let leader = if self.rpc.mesh.log().fault.is_none() {
+                leader
+            } else {
+                None
+            };
+
+            let target = redirect
+                .take()
+                .or(leader)
+                .or_else(|| self.next_voter(&mut cursor));
+            if let Some(target) = target {
+                match self.send(target, command.clone()).await {
+                    Ok(
+                        Reply::Refused(reason)
+                        | Reply::Applied {
+                            outcome: Outcome::Refused(reason),
+                            ..
+                        },
+                    ) => {
+                        return Err(ProposalError::Refused(reason));
+                    }
+                    Ok(Reply::Applied { outcome, .. }) => return Ok(outcome),
+                    Ok(Reply::NotLeader(leader)) => redirect = leader,
+                    Ok(_) => last_error = RpcError::UnexpectedMessage.into(),
+                    Err(error @ ProposalError::Rpc(RpcError::Call(_))) => {
+                        // Another voter may still reach the leader.
+                        redirect = self.next_voter(&mut cursor);
+                        last_error = error;
+                    }
+                    Err(error) => last_error = error,
+                }
+
+                if redirect == Some(target) {
+                    redirect = None;
+                }
+            }
+
+            if Instant::now() >= deadline {
+                return Err(last_error);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Submits the lease thread's commands. Failures are only logged, because that thread repeats
+    /// its commands.
+    pub async fn serve_queue(self, queue: mpsc::UnboundedReceiver<QueuedProposal>) {
+        submit_without_duplicates(queue, |proposal| self.clone().submit(proposal)).await;
+    }
+
+    async fn submit(self, (leadership, command): QueuedProposal) {
+        let result = if let Some(leadership) = leadership {
+            self.log_grantor_command(&command);
+            let proposal = self.raft.propose_under(leadership, command.clone());
+            timeout(GRANTOR_PROPOSAL_TIMEOUT, async {
+                Ok(proposal.await?.outcome)
+            })
+            .await
+        } else {
+            tracing::trace!(?command, "proposing");
+            timeout(
+                HOLDER_PROPOSAL_TIMEOUT,
+                self.propose(command.clone(), HOLDER_PROPOSAL_TIMEOUT),
+            )
+            .await
+        };
+
+        if let Err(error) = result.unwrap_or(Err(ProposalError::Timeout)) {
+            tracing::debug!(?command, %error, "proposal failed");
+        }
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other commands do not move a VIP"
+    )]
+    fn log_grantor_command(&self, command: &Command) {
+        let state = self.raft.view().borrow().state.clone();
+        let owner = |sid: &SessionId| state.session_owner(*sid);
+        let list = |grants: &[(GroupName, SessionId)]| {
+            let pairs: Vec<_> = grants
+                .iter()
+                .map(|(group, sid)| format!("{group}:{}", owner(sid)))
+                .collect();
+            pairs.join(",")
+        };
+
+        match command {
+            Command::Fence { sid } => tracing::info!(node = %owner(sid), "fencing session"),
+            Command::Expire { sid, grants, .. } => {
+                tracing::info!(node = %owner(sid), successors = %list(grants), "expiring session");
+            }
+            Command::PrepareTransfer { sid, successors } => {
+                tracing::info!(
+                    node = %owner(sid),
+                    successors = %list(successors),
+                    "preparing transfer"
+                );
+            }
+            Command::Grant { grants } => tracing::info!(holders = %list(grants), "granting leases"),
+            _ => tracing::debug!(?command, "proposing as leader"),
+        }
+    }
+
+    /// Selects the other voters in round-robin order. A node with an empty or outdated log tries
+    /// all members.
+    fn next_voter(&self, cursor: &mut usize) -> Option<NodeId> {
+        let mut voters = self.raft.view().borrow().effective.voters();
+        if voters.is_empty() || self.rpc.mesh.log().fault.is_some() {
+            voters = PeerConnectivity::connected_peers(&self.rpc.mesh.connectivity().borrow());
+        }
+        voters.remove(&self.node);
+
+        *cursor += 1;
+        voters
+            .iter()
+            .nth(cursor.checked_rem(voters.len())?)
+            .copied()
+    }
+
+    async fn send(&self, target: NodeId, command: Command) -> Result<Reply, ProposalError> {
+        if target == self.node {
+            return self.propose_as_leader(self.node, command).await;
+        }
+
+        Ok(self
+            .rpc
+            .request(target, &Request::Propose(command), self.attempt_timeout())
+            .await?)
+    }
+
+    /// Grows while this node's disk is slow, because the voters' disks are probably slow too.
+    fn attempt_timeout(&self) -> Duration {
+        let disk = self.raft.disk_health();
+        if disk.fault.is_some() {
+            ATTEMPT_TIMEOUT
+        } else {
+            ATTEMPT_TIMEOUT + disk.write_time * WRITES_PER_COMMIT
+        }
+    }
+
+    /// Handles a proposal from another member, which may have no connection to the leader.
+    pub(super) async fn propose_or_forward(
+        &self,
+        origin: NodeId,
+        command: Command,
+    ) -> Result<Reply, ProposalError> {
+        let reply = self.propose_as_leader(origin, command.clone()).await?;
+
+        // The leader accepts forwarded proposals only from voters.
+        let is_voter = self.raft.view().borrow().membership.is_voter(self.node);
+        if let Reply::NotLeader(Some(leader)) = reply
+            && leader != origin
+            && is_voter
+        {
+            let request = Request::Forwarded { origin, command };
+            return match self
+                .rpc
+                .request(leader, &request, self.attempt_timeout())
+                .await
+            {
+                Err(error @ RpcError::Remote(_)) => Err(error.into()),
+                forwarded => Ok(forwarded.unwrap_or(reply)),
+            };
+        }
+
+        Ok(reply)
+    }
+
+    /// Authorises `command`, names the successors for the leases that it releases, and commits it.
+    pub(super) async fn propose_as_leader(
+        &self,
+        origin: NodeId,
+        command: Command,
+    ) -> Result<Reply, ProposalError> {
+        tracing::trace!(%origin, ?command, "proposal received");
+        let status = self.raft.status().borrow().clone();
+        let Some(leadership) = status.leading else {
+            return Ok(Reply::NotLeader(
+                status.leader.filter(|leader| *leader != self.node),
+            ));
+        };
+
+        let view = self.raft.view().borrow().clone();
+        let state = view.state.clone();
+        if !self.is_authorised(&state, origin, &command) {
+            return Err(ProposalError::Unauthorised(state.node_name(origin)));
+        }
+        if self.evicts_connected_member(&state, &command) {
+            return Err(ProposalError::StillConnected(state.node_name(origin)));
+        }
+        if let Some(reason) = self.find_refusal(&state, origin, &command) {
+            return Ok(Reply::Refused(reason));
+        }
+
+        let command = lock(&self.grantor).assign_successors(command);
+        let proposal = self.raft.propose_under(leadership, command);
+        match timeout(self.attempt_timeout(), proposal).await {
+            // Only an entry that follows the demotion allows the node to discard its log.
+            Ok(Ok(Applied {
+                outcome: Outcome::Rejoining(..),
+                ..
+            })) if !is_demoted(&view, origin) => {
+                Err(ProposalError::NotDemoted(state.node_name(origin)))
+            }
+            Ok(Ok(applied)) => Ok(Reply::Applied {
+                index: applied.index,
+                outcome: applied.outcome,
+            }),
+            Ok(Err(ProposeError::NotLeader(leader))) => Ok(Reply::NotLeader(leader)),
+            Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => {
+                Ok(Reply::Refused(error.to_string()))
+            }
+            Ok(Err(error)) => Err(error.into()),
+            Err(_) => Err(ProposalError::Timeout),
+        }
+    }
+
+    /// Returns the reason to refuse `command`, if it conflicts with the members that are running.
+    fn find_refusal(&self, state: &State, origin: NodeId, command: &Command) -> Option<String> {
+        // A stopping follower may remove itself. The state refuses that while the node has a
+        // session.
+        let is_leaving =
+            origin != self.node && matches!(*command, Command::Remove { node } if node == origin);
+        if let Command::Remove { node } = *command
+            && let Some(member) = state.members.get(&node)
+            && self.is_running(node)
+            && !is_leaving
+        {
+            return Some(format!(
+                "{} is running; drain and stop it before removing it",
+                member.name
+            ));
+        }
+
+        if let Command::Join { member, .. } = command
+            && let Some(previous) = state.member_named(&member.name)
+            && state.members[&previous].key != member.key
+            && self.is_running(previous)
+        {
+            return Some(format!("{} is still running", member.name));
+        }
+
+        if let Command::RaiseFormatLevel(level) = *command {
+            let supported = supported_levels(self.node, &self.rpc.mesh.connectivity().borrow());
+            if let Err(error) = check_raise(state, &supported, level) {
+                return Some(error.to_string());
+            }
+        }
+
+        None
+    }
+
+    /// A member may change only its own registration, sessions and leases.
+    fn is_authorised(&self, state: &State, origin: NodeId, command: &Command) -> bool {
+        let owns = |sid: &SessionId| {
+            state
+                .sessions
+                .get(sid)
+                .is_none_or(|session| session.node == origin)
+        };
+
+        match command {
+            Command::Register { node, .. }
+            | Command::Rejoin { node, .. }
+            | Command::AnnounceStop { node, .. }
+            | Command::ReplaceKey { node, .. } => *node == origin,
+            // If the node fails, its VIPs are unreachable for the duration of the promise.
+            Command::OpenSession { node, promise, .. } => {
+                *node == origin && *promise < MAX_LEASE_TTL * 2
+            }
+            Command::CloseSession { sid, .. }
+            | Command::ShortenLease { sid, .. }
+            | Command::DeclareCandidacy { sid, .. }
+            | Command::WithdrawCandidacy { sid, .. }
+            | Command::PrepareTransfer { sid, .. } => owns(sid),
+            Command::Release { group, token, .. } => {
+                let mut grants = state
+                    .holder(group)
+                    .into_iter()
+                    .chain(state.successor(group));
+                grants.all(|grant| grant.token != *token || owns(&grant.sid))
+            }
+            Command::Amend { group, since, .. } => state
+                .holder(group)
+                .is_none_or(|grant| grant.since != *since || owns(&grant.sid)),
+            // Operators can run these on any node.
+            Command::Invite { .. }
+            | Command::RevokeInvitation { .. }
+            | Command::Join { .. }
+            | Command::Pin { .. }
+            | Command::Drain { .. }
+            | Command::Remove { .. }
+            | Command::RaiseFormatLevel(_)
+            | Command::OverrideRealServer { .. } => true,
+            // Any member can meet another log, and a later epoch takes a VIP from nobody.
+            Command::AdvanceEpoch { .. } => true,
+            Command::StartTrial(_) | Command::SetTieBreaker { .. } => state
+                .members
+                .get(&origin)
+                .is_some_and(|member| member.role == Role::Director),
+            // The leader ends a trial, even if it is a witness.
+            Command::EndTrial { .. } => {
+                origin == self.node
+                    || state
+                        .members
+                        .get(&origin)
+                        .is_some_and(|member| member.role == Role::Director)
+            }
+            Command::Bootstrap { .. } => origin == self.node,
+            // Reserved for the leader's grantor.
+            Command::Fence { .. } | Command::Expire { .. } | Command::Grant { .. } => false,
+        }
+    }
+
+    /// Whether `command` would change the address of a member that this node is still connected to.
+    ///
+    /// A voter that cannot reach the original may forward the registration of a clone to the
+    /// leader.
+    fn evicts_connected_member(&self, state: &State, command: &Command) -> bool {
+        let (Command::Register {
+            node,
+            incarnation,
+            address,
+            ..
+        }
+        | Command::Rejoin {
+            node,
+            incarnation,
+            address,
+        }) = command
+        else {
+            return false;
+        };
+        let running = if *node == self.node {
+            Some(self.incarnation)
+        } else {
+            let connection = self
+                .rpc
+                .mesh
+                .connectivity()
+                .borrow()
+                .get(node)
+                .and_then(|peer| peer.outgoing);
+            connection.map(|connection| connection.incarnation)
+        };
+        running.is_some_and(|running| running != *incarnation)
+            && state
+                .members
+                .get(node)
+                .is_some_and(|member| member.address != *address)
+    }
+
+    /// Whether `node` is this node or is connected to it.
+    pub fn is_running(&self, node: NodeId) -> bool {
+        node == self.node
+            || self
+                .rpc
+                .mesh
+                .connectivity()
+                .borrow()
+                .get(&node)
+                .is_some_and(|peer| peer.is_up())
+    }
+}
+
+/// Drops proposals that equal one in flight. With a slow disk, retries for hundreds of groups would
+/// slow it further.
+async fn submit_without_duplicates<F: Future<Output = ()> + Send + 'static>(
+    mut queue: mpsc::UnboundedReceiver<QueuedProposal>,
+    submit: impl Fn(QueuedProposal) -> F,
+) {
+    let mut in_flight = BTreeSet::new();
+    let mut tasks = JoinSet::new();
+
+    while let Some(proposal) = queue.recv().await {
+        while let Some(Ok(finished)) = tasks.try_join_next() {
+            in_flight.remove(&finished);
+        }
+
+        let key = WIRE.encode(LEVELS.newest, &proposal);
+        let is_new = in_flight.insert(key.clone());
+        if is_new {
+            let submission = submit(proposal);
+            tasks.spawn(async move {
+                submission.await;
+                key
+            });
+        }
+    }
+
+    tasks.detach_all();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::sync::oneshot;
+
+    #[tokio::test]
+    async fn duplicate_proposal_is_dropped_until_the_first_completes() {
+        let (queue, proposals) = mpsc::unbounded_channel();
+        let (started, mut submissions) = mpsc::unbounded_channel();
+        tokio::spawn(submit_without_duplicates(proposals, move |_| {
+            let (complete_on_drop, completed) = oneshot::channel::<()>();
+            started.send(complete_on_drop).unwrap();
+            async { drop(completed.await) }
+        }));
+        let mut submit = async |term: Option<u64>, sid| {
+            let leadership = term.map(|term| Leadership {
+                term,
+                node: NodeId(1),
+            });
+            queue
+                .send((
+                    leadership,
+                    Command::Fence {
+                        sid: SessionId(sid),
+                    },
+                ))
+                .unwrap();
+            tokio::task::yield_now().await;
+            submissions.try_recv().ok()
+        };
+        let first = submit(Some(1), 4).await;
+        assert!(first.is_some() && submit(Some(1), 4).await.is_none());
+        for (term, sid) in [(Some(1), 5), (Some(2), 4), (None, 4)] {
+            assert!(submit(term, sid).await.is_some());
+        }
+        drop(first);
+        assert!(submit(Some(1), 4).await.is_some());
+    }
+}

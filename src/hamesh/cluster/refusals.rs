@@ -1,0 +1,539 @@
+//! Decides how a node reacts when a member refuses its connection. Performs no I/O and reads no
+//! clock.
+//!
+//! The refusing member may be damaged, outdated or hostile. Its word alone therefore stops no
+//! majority: a claim must be verifiable, or come from a director. The argument is under "Forced
+//! recovery" and "Lost logs" in `fencing/src/safety.md`.
+
+use hamesh_mesh::pki::authority::PrivateKey;
+use hamesh_mesh::pki::incarnation;
+use hamesh_mesh::transport::{HandshakeRefusal, Listing, LogSummary, PeerRefusal, RefusedPeer};
+use hamesh_state::command::{ClusterEpoch, NodeId, Role, WallTime};
+use hamesh_state::membership::VoterSummary;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// An epoch begins at its node's clock. One that is further ahead of the local clock is not
+/// believed.
+const MAX_EPOCH_LEAD: Duration = Duration::from_secs(60);
+
+/// The local node, as far as it affects a [`Verdict`].
+#[derive(Clone, Copy)]
+pub struct LocalNode<'a> {
+    pub id: NodeId,
+    pub role: Role,
+    pub key: &'a PrivateKey,
+    pub incarnation: u64,
+    pub log: LogSummary,
+    /// The last membership in the node's store. It may be newer than the one in a handshake.
+    pub voters: Option<VoterSummary>,
+    /// The node has no quorum, but had one a moment ago. It may be part of a majority that is
+    /// merely reconnecting.
+    pub had_quorum_recently: bool,
+}
+
+/// The reaction to a refusal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Stop, and never start with this data directory again.
+    Stop(HandshakeRefusal),
+    /// Discard the log, and rejoin in this one.
+    Follow(LogSummary),
+    /// The disk lacks the start `known`. Restart with a later incarnation, and rejoin.
+    Rejoin { known: u64 },
+    /// The same, but a quorum has already accepted this node's log. Only restart with a later
+    /// incarnation.
+    Renumber { known: u64 },
+    /// The disk was reverted to a time when this node was the only voter. Discard the log, and
+    /// rejoin.
+    GiveUpVote,
+    /// Keep the log, and move it to an epoch that supersedes this one.
+    Overrule(ClusterEpoch),
+}
+
+impl Verdict {
+    fn precedence(&self) -> u8 {
+        match self {
+            Self::Stop(_) => 0,
+            Self::Follow(_) => 1,
+            Self::Rejoin { .. } | Self::Renumber { .. } | Self::GiveUpVote => 2,
+            Self::Overrule(_) => 3,
+        }
+    }
+}
+
+/// Judges the refusals that one process receives.
+#[derive(Default)]
+pub struct RefusalJudge {
+    /// The peers that have named an incarnation that this node never had. They get no second guess.
+    discredited: BTreeSet<NodeId>,
+    /// The first epoch that each removed director has presented.
+    removed_epochs: BTreeMap<NodeId, ClusterEpoch>,
+}
+
+impl RefusalJudge {
+    /// Returns the most urgent reaction to the current `refusals`, or `None` if they are to be
+    /// ignored.
+    pub fn judge(
+        &mut self,
+        local: LocalNode<'_>,
+        refusals: &BTreeMap<NodeId, PeerRefusal>,
+    ) -> Option<Verdict> {
+        let verdicts = refusals
+            .iter()
+            .filter_map(|(peer, refusal)| self.judge_one(local, *peer, refusal));
+        verdicts.min_by_key(Verdict::precedence)
+    }
+
+    /// Raises the tokens above those of a removed director, which the tie-breaker has let serve in
+    /// an epoch of its own.
+    ///
+    /// A removed node may be hostile, so only its first claim counts, and only if it agrees with
+    /// the clock.
+    pub fn judge_removed(
+        &mut self,
+        local: LocalNode<'_>,
+        refused: &BTreeMap<NodeId, RefusedPeer>,
+        now: WallTime,
+    ) -> Option<Verdict> {
+        for (node, peer) in refused {
+            if let HandshakeRefusal::OtherLog {
+                found,
+                listing: Listing::Excluded,
+                ..
+            } = peer.reason
+                && peer.role == Role::Director
+                && Duration::from_micros(found.epoch.first_token) < now + MAX_EPOCH_LEAD
+            {
+                self.removed_epochs.entry(*node).or_insert(found.epoch);
+            }
+        }
+
+        let latest = self
+            .removed_epochs
+            .values()
+            .copied()
+            .reduce(ClusterEpoch::later)?;
+
+        (local.log.supporters > 0 && latest.supersedes(local.log.epoch))
+            .then_some(Verdict::Overrule(latest))
+    }
+
+    fn judge_one(
+        &mut self,
+        local: LocalNode<'_>,
+        peer: NodeId,
+        refusal: &PeerRefusal,
+    ) -> Option<Verdict> {
+        let is_director = refusal.role == Role::Director;
+        match refusal.reason {
+            HandshakeRefusal::Stale { known, .. } => self.judge_stale(local, peer, known),
+            HandshakeRefusal::Duplicate { .. } | HandshakeRefusal::ReplacedKey(_) => {
+                let has_authority = is_director || local.role == Role::Witness;
+                // A copy of the only voter is a quorum by itself, so only the support of other
+                // members counts.
+                let is_accepted_by_others = local.log.supporters > 1;
+                (has_authority && !is_accepted_by_others)
+                    .then(|| Verdict::Stop(refusal.reason.clone()))
+            }
+            HandshakeRefusal::OtherLog {
+                expected, listing, ..
+            } if is_director => judge_other_log(local, expected, listing, &refusal.reason),
+            HandshakeRefusal::OtherLog { .. }
+            | HandshakeRefusal::Formats { .. }
+            | HandshakeRefusal::Cluster { .. }
+            | HandshakeRefusal::WrongCertificate
+            | HandshakeRefusal::Unknown
+            | HandshakeRefusal::Key(_)
+            | HandshakeRefusal::Role { .. }
+            | HandshakeRefusal::FormerSoleVoter { .. }
+            | HandshakeRefusal::Certificate(_) => None,
+        }
+    }
+
+    fn judge_stale(&mut self, local: LocalNode<'_>, peer: NodeId, known: u64) -> Option<Verdict> {
+        if !incarnation::is_stale(local.incarnation, known)
+            || !incarnation::is_authentic(local.key, known)
+        {
+            self.discredited.insert(peer);
+        }
+        if self.discredited.contains(&peer) {
+            return None;
+        }
+
+        Some(if local.log.supporters > 0 {
+            Verdict::Renumber { known }
+        } else {
+            Verdict::Rejoin { known }
+        })
+    }
+}
+
+/// Returns the reaction to the peers that this node has `refused`. A director may have shown that
+/// the node is no longer the only voter.
+pub fn judge_refused(
+    local: LocalNode<'_>,
+    refused: &BTreeMap<NodeId, RefusedPeer>,
+) -> Option<Verdict> {
+    let own = local.voters?;
+    let has_lost_vote = refused.values().any(|peer| {
+        let HandshakeRefusal::FormerSoleVoter { node, later } = peer.reason else {
+            return false;
+        };
+        node == local.id && own.is_lost_vote(node, later)
+    });
+    has_lost_vote.then_some(Verdict::GiveUpVote)
+}
+
+fn judge_other_log(
+    local: LocalNode<'_>,
+    other: LogSummary,
+    listing: Listing,
+    refusal: &HandshakeRefusal,
+) -> Option<Verdict> {
+    // The peer never connects to an excluded node again, so both would serve for ever.
+    if listing == Listing::Excluded {
+        return Some(Verdict::Stop(refusal.clone()));
+    }
+
+    let has_quorum = local.log.supporters > 0;
+    let is_superseded = other.epoch.supersedes(local.log.epoch);
+    if has_quorum && rank(local.log) > rank(other) {
+        return is_superseded.then_some(Verdict::Overrule(other.epoch));
+    }
+    if local.had_quorum_recently {
+        return None;
+    }
+
+    if listing == Listing::Member {
+        return is_superseded.then_some(Verdict::Follow(other));
+    }
+
+    // A peer without a quorum may have an outdated member list.
+    let has_lost = other.supporters > 0 && (is_superseded || has_quorum);
+    has_lost.then(|| Verdict::Stop(refusal.clone()))
+}
+
+/// Of two logs that both have a quorum, the one with more members prevails, and then the one that
+/// was there first.
+fn rank(log: LogSummary) -> impl Ord {
+    (log.supporters, Reverse(log.origin))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_state::command::{Leadership, LogOrigin};
+    use std::sync::LazyLock;
+
+    const PEER: NodeId = NodeId(2);
+    static KEY: LazyLock<PrivateKey> = LazyLock::new(|| PrivateKey::generate().unwrap());
+
+    fn log(origin: u64, first_token: u64, supporters: u16) -> LogSummary {
+        LogSummary {
+            origin: LogOrigin(origin),
+            epoch: ClusterEpoch {
+                counter: 1,
+                first_token,
+            },
+            supporters,
+        }
+    }
+
+    fn director(log: LogSummary) -> LocalNode<'static> {
+        let incarnation = incarnation::next(&KEY, 0, 0);
+        LocalNode {
+            id: NodeId(1),
+            role: Role::Director,
+            key: &KEY,
+            incarnation,
+            log,
+            voters: None,
+            had_quorum_recently: false,
+        }
+    }
+
+    fn refusal(role: Role, reason: HandshakeRefusal) -> BTreeMap<NodeId, PeerRefusal> {
+        [(PEER, PeerRefusal { role, reason })].into()
+    }
+
+    fn judge(local: LocalNode<'_>, role: Role, reason: HandshakeRefusal) -> Option<Verdict> {
+        RefusalJudge::default().judge(local, &refusal(role, reason))
+    }
+
+    fn other_log(own: LogSummary, other: LogSummary, listing: Listing) -> HandshakeRefusal {
+        HandshakeRefusal::OtherLog {
+            expected: other,
+            found: own,
+            listing,
+        }
+    }
+
+    fn meet(own: LogSummary, other: LogSummary, listing: Listing) -> Option<Verdict> {
+        judge(
+            director(own),
+            Role::Director,
+            other_log(own, other, listing),
+        )
+    }
+
+    fn stale(known: u64) -> HandshakeRefusal {
+        HandshakeRefusal::Stale {
+            node: "lb1".into(),
+            found: 0,
+            known,
+        }
+    }
+
+    fn duplicate() -> HandshakeRefusal {
+        let address = ([10, 0, 0, 1], 7112).into();
+        HandshakeRefusal::Duplicate {
+            node: "lb1".into(),
+            original: address,
+            clone: address,
+        }
+    }
+
+    #[test]
+    fn node_without_quorum_follows_only_a_newer_epoch() {
+        let recovered = log(100, 100, 1);
+        assert_eq!(
+            meet(log(0, 0, 0), recovered, Listing::Member),
+            Some(Verdict::Follow(recovered))
+        );
+        assert_eq!(meet(log(200, 200, 0), recovered, Listing::Member), None);
+
+        let reconnecting = LocalNode {
+            had_quorum_recently: true,
+            ..director(log(0, 0, 0))
+        };
+        assert_eq!(
+            judge(
+                reconnecting,
+                Role::Director,
+                other_log(reconnecting.log, recovered, Listing::Member)
+            ),
+            None
+        );
+    }
+
+    #[test]
+    fn live_majority_overrules_recovery_and_recovered_node_follows() {
+        let recovered = log(100, 100, 1);
+        for supporters in [1, 2] {
+            let majority = log(0, 0, supporters);
+            for listing in [Listing::Member, Listing::Unlisted] {
+                assert_eq!(
+                    meet(majority, recovered, listing),
+                    Some(Verdict::Overrule(recovered.epoch))
+                );
+            }
+            assert_eq!(
+                meet(recovered, majority, Listing::Member),
+                None,
+                "its tokens are still the higher ones"
+            );
+
+            let advanced = log(0, 200, supporters);
+            assert_eq!(meet(advanced, recovered, Listing::Member), None);
+            assert_eq!(
+                meet(recovered, advanced, Listing::Member),
+                Some(Verdict::Follow(advanced))
+            );
+        }
+    }
+
+    #[test]
+    fn forgotten_sole_voter_does_not_displace_recovered_cluster() {
+        let cluster = log(100, 100, 3);
+        assert_eq!(
+            meet(log(0, 0, 1), cluster, Listing::Member),
+            Some(Verdict::Follow(cluster))
+        );
+        assert_eq!(meet(cluster, log(0, 0, 1), Listing::Member), None);
+    }
+
+    #[test]
+    fn exactly_one_of_two_logs_reacts() {
+        for (old_supporters, new_supporters) in
+            (0..4).flat_map(|old| (0..4).map(move |new| (old, new)))
+        {
+            for old_epoch in [0, 200] {
+                let old = log(0, old_epoch, old_supporters);
+                let new = log(100, 100, new_supporters);
+                let verdicts = [
+                    meet(old, new, Listing::Member),
+                    meet(new, old, Listing::Member),
+                ];
+                assert_eq!(
+                    verdicts.iter().flatten().count(),
+                    1,
+                    "{old:?} meets {new:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn excluded_node_stops_even_in_a_newer_epoch() {
+        for own in [log(0, 0, 0), log(0, 0, 2), log(200, 200, 1)] {
+            assert!(
+                matches!(
+                    meet(own, log(100, 100, 1), Listing::Excluded),
+                    Some(Verdict::Stop(_))
+                ),
+                "{own:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn unlisted_node_stops_only_for_a_quorum() {
+        assert!(matches!(
+            meet(log(0, 0, 0), log(100, 100, 1), Listing::Unlisted),
+            Some(Verdict::Stop(_))
+        ));
+        assert_eq!(
+            meet(log(0, 0, 0), log(100, 100, 0), Listing::Unlisted),
+            None
+        );
+        assert_eq!(
+            meet(log(100, 100, 0), log(0, 0, 2), Listing::Unlisted),
+            None
+        );
+    }
+
+    #[test]
+    fn unverifiable_refusal_from_witness_is_ignored() {
+        let local = director(log(0, 0, 0));
+        let forged = incarnation::next(&KEY, local.incarnation, 0) ^ 1;
+        let mut claims = vec![
+            duplicate(),
+            HandshakeRefusal::ReplacedKey("lb1".into()),
+            stale(forged),
+        ];
+        for listing in [Listing::Member, Listing::Unlisted, Listing::Excluded] {
+            claims.push(other_log(local.log, log(100, 100, 3), listing));
+        }
+        for claim in claims {
+            assert_eq!(judge(local, Role::Witness, claim.clone()), None, "{claim}");
+        }
+    }
+
+    #[test]
+    fn clone_stops_unless_other_members_accept_it() {
+        let verdict =
+            |supporters| judge(director(log(0, 0, supporters)), Role::Director, duplicate());
+        assert_eq!(verdict(0), Some(Verdict::Stop(duplicate())));
+        assert_eq!(verdict(1), Some(Verdict::Stop(duplicate())));
+        assert_eq!(verdict(2), None);
+    }
+
+    #[test]
+    fn proven_later_start_causes_rejoin_unless_a_quorum_has_accepted_the_log() {
+        let starting = director(log(0, 0, 0));
+        let known = incarnation::next(&KEY, starting.incarnation, 0);
+        assert_eq!(
+            judge(starting, Role::Witness, stale(known)),
+            Some(Verdict::Rejoin { known })
+        );
+        assert_eq!(
+            judge(director(log(0, 0, 2)), Role::Witness, stale(known)),
+            Some(Verdict::Renumber { known })
+        );
+        assert_eq!(
+            judge(starting, Role::Witness, stale(starting.incarnation)),
+            None,
+            "a replay proves nothing"
+        );
+    }
+
+    #[test]
+    fn sole_voter_gives_up_its_vote_only_for_a_membership_that_it_lacks() {
+        let voters = |index, sole_voter| VoterSummary {
+            leadership: Leadership::default(),
+            index,
+            sole_voter,
+        };
+        let reason = HandshakeRefusal::FormerSoleVoter {
+            node: NodeId(1),
+            later: voters(12, Some(PEER)),
+        };
+        let peer = RefusedPeer {
+            address: ([10, 0, 0, 2], 7112).into(),
+            role: Role::Director,
+            key: [0; 32],
+            reason,
+        };
+        let refused = [(PEER, peer)].into();
+        let verdict = |own| {
+            judge_refused(
+                LocalNode {
+                    voters: Some(own),
+                    ..director(log(0, 0, 1))
+                },
+                &refused,
+            )
+        };
+
+        assert_eq!(
+            verdict(voters(10, Some(NodeId(1)))),
+            Some(Verdict::GiveUpVote)
+        );
+        assert_eq!(
+            verdict(voters(12, Some(PEER))),
+            None,
+            "the handshake overlapped with the node's own change"
+        );
+    }
+
+    #[test]
+    fn removed_director_is_overruled_once_unless_its_epoch_is_in_the_future() {
+        let refused = |first_token| {
+            let reason = HandshakeRefusal::OtherLog {
+                expected: log(0, 0, 2),
+                found: log(first_token, first_token, 0),
+                listing: Listing::Excluded,
+            };
+            [(
+                PEER,
+                RefusedPeer {
+                    address: ([10, 0, 0, 2], 7112).into(),
+                    role: Role::Director,
+                    key: [0; 32],
+                    reason,
+                },
+            )]
+            .into()
+        };
+        let now = Duration::from_secs(1);
+        let mut judge = RefusalJudge::default();
+
+        assert_eq!(
+            judge.judge_removed(director(log(0, 0, 2)), &refused(1 << 60), now),
+            None
+        );
+        let verdict = judge.judge_removed(director(log(0, 0, 2)), &refused(100), now);
+        assert_eq!(verdict, Some(Verdict::Overrule(log(100, 100, 0).epoch)));
+        assert_eq!(
+            judge.judge_removed(director(log(0, 200, 2)), &refused(300), now),
+            None
+        );
+    }
+
+    #[test]
+    fn peer_gets_one_guess() {
+        let local = director(log(0, 0, 0));
+        let known = incarnation::next(&KEY, local.incarnation, 0);
+        let mut judge = RefusalJudge::default();
+        assert_eq!(
+            judge.judge(local, &refusal(Role::Witness, stale(known ^ 1))),
+            None
+        );
+        assert_eq!(
+            judge.judge(local, &refusal(Role::Witness, stale(known))),
+            None
+        );
+    }
+}

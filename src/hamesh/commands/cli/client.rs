@@ -1,0 +1,291 @@
+//! An HTTP client for the daemon's admin socket.
+
+use super::exit::{ErrorCode, Failure};
+use crate::admin::api::command::{AdminCommand, CommandResponse};
+use crate::admin::api::error::ErrorResponse;
+use crate::admin::status::report::Status;
+use crate::process::daemon::data_dir;
+use hamesh_config::MAX_LEASE_TTL;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::handshake;
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fmt::Display;
+use std::io::ErrorKind;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tokio::net::UnixStream;
+use tokio::runtime::Builder;
+use tokio::time::{sleep, timeout};
+
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+pub struct Client {
+    socket: PathBuf,
+    timeout: Duration,
+    retry_connect_until: Instant,
+    data_dir: Option<PathBuf>,
+}
+
+impl Client {
+    pub fn new(socket: PathBuf) -> Self {
+        Self {
+            socket,
+            timeout: RESPONSE_TIMEOUT,
+            retry_connect_until: Instant::now(),
+            data_dir: None,
+        }
+    }
+
+    /// Names the node's data directory, which may contain the reason why the daemon does not run.
+    pub fn with_data_dir(self, data_dir: PathBuf) -> Self {
+        Self {
+            data_dir: Some(data_dir),
+            ..self
+        }
+    }
+
+    /// Gives a daemon that has just been started time to create its socket.
+    pub fn wait_for_startup(self) -> Self {
+        Self {
+            retry_connect_until: Instant::now() + STARTUP_TIMEOUT,
+            ..self
+        }
+    }
+
+    /// Sets the time to wait for the response to a GET request.
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Requests `path` and parses the JSON response.
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        self.request(Method::GET, path, Vec::new(), self.timeout)
+    }
+
+    /// Sends `body` to `path` as JSON, and waits up to `limit` for the JSON response.
+    pub fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        limit: Duration,
+    ) -> Result<T, Failure> {
+        self.request(Method::POST, path, serde_json::to_vec(body)?, limit)
+    }
+
+    /// Returns the status with all real servers.
+    pub fn status(&self) -> Result<Status, Failure> {
+        self.get("/v1/status")
+    }
+
+    /// Returns the status without real servers, which is much cheaper.
+    pub fn summary(&self) -> Result<Status, Failure> {
+        self.get("/v1/status?servers=false")
+    }
+
+    /// Passes the JSON data of each server-sent event to `receive` until that breaks. Other lines
+    /// are passed as `None`.
+    ///
+    /// The end of the stream is an error with the code `DaemonUnreachable`.
+    pub fn stream<T: DeserializeOwned, B>(
+        &self,
+        path: &str,
+        mut receive: impl FnMut(Option<T>) -> ControlFlow<B>,
+    ) -> Result<B, Failure> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let response = self.send(Method::GET, path, Vec::new());
+            let mut body = self.within(self.timeout, response).await?;
+            let mut line = Vec::new();
+
+            // The daemon sends comments while there are no events, so a timeout means that it
+            // hangs.
+            while let Some(frame) = self
+                .within(self.timeout, async { Ok(body.frame().await) })
+                .await?
+            {
+                let frame = frame.map_err(|error| self.disconnected(error))?;
+                let data = frame.into_data().unwrap_or_default();
+
+                for part in data.split_inclusive(|byte| *byte == b'\n') {
+                    line.extend(part);
+                    if !line.ends_with(b"\n") {
+                        continue;
+                    }
+
+                    let event = line
+                        .strip_prefix(b"data:")
+                        .map(serde_json::from_slice)
+                        .transpose()?;
+                    if let ControlFlow::Break(result) = receive(event) {
+                        return Ok(result);
+                    }
+                    line.clear();
+                }
+            }
+
+            Err(self.disconnected("the stream has ended"))
+        })
+    }
+
+    /// Sends `command` and prints its output.
+    pub fn execute(&self, command: &AdminCommand) -> Result<(), Failure> {
+        println!("{}", self.call(command)?);
+        Ok(())
+    }
+
+    /// Sends `command` and returns its output.
+    pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
+        let may_wait_for_leases = !matches!(
+            command,
+            AdminCommand::Reload | AdminCommand::CreateToken { .. }
+        );
+        let limit = if may_wait_for_leases {
+            RESPONSE_TIMEOUT + MAX_LEASE_TTL * 2
+        } else {
+            RESPONSE_TIMEOUT
+        };
+
+        let response: CommandResponse = self.post("/v1/commands", command, limit)?;
+        Ok(response.output)
+    }
+
+    fn request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<T, Failure> {
+        let exchange = async { self.read_body(self.send(method, path, body).await?).await };
+        let body = Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(self.within(limit, exchange))?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// Returns the body of a successful response.
+    async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Incoming, Failure> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "hamesh")
+            .header("content-type", "application/json")
+            .body(Full::<Bytes>::from(body))?;
+
+        let stream = TokioIo::new(self.connect().await?);
+        let (mut sender, connection) = handshake(stream)
+            .await
+            .map_err(|error| self.disconnected(error))?;
+        tokio::spawn(connection);
+
+        let (head, body) = sender
+            .send_request(request)
+            .await
+            .map_err(|error| self.disconnected(error))?
+            .into_parts();
+
+        let code = match head.status {
+            StatusCode::OK => return Ok(body),
+            StatusCode::SERVICE_UNAVAILABLE => ErrorCode::NoQuorum,
+            StatusCode::FORBIDDEN => ErrorCode::NotPermitted,
+            StatusCode::NOT_FOUND => ErrorCode::NotFound,
+            StatusCode::CONFLICT => ErrorCode::Refused,
+            _ => ErrorCode::Failed,
+        };
+
+        let reason = match serde_json::from_slice(&self.read_body(body).await?) {
+            Ok(ErrorResponse { error }) => error,
+            Err(_) => format!("the daemon responded with {}", head.status),
+        };
+        Err(Failure::new(code, reason))
+    }
+
+    async fn read_body(&self, body: Incoming) -> Result<Bytes, Failure> {
+        Ok(Limited::new(body, MAX_RESPONSE_BYTES)
+            .collect()
+            .await
+            .map_err(|error| self.disconnected(error))?
+            .to_bytes())
+    }
+
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        step: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        timeout(limit, step).await.map_err(|_| {
+            let message = format!(
+                "the daemon at {} did not respond within {limit:?}",
+                self.socket.display()
+            );
+            Failure::new(ErrorCode::DaemonUnreachable, message)
+        })?
+    }
+
+    fn disconnected(&self, cause: impl Display) -> Failure {
+        let message = format!(
+            "lost the connection to the daemon at {}: {cause}",
+            self.socket.display()
+        );
+        Failure::new(ErrorCode::DaemonUnreachable, message)
+            .with_advice("The command may have taken effect. Check `hamesh status`.")
+    }
+
+    async fn connect(&self) -> Result<UnixStream, Failure> {
+        let error = loop {
+            match UnixStream::connect(&self.socket).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) if Instant::now() >= self.retry_connect_until => break error,
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => break error,
+                Err(_) => sleep(CONNECT_RETRY_INTERVAL).await,
+            }
+        };
+
+        if let Some(refusal) = self.data_dir.as_deref().and_then(data_dir::read_refusal) {
+            return Err(Failure::new(
+                ErrorCode::DaemonUnreachable,
+                format!("the daemon cannot start: {refusal}"),
+            ));
+        }
+
+        let (code, hint) = if error.kind() == ErrorKind::PermissionDenied {
+            (
+                ErrorCode::NotPermitted,
+                "Run this command as root. Members of the group hamesh have read-only access",
+            )
+        } else {
+            (
+                ErrorCode::DaemonUnreachable,
+                "If it is not running, use `systemctl start hamesh` or `hamesh run`",
+            )
+        };
+        Err(Failure::new(
+            code,
+            format!(
+                "cannot connect to the daemon at {}: {error}. {hint}",
+                self.socket.display()
+            ),
+        ))
+    }
+}
+
+/// Percent-encodes a name for use in a path or a query (RFC 3986 section 2.1).
+pub fn encode(name: &str) -> String {
+    let encode_byte = |byte: u8| {
+        if byte.is_ascii_alphanumeric() {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
+    name.bytes().map(encode_byte).collect()
+}

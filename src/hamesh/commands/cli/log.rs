@@ -1,0 +1,340 @@
+//! `hamesh log`: replays the Raft log of a stopped node, and prints each entry with the grants that
+//! it causes.
+
+use super::exit::{ErrorCode, Failure};
+use super::options::ConfigOption;
+use hamesh_config::load_node_settings;
+use hamesh_model::address::format_addresses;
+use hamesh_raft::{Store, StoreError};
+use hamesh_state::command::{
+    Command, FencingToken, GroupName, NodeId, Outcome, RealServerOverride, SessionId,
+};
+use hamesh_state::entry::{EntryPayload, LogEntry};
+use hamesh_state::state::State;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+
+#[derive(clap::Args)]
+pub struct LogArgs {
+    #[command(flatten)]
+    config: ConfigOption,
+    /// Print one JSON object per line.
+    #[arg(long)]
+    json: bool,
+}
+
+impl LogArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let (node, _) = load_node_settings(&self.config.path)?;
+        let (snapshot, entries) = open_store(&node.data_dir)?.history();
+
+        let mut state = State::clone(&snapshot);
+        let mut printed = BTreeMap::new();
+        self.print_new_grants(0, &state, &mut printed);
+
+        for LogEntry {
+            index,
+            leadership,
+            payload,
+        } in entries
+        {
+            let (action, description) = match &payload {
+                EntryPayload::Command(command) => describe(&state, command),
+                EntryPayload::Membership(membership) => {
+                    let voters: Vec<_> = membership
+                        .voters()
+                        .into_iter()
+                        .map(|node| name(&state, node))
+                        .collect();
+                    (
+                        "membership",
+                        format!("the voters are {}", voters.join(", ")),
+                    )
+                }
+                EntryPayload::Blank => ("election", "a leader was elected".to_owned()),
+            };
+
+            let refusal = if let EntryPayload::Command(command) = &payload
+                && let Outcome::Refused(reason) = state.apply(index, leadership, command)
+            {
+                Some(reason)
+            } else {
+                None
+            };
+
+            let term = leadership.term;
+            let leader = name(&state, leadership.node);
+            if self.json {
+                let line = json!({
+                    "index": index,
+                    "term": term,
+                    "leader": leader,
+                    "action": action,
+                    "description": description,
+                    "refusal": refusal,
+                });
+                println!("{line}");
+            } else {
+                let refusal = refusal
+                    .map(|reason| format!(" (refused: {reason})"))
+                    .unwrap_or_default();
+                println!("{index:>6} {term:>4} {leader:<8} {action:<13} {description}{refusal}");
+            }
+
+            self.print_new_grants(index, &state, &mut printed);
+        }
+
+        Ok(())
+    }
+
+    fn print_new_grants(
+        &self,
+        index: u64,
+        state: &State,
+        printed: &mut BTreeMap<GroupName, FencingToken>,
+    ) {
+        for group in state.groups.keys() {
+            let Some(grant) = state.holder(group) else {
+                continue;
+            };
+            if printed.get(group) == Some(&grant.token) {
+                continue;
+            }
+            printed.insert(group.clone(), grant.token);
+
+            let token = grant.token.0;
+            let node = state.session_owner(grant.sid);
+            if self.json {
+                let line = json!({
+                    "index": index,
+                    "group": group,
+                    "token": token,
+                    "session": grant.sid.0,
+                    "node": node,
+                });
+                println!("{line}");
+            } else {
+                println!("       granted {group} to {node} with token {token}");
+            }
+        }
+    }
+}
+
+fn open_store(data_dir: &Path) -> Result<Store, Failure> {
+    // `Store::open` would create a missing log.
+    if let Err(error) = data_dir.join(hamesh_raft::store::FILE).metadata() {
+        let denied = error.kind() == ErrorKind::PermissionDenied;
+        let code = if denied {
+            ErrorCode::NotPermitted
+        } else {
+            ErrorCode::Failed
+        };
+        let message = format!(
+            "cannot read the Raft log in {}: {error}",
+            data_dir.display()
+        );
+        return Err(Failure::new(code, message));
+    }
+
+    match Store::open(data_dir) {
+        Err(error @ StoreError::InUse { .. }) => Err(Failure::new(
+            ErrorCode::Failed,
+            format!("{error}; stop the daemon to read its Raft log"),
+        )),
+        store => Ok(store?),
+    }
+}
+
+/// The first entries of a log precede the entry that names the first member.
+fn name(state: &State, node: NodeId) -> String {
+    state
+        .members
+        .get(&node)
+        .map_or_else(|| "-".to_owned(), |member| member.name.clone())
+}
+
+/// Returns the action and the description of `command`. `state` is the state before it is applied.
+fn describe(state: &State, command: &Command) -> (&'static str, String) {
+    let node_name = |node: &NodeId| name(state, *node);
+    let owner = |sid: &SessionId| state.session_owner(*sid);
+    let list = |grants: &[(GroupName, SessionId)]| {
+        let grants: Vec<_> = grants
+            .iter()
+            .map(|(group, sid)| format!("{group} to {}", owner(sid)))
+            .collect();
+        grants.join(", ")
+    };
+    let then = |grants: &[_]| {
+        if grants.is_empty() {
+            String::new()
+        } else {
+            format!("; {}", list(grants))
+        }
+    };
+
+    match command {
+        Command::Bootstrap {
+            name, first_member, ..
+        } => (
+            "bootstrap",
+            format!("{} created the cluster {name}", first_member.name),
+        ),
+        Command::Invite { id, role, .. } => (
+            "invite",
+            format!("join token {id} for a {role} was created"),
+        ),
+        Command::RevokeInvitation { id } => ("revoke", format!("join token {id} was revoked")),
+        Command::Join { member, .. } => (
+            "join",
+            format!(
+                "{} joined as a {} at {}",
+                member.name, member.role, member.address
+            ),
+        ),
+        Command::Register { node, address, .. } => (
+            "register",
+            format!("{} started at {address}", node_name(node)),
+        ),
+        Command::Rejoin { node, .. } => (
+            "rejoin",
+            format!("{} reported an unusable log", node_name(node)),
+        ),
+        Command::AnnounceStop { node, .. } => {
+            ("announce-stop", format!("{} is stopping", node_name(node)))
+        }
+        Command::AdvanceEpoch { epoch, .. } => (
+            "advance-epoch",
+            format!("tokens continue from {}", epoch.first_token),
+        ),
+        Command::ReplaceKey { node, .. } => (
+            "replace-key",
+            format!("{} registered its key", node_name(node)),
+        ),
+        Command::OpenSession { node, ttl, .. } => (
+            "open-session",
+            format!(
+                "{} uses a lease of {}",
+                node_name(node),
+                humantime::format_duration(*ttl)
+            ),
+        ),
+        Command::ShortenLease { sid, ttl, .. } => (
+            "shorten-lease",
+            format!(
+                "{} returns to a lease of {}",
+                owner(sid),
+                humantime::format_duration(*ttl)
+            ),
+        ),
+        Command::CloseSession { sid, grants } => (
+            "close-session",
+            format!("{} ended its lease{}", owner(sid), then(grants)),
+        ),
+        Command::DeclareCandidacy {
+            sid,
+            group,
+            priority,
+            ..
+        } => (
+            "candidate",
+            format!(
+                "{} is a candidate for {group} with priority {priority}",
+                owner(sid)
+            ),
+        ),
+        Command::WithdrawCandidacy { sid, group } => (
+            "withdraw",
+            format!("{} is no longer a candidate for {group}", owner(sid)),
+        ),
+        Command::Release { group, token, to } => {
+            let successor = match to {
+                Some(sid) => format!(" to {}", owner(sid)),
+                None => String::new(),
+            };
+            (
+                "release",
+                format!("{group} with token {token} was released{successor}"),
+            )
+        }
+        Command::PrepareTransfer { sid, successors } => (
+            "transfer",
+            format!("{} prepares a handover{}", owner(sid), then(successors)),
+        ),
+        Command::Amend {
+            group, definition, ..
+        } => (
+            "amend",
+            format!(
+                "{group} has the addresses {}",
+                format_addresses(&definition.addresses)
+            ),
+        ),
+        Command::Fence { sid } => (
+            "fence",
+            format!("{} may no longer renew its lease", owner(sid)),
+        ),
+        Command::Expire { sid, grants, .. } => (
+            "expire",
+            format!("the lease of {} expired{}", owner(sid), then(grants)),
+        ),
+        Command::Grant { grants } => ("grant", list(grants)),
+        Command::Pin {
+            group,
+            node: Some(node),
+        } => ("pin", format!("{group} is pinned to {}", node_name(node))),
+        Command::Pin { group, node: None } => ("unpin", format!("{group} is no longer pinned")),
+        Command::Drain {
+            node,
+            drained: true,
+        } => ("drain", format!("{} is drained", node_name(node))),
+        Command::Drain {
+            node,
+            drained: false,
+        } => ("undrain", format!("{} is in service", node_name(node))),
+        Command::Remove { node } => ("remove", format!("{} was removed", node_name(node))),
+        Command::StartTrial(new) => (
+            "apply",
+            format!(
+                "{} applied the configuration {}",
+                new.author,
+                new.digest.abbreviated()
+            ),
+        ),
+        Command::SetTieBreaker {
+            address: Some(address),
+        } => ("tie-breaker", format!("the tie-breaker is {address}")),
+        Command::SetTieBreaker { address: None } => {
+            ("tie-breaker", "the tie-breaker was removed".to_owned())
+        }
+        Command::RaiseFormatLevel(level) => (
+            "finalize",
+            format!("the format level was raised to {level}"),
+        ),
+        Command::EndTrial {
+            revision,
+            failure: None,
+        } => ("confirm", format!("revision {revision} is confirmed")),
+        Command::EndTrial {
+            revision,
+            failure: Some(reason),
+        } => (
+            "rollback",
+            format!("revision {revision} was rolled back: {reason}"),
+        ),
+        Command::OverrideRealServer {
+            service,
+            server,
+            setting,
+        } => {
+            let effect = match setting {
+                Some(RealServerOverride::Weight(weight)) => format!("has the weight {weight}"),
+                Some(RealServerOverride::Drain) => "is drained".to_owned(),
+                Some(RealServerOverride::Disable) => "is disabled".to_owned(),
+                None => "has no override".to_owned(),
+            };
+            ("override", format!("{server} of {service} {effect}"))
+        }
+    }
+}

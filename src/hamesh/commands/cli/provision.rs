@@ -1,0 +1,314 @@
+//! The steps that `hamesh init`, `join` and `migrate` share.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use crate::admin::api::command::AdminCommand;
+use crate::admin::status::report::Status;
+use crate::commands::setup::migration::{self, Record};
+use crate::commands::setup::readiness::{self, Faults};
+use crate::commands::setup::systemd::Unit;
+use crate::process::daemon::data_dir;
+use anyhow::{Context, anyhow};
+use hamesh_config::{Config, NodeConfig};
+use hamesh_kernel::netns;
+use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
+use hamesh_mesh::pki::identity::{Identity, IdentityError};
+use hamesh_mesh::wall_now;
+use hamesh_state::command::Role;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+use tokio::runtime::Builder;
+
+const DEFAULT_CLUSTER_NAME: &str = "hamesh";
+pub const TOKEN_TTL: Duration = Duration::from_hours(1);
+/// The time that a node may need to become ready, in addition to its VRRP elections.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(clap::Args)]
+#[group(id = "join_token", multiple = false)]
+pub struct TokenOption {
+    /// The join token, or `-` to read it from standard input. Other users can see an argument in
+    /// `ps`.
+    token: Option<String>,
+    /// Read the join token from a file.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenOption {
+    /// Uses the last word of the input, so the whole output of `hamesh init` is accepted too.
+    pub fn read(&self) -> anyhow::Result<Option<JoinToken>> {
+        let text = match (self.token.as_deref(), &self.token_file) {
+            (Some("-"), _) => io::read_to_string(io::stdin())
+                .context("cannot read the token from standard input")?,
+            (Some(token), _) => token.to_owned(),
+            (None, Some(file)) => fs::read_to_string(file)
+                .with_context(|| format!("cannot read {}", file.display()))?,
+            (None, None) => return Ok(None),
+        };
+
+        let last_word = text.split_whitespace().last().unwrap_or_default();
+        Ok(Some(JoinToken::parse(last_word)?))
+    }
+}
+
+pub fn require_root() -> Result<(), Failure> {
+    if nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+
+    Err(Failure::new(
+        ErrorCode::NotPermitted,
+        "this command configures and starts a system service. Run it as root",
+    ))
+}
+
+/// Returns whether the node is a member of a cluster. Fails if that contradicts `node`, `token` or
+/// `cluster_name`.
+///
+/// With a `token`, an identity that its cluster has refused for good is set aside.
+pub fn check_membership(
+    node: &NodeConfig,
+    token: Option<&JoinToken>,
+    cluster_name: Option<&str>,
+) -> Result<bool, Failure> {
+    if token.is_some() && data_dir::read_refusal(&node.data_dir).is_some() {
+        let archive =
+            data_dir::archive(&node.data_dir, "refused-identity", migration::RECORD_FILE)?;
+        println!(
+            "the cluster has refused this node; its former identity is now in {}",
+            archive.display()
+        );
+        return Ok(false);
+    }
+
+    let identity = match Identity::load(&node.data_dir) {
+        Err(IdentityError::NotAMember(_)) => return Ok(false),
+        identity => identity?,
+    };
+    let record = &identity.record;
+    let membership = format!(
+        "a member of cluster {} as {} ({})",
+        record.cluster_name, record.name, record.role
+    );
+
+    let conflict = if token.is_some_and(|token| token.cluster != record.cluster) {
+        "the token is for another cluster".to_owned()
+    } else if let Some(token) = token
+        && token.role != record.role
+    {
+        format!("the token is for a {}", token.role)
+    } else if let Some(name) = cluster_name
+        && name != record.cluster_name
+    {
+        format!("--name is {name}")
+    } else if node.name != record.name {
+        format!("the node name is {}", node.name)
+    } else {
+        println!("this node is already {membership}");
+        return Ok(true);
+    };
+
+    let advice = reset_advice(node)?;
+    Err(format!("{conflict}, but this node is {membership}. Nothing was changed.\n{advice}").into())
+}
+
+/// Describes how to discard the node's identity, so that it can create or join a cluster again.
+fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
+    if Record::read(&node.data_dir)?.is_some() {
+        return Ok("To start again, run `hamesh migrate --rollback`".to_owned());
+    }
+
+    let name = &node.name;
+    let directory = node.data_dir.display();
+    Ok(format!(
+        "To start again, stop its service and move {directory} away. If other nodes still list \
+         this one, run `hamesh node remove {name}` on one of them"
+    ))
+}
+
+/// Creates the CA of a new cluster and this node's identity.
+pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failure> {
+    if node.role == Role::Witness {
+        let reason = "a witness cannot create a cluster, because it must not have the CA key. \
+                      Run `hamesh init` on a director, and join this node with a token from \
+                      `hamesh token --role witness`";
+        return Err(Failure::new(ErrorCode::Refused, reason));
+    }
+
+    let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
+    // The identity comes last, because it marks the command as complete.
+    data_dir::request_bootstrap(&node.data_dir)?;
+    Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
+
+    println!(
+        "created cluster {name}; this node is {}, its only voter",
+        node.name
+    );
+    Ok(())
+}
+
+/// Exchanges `token` for an identity, and copies a missing `cluster.toml`.
+pub fn join_cluster(
+    config: &Config,
+    token: &JoinToken,
+    probe_lease_port: bool,
+) -> Result<Joined, Failure> {
+    netns::enter(config.net_namespace.as_deref())?;
+    let joiner = joiner(config, probe_lease_port);
+    if let Some(directory) = joiner.cluster_file.as_deref().and_then(Path::parent) {
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+    }
+
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let joined = runtime
+        .block_on(join::join(token, &joiner))
+        .map_err(join_failure)?;
+
+    let record = &joined.record;
+    println!(
+        "joined cluster {} as {} ({}, {})",
+        record.cluster_name, record.name, record.id, record.role
+    );
+    if joined.copied_cluster_file
+        && let Some(path) = joiner.cluster_file
+    {
+        println!("copied the cluster's configuration to {}", path.display());
+    }
+    if joined.has_tie_breaker && joined.members.len() > 2 {
+        println!(
+            "warning: the tie-breaker has no effect with more than two members, even if one of \
+             them is off. If this node replaces another, run `hamesh node remove` for that one"
+        );
+    }
+
+    Ok(joined)
+}
+
+/// Whether this node would be the second director of a cluster without a tie-breaker. Does not use
+/// up `token`.
+pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime
+        .block_on(join::would_form_bare_pair(token, &joiner(config, false)))
+        .map_err(join_failure)
+}
+
+fn joiner(config: &Config, probe_lease_port: bool) -> Joiner {
+    let NodeConfig {
+        data_dir,
+        name,
+        role,
+        rack,
+        address,
+        ..
+    } = config.node.clone();
+    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
+    Joiner {
+        data_dir,
+        cluster_file,
+        name,
+        role,
+        rack,
+        address,
+        probe_lease_port,
+    }
+}
+
+fn join_failure(error: JoinError) -> Failure {
+    let code = if matches!(error, JoinError::Refused(_)) {
+        ErrorCode::Refused
+    } else {
+        ErrorCode::Failed
+    };
+    Failure::new(code, error)
+}
+
+/// Prints the values that were detected, or read from an existing file.
+pub fn print_node(node: &NodeConfig) {
+    println!("node name   {} ({})", node.name, node.role);
+    println!("address     {}", node.address);
+    if let Some(interface) = &node.interface {
+        println!("interface   {interface}");
+    }
+}
+
+/// Polls the daemon until [`readiness::obstacle`] finds nothing. The error describes the last
+/// obstacle.
+pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyhow::Result<Status> {
+    let client = Client::new(config.admin.socket.clone());
+    let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
+
+    loop {
+        let status = client.summary().ok();
+        let obstacle = status
+            .as_ref()
+            .and_then(|status| readiness::obstacle(status, faults));
+
+        match (status, obstacle) {
+            (Some(status), None) => return Ok(status),
+            _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+            (None, _) => {
+                return Err(anyhow!(
+                    "the daemon does not respond. Its log ends with:\n{}",
+                    unit.recent_log()
+                ));
+            }
+            (Some(status), _) if readiness::is_removed(&status) => {
+                return Err(anyhow!(
+                    "this node has been removed from its cluster. {}",
+                    reset_advice(&config.node)?
+                ));
+            }
+            (Some(status), Some(obstacle)) => {
+                let warnings: String = status
+                    .warnings
+                    .iter()
+                    .map(|warning| format!("\n  {warning}"))
+                    .collect();
+                return Err(anyhow!("this node is not ready: {obstacle}{warnings}"));
+            }
+        }
+    }
+}
+
+/// Prints the location of each VIP, and the reasons why this node cannot hold one.
+pub fn print_ready(status: &Status) {
+    let voters = status.nodes.iter().filter(|node| node.voter).count();
+    println!(
+        "{} is ready; nodes in the cluster: {}, voters: {voters}",
+        status.node,
+        status.nodes.len()
+    );
+
+    for vip in &status.vips {
+        let holders = vip.holders().join(", ");
+        let location = if !holders.is_empty() {
+            holders
+        } else if let Some(address) = vip.external_master {
+            format!("the VRRP router at {address}")
+        } else {
+            "no node".to_owned()
+        };
+        println!("vip.{} is on {location}", vip.name);
+
+        for track in vip.track.iter().filter(|track| track.fault) {
+            println!(
+                "warning: this node cannot hold vip.{} while {} is {}",
+                vip.name, track.object, track.state
+            );
+        }
+    }
+}
+
+/// Creates a token that admits one node within an hour.
+pub fn create_token(client: &Client, role: Role) -> Result<String, Failure> {
+    client.call(&AdminCommand::CreateToken {
+        role,
+        ttl: TOKEN_TTL,
+        count: None,
+    })
+}

@@ -1,0 +1,120 @@
+//! The results of `hamesh doctor`. Their JSON field names and values are a stable interface.
+
+use derive_more::Display;
+use hamesh_model::text::list_first;
+use serde::Serialize;
+
+/// The subject of a finding, in the order of the output.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Check {
+    Configuration,
+    Daemon,
+    Health,
+    Quorum,
+    Network,
+    Clocks,
+    Vrrp,
+    Routing,
+    Interfaces,
+    Kernel,
+    Sysctls,
+    Fencing,
+    Power,
+    Scripts,
+    Disk,
+    Keepalived,
+}
+
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Outcome {
+    Ok,
+    /// The check could not run, so nothing is known.
+    Skipped,
+    /// A risk, or a setting that is wrong in most setups.
+    Warning,
+    /// Something does not work now, or will not work at the next failover.
+    Failed,
+}
+
+/// One result of a check. A check that applies to the node has at least one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    pub outcome: Outcome,
+    pub message: String,
+    /// The next step, for a warning or a failure.
+    pub fix: Option<String>,
+    /// A shell command that carries out `fix`.
+    pub command: Option<String>,
+}
+
+impl Finding {
+    pub fn ok(message: impl ToString) -> Self {
+        Self {
+            outcome: Outcome::Ok,
+            message: message.to_string(),
+            fix: None,
+            command: None,
+        }
+    }
+
+    pub fn skipped(reason: impl ToString) -> Self {
+        Self {
+            outcome: Outcome::Skipped,
+            ..Self::ok(reason)
+        }
+    }
+
+    pub fn warning(message: impl ToString, fix: impl ToString) -> Self {
+        Self {
+            outcome: Outcome::Warning,
+            fix: Some(fix.to_string()),
+            ..Self::ok(message)
+        }
+    }
+
+    pub fn failed(message: impl ToString, fix: impl ToString) -> Self {
+        Self {
+            outcome: Outcome::Failed,
+            ..Self::warning(message, fix)
+        }
+    }
+
+    pub fn with_command(self, command: impl ToString) -> Self {
+        Self {
+            command: Some(command.to_string()),
+            ..self
+        }
+    }
+}
+
+/// Returns `findings`, or a pass with `message` if there are none.
+pub fn or_ok(findings: Vec<Finding>, message: impl ToString) -> Vec<Finding> {
+    if findings.is_empty() {
+        vec![Finding::ok(message)]
+    } else {
+        findings
+    }
+}
+
+/// Joins the first three items, and counts the others.
+pub fn abbreviate<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    list_first(3, items)
+}
+
+/// Quotes `word` for a POSIX shell, if it needs that.
+pub fn quote(word: impl ToString) -> String {
+    let word = word.to_string();
+    let is_plain = word
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-=".contains(c));
+
+    if is_plain {
+        word
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}

@@ -1,0 +1,369 @@
+//! Generates `hamesh.toml` and `cluster.toml`, and compares existing files with the command's
+//! arguments.
+//!
+//! An existing file is never overwritten.
+
+use super::host::{Detected, Overrides};
+use anyhow::{Context, Result, bail, ensure};
+use hamesh_config::{AUTO_INTERFACE, Config, InstanceConfig};
+use hamesh_kernel::files::write_atomically;
+use ipnet::IpNet;
+use std::fs::{self, Permissions};
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use toml::Value;
+
+/// The file that the systemd unit reads, and the default of `--config`.
+pub const NODE_FILE: &str = "/etc/hamesh/hamesh.toml";
+/// The file that a generated [`NODE_FILE`] refers to.
+pub const CLUSTER_FILE: &str = "/etc/hamesh/cluster.toml";
+
+/// The source of a node's VIPs.
+#[derive(Clone, Copy)]
+pub enum VipSource<'a> {
+    /// A witness has no VIPs.
+    None,
+    ClusterFile,
+    /// A `keepalived.conf`, and the ID that selects its `@` lines.
+    Keepalived(&'a Path, Option<&'a str>),
+}
+
+/// A node's configuration file, which may not have been written yet. Its `cluster.toml` may be
+/// missing.
+pub struct NodeFile {
+    path: PathBuf,
+    pub config: Config,
+    /// The text to write, unless the file exists.
+    pub draft: Option<String>,
+}
+
+impl NodeFile {
+    /// Loads [`NODE_FILE`] if it exists. Fails if it contradicts `overrides`.
+    pub fn load(overrides: &Overrides) -> Result<Option<Self>> {
+        Self::load_from(NODE_FILE.into(), overrides)
+    }
+
+    /// As [`Self::load`], for another file.
+    pub fn load_from(path: PathBuf, overrides: &Overrides) -> Result<Option<Self>> {
+        if !path.exists() {
+            return Ok(None);
+        }
+
+        let config = hamesh_config::load_for_join(&path)?;
+        check_overrides(&path, &config, overrides)?;
+        Ok(Some(Self {
+            path,
+            config,
+            draft: None,
+        }))
+    }
+
+    /// Generates and validates [`NODE_FILE`], without writing it.
+    pub fn draft(node: &Detected, source: VipSource<'_>) -> Result<Self> {
+        Self::from_text(NODE_FILE.into(), node_toml(node, source))
+    }
+
+    /// Validates `text` as a draft of the file at `path`.
+    pub(super) fn from_text(path: PathBuf, text: String) -> Result<Self> {
+        Ok(Self {
+            config: hamesh_config::load_draft(&path, &text)?,
+            path,
+            draft: Some(text),
+        })
+    }
+
+    /// Writes a draft.
+    pub fn save(&self) -> Result<()> {
+        match &self.draft {
+            Some(text) => write(&self.path, text),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns `keepalived_config` and `keepalived_id` of the existing [`NODE_FILE`], if it uses a
+/// `keepalived.conf`.
+pub fn configured_keepalived() -> Result<Option<(PathBuf, Option<String>)>> {
+    let file: toml::Table = fs::read_to_string(NODE_FILE)
+        .with_context(|| format!("cannot read {NODE_FILE}"))?
+        .parse()?;
+    let value = |key| file.get("node")?.get(key)?.as_str();
+
+    let Some(path) = value("keepalived_config") else {
+        return Ok(None);
+    };
+    let path = Path::new(NODE_FILE).with_file_name("").join(path);
+    let id = value("keepalived_id").map(str::to_owned);
+    Ok(Some((path, id)))
+}
+
+/// Writes a world-readable file atomically, and creates its directory.
+pub fn write(path: &Path, text: &str) -> Result<()> {
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+    }
+    write_atomically(path, text.as_bytes(), 0o644)?;
+
+    // An unprivileged witness must be able to read the file, whatever the operator's umask is.
+    let readable = Permissions::from_mode(0o644);
+    fs::set_permissions(path, readable)
+        .with_context(|| format!("cannot change the mode of {}", path.display()))
+}
+
+/// Generates a `hamesh.toml`.
+pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
+    let listen = match node.second_link {
+        Some(second) => Value::from(vec![node.listen.to_string(), second.to_string()]),
+        None => Value::from(node.listen.to_string()),
+    };
+    let mut keys = vec![
+        ("name", Value::from(node.name.as_str())),
+        ("listen", listen),
+    ];
+
+    match source {
+        VipSource::None => keys.push(("role", "witness".into())),
+        VipSource::ClusterFile => {
+            keys.extend([
+                ("interface", node.interface.as_str().into()),
+                ("cluster", "cluster.toml".into()),
+            ]);
+        }
+        VipSource::Keepalived(path, id) => {
+            keys.push(("keepalived_config", path.display().to_string().into()));
+            if let Some(id) = id {
+                keys.push(("keepalived_id", id.into()));
+            }
+        }
+    }
+
+    let mut text = "# The settings of this node.\n[node]\n".to_owned();
+    for (key, value) in keys {
+        text += &format!("{key} = {value}\n");
+    }
+    text
+}
+
+/// Generates a `cluster.toml` in which every director can hold `vips`.
+///
+/// A virtual router has one address family, so a mixed list becomes the two groups `main` and
+/// `main6`.
+pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>) -> String {
+    let (v4, v6): (Vec<&IpNet>, Vec<_>) = vips.iter().partition(|vip| vip.addr().is_ipv4());
+    let families = [v4, v6]
+        .into_iter()
+        .filter(|addresses| !addresses.is_empty());
+
+    let mut text = "# VIPs and services. Keep this file identical on all directors.\n".to_owned();
+    for (name, addresses) in ["main", "main6"].into_iter().zip(families) {
+        let vrid = vrid.unwrap_or_else(|| default_vrid(addresses[0].addr()));
+        let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+        let addresses = Value::from(addresses);
+        text += &format!(
+            "\n[vip.{name}]\n\
+             interface = \"{AUTO_INTERFACE}\"\n\
+             vrid = {vrid}\n\
+             addresses = {addresses}\n"
+        );
+    }
+
+    text
+}
+
+/// The last byte of the VIP, so that clusters in one /24 have different VRIDs.
+fn default_vrid(vip: IpAddr) -> u8 {
+    let last = match vip {
+        IpAddr::V4(v4) => v4.octets()[3],
+        IpAddr::V6(v6) => v6.octets()[15],
+    };
+    if last == 0 { u8::MAX } else { last }
+}
+
+fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Result<()> {
+    let node = &config.node;
+    let uses = |name: &String| {
+        node.interface.as_ref() == Some(name)
+            || config
+                .instances
+                .values()
+                .any(|group| group.interface == *name)
+    };
+
+    let listen = node.address.first().listen;
+    let conflict = if let Some(name) = &overrides.node_name
+        && *name != node.name
+    {
+        format!("names this node {}, not {name}", node.name)
+    } else if let Some(address) = overrides.address
+        && address != listen
+    {
+        format!("has the address {listen}, not {address}")
+    } else if let Some(interface) = &overrides.interface
+        && !uses(interface)
+    {
+        format!("does not use the interface {interface}")
+    } else {
+        return Ok(());
+    };
+
+    bail!(
+        "{} {conflict}. Omit the option, or edit the file. Nothing was changed",
+        path.display()
+    )
+}
+
+/// Fails unless `config` has each of `vips`, in a group with `vrid` if that is given.
+pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<()> {
+    let advice =
+        "Omit the option, or edit the configuration and run `hamesh reload`. Nothing was changed";
+
+    for vip in vips {
+        let has_vip =
+            |group: &&InstanceConfig| group.all_addresses().any(|address| address == *vip);
+        let group = config.instances.values().find(has_vip);
+        let group = group.with_context(|| {
+            format!("the existing configuration does not have the VIP {vip}. {advice}")
+        })?;
+
+        ensure!(
+            vrid.is_none_or(|vrid| vrid == group.vrid),
+            "{vip} is configured with VRID {}. {advice}",
+            group.vrid
+        );
+    }
+
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_config::{ClusterConfig, MemoryFiles, NodeConfig};
+    use hamesh_director::InstanceChange;
+
+    fn nets(texts: &[&str]) -> Vec<IpNet> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    fn generate(vips: &[&str], vrid: Option<u8>) -> Config {
+        let node = Detected {
+            name: "lb1".into(),
+            listen: "10.0.0.11:7112".parse().unwrap(),
+            second_link: None,
+            interface: "ens5".into(),
+        };
+        let files = [
+            (NODE_FILE, node_toml(&node, VipSource::ClusterFile)),
+            (CLUSTER_FILE, cluster_toml(&nets(vips), vrid)),
+        ];
+        hamesh_config::load_from(MemoryFiles::from_iter(files), Path::new(NODE_FILE)).unwrap()
+    }
+
+    #[test]
+    fn generated_files_let_the_node_hold_each_family_on_its_own_interface() {
+        let config = generate(
+            &["2001:db8::100/64", "10.0.0.100/24", "10.0.0.101/24"],
+            None,
+        );
+        let groups = config.instances.iter().map(|(name, group)| {
+            (
+                name.as_str(),
+                group.interface.as_str(),
+                group.vrid,
+                group.addresses.len(),
+                group.priority,
+            )
+        });
+        let expected = [
+            ("main", "ens5", 100, 2, Some(100)),
+            ("main6", "ens5", 255, 1, Some(100)),
+        ];
+        assert_eq!(groups.collect::<Vec<_>>(), expected);
+        assert_eq!(config.warnings, []);
+    }
+
+    #[test]
+    fn recipes_keep_the_group_of_the_quick_start() {
+        let node = NodeConfig::new("lb1", "10.0.0.11:7112".parse().unwrap());
+        let generated = InstanceConfig {
+            interface: "eth0".into(),
+            ..generate(&["10.0.0.100/24"], None).instances["main"].clone()
+        };
+        for recipe in [
+            "ansible",
+            "haproxy",
+            "lvs-direct-routing",
+            "mariadb",
+            "nginx",
+        ] {
+            let file = format!(
+                "{}/deploy/examples/{recipe}/cluster.toml",
+                env!("CARGO_MANIFEST_DIR")
+            );
+            let config = ClusterConfig::from_toml(&fs::read_to_string(file).unwrap())
+                .unwrap()
+                .resolve(&node)
+                .unwrap();
+            let change = config
+                .instances
+                .get("main")
+                .map(|main| InstanceChange::between(&generated, main));
+            assert_eq!(change, Some(InstanceChange::InPlace), "{recipe}");
+        }
+    }
+
+    #[test]
+    fn arguments_that_differ_from_the_files_are_refused() {
+        let config = generate(&["10.0.0.100/24"], Some(7));
+        let same = Overrides {
+            node_name: Some("lb1".into()),
+            address: Some(config.node.address.first().listen),
+            interface: Some("ens5".into()),
+        };
+        check_overrides(Path::new(NODE_FILE), &config, &same).unwrap();
+        for (overrides, message) in [
+            (
+                Overrides {
+                    node_name: Some("lb2".into()),
+                    ..same.clone()
+                },
+                "lb1, not lb2",
+            ),
+            (
+                Overrides {
+                    address: "10.0.0.11:8000".parse().ok(),
+                    ..same.clone()
+                },
+                "not 10.0.0.11:8000",
+            ),
+            (
+                Overrides {
+                    interface: Some("eth0".into()),
+                    ..same
+                },
+                "interface eth0",
+            ),
+        ] {
+            assert!(
+                check_overrides(Path::new(NODE_FILE), &config, &overrides)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(message),
+                "{message}"
+            );
+        }
+        check_vips(&config, &nets(&["10.0.0.100/24"]), Some(7)).unwrap();
+        for (vip, vrid) in [
+            ("10.0.0.101/24", None),
+            ("10.0.0.100/32", None),
+            ("10.0.0.100/24", Some(8)),
+        ] {
+            assert!(
+                check_vips(&config, &nets(&[vip]), vrid).is_err(),
+                "{vip} {vrid:?}"
+            );
+        }
+    }
+}

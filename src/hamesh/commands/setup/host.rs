@@ -1,0 +1,419 @@
+//! Detects a node's name, address and interface.
+
+use anyhow::{Context, Result, ensure};
+use hamesh_config::{Disk, FileSource, InterfaceAddress, find_interface};
+use hamesh_kernel::socket::find_users;
+use hamesh_mesh::join::JoinToken;
+use hamesh_model::address::Mac;
+use hamesh_state::command::Family;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+
+/// The mesh port of a node whose address is detected, or given without a port.
+pub const DEFAULT_PORT: u16 = 7112;
+/// A documentation address (RFC 5737), which normally matches only the default route.
+const DISTANT_PEER: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), DEFAULT_PORT);
+
+/// Values that replace the detected ones. The doc comments are the `--help` texts.
+#[derive(Clone, Default, clap::Args)]
+pub struct Overrides {
+    /// The name of this node. Defaults to the short host name.
+    #[arg(long, value_name = "NAME")]
+    pub node_name: Option<String>,
+    /// The address at which the other nodes reach this one. Detected by default; the default port
+    /// is 7112.
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
+    pub address: Option<SocketAddr>,
+    /// This node's interface on the LAN of the VIPs. Defaults to the interface in their subnet.
+    #[arg(long, value_name = "NAME")]
+    pub interface: Option<String>,
+}
+
+/// Parses `IP[:PORT]`.
+pub fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text
+        .parse()
+        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
+    address.map_err(
+        |_| "expected an address such as 192.0.2.11, 192.0.2.11:7112 or [2001:db8::11]:7112",
+    )
+}
+
+/// The properties of the host that detection uses.
+pub struct Host {
+    name: String,
+    addresses: Vec<InterfaceAddress>,
+    /// The source address of packets to the cluster, or for the first node that of the default
+    /// route.
+    route_source: Option<IpAddr>,
+    is_joining: bool,
+}
+
+/// The result of [`Host::detect`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct Detected {
+    pub name: String,
+    pub listen: SocketAddr,
+    /// The address of a second mesh link.
+    pub second_link: Option<SocketAddr>,
+    pub interface: String,
+}
+
+impl Host {
+    /// `members` are the addresses in the join token, and are empty for the first node. Sends no
+    /// packets.
+    pub fn inspect(members: &[SocketAddr]) -> Self {
+        let peers = if members.is_empty() {
+            &[DISTANT_PEER]
+        } else {
+            members
+        };
+
+        Self {
+            name: Disk.short_host_name(),
+            addresses: Disk.interface_addresses(),
+            route_source: peers.iter().find_map(|peer| source_address(*peer)),
+            is_joining: !members.is_empty(),
+        }
+    }
+
+    /// Returns the interface that has `address`.
+    pub fn interface_with(&self, address: IpAddr) -> Option<&str> {
+        self.addresses
+            .iter()
+            .find(|own| own.address.addr() == address)
+            .map(|own| own.interface.as_str())
+    }
+
+    /// Returns the interface whose subnet contains one of `vips`.
+    pub fn interface_for(&self, vips: &[IpAddr]) -> Option<&str> {
+        find_interface(&self.addresses, vips)
+    }
+
+    /// Probes the LAN of `vip`, and returns the MAC address of another host that uses it. Needs
+    /// `CAP_NET_RAW`.
+    pub fn find_user_of(&self, vip: IpAddr) -> io::Result<Option<Mac>> {
+        let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else {
+            return Ok(None);
+        };
+
+        let mut users = find_users(&own.interface, own.address.addr(), &[vip].into())?;
+        Ok(users.remove(&vip))
+    }
+
+    /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs
+    /// `CAP_NET_RAW`.
+    ///
+    /// Only the address families that the interface has are probed.
+    pub fn find_any(
+        &self,
+        interface: &str,
+        targets: &[IpAddr],
+    ) -> io::Result<Option<(IpAddr, Mac)>> {
+        for family in Family::ALL {
+            let mut own = self
+                .addresses
+                .iter()
+                .filter(|own| own.interface == interface)
+                .map(|own| own.address.addr());
+            let Some(source) = own.find(|own| Family::of(*own) == family) else {
+                continue;
+            };
+
+            let targets = targets
+                .iter()
+                .copied()
+                .filter(|target| Family::of(*target) == family)
+                .collect();
+            let mut users = find_users(interface, source, &targets)?;
+            let user = users.pop_first();
+            if user.is_some() {
+                return Ok(user);
+            }
+        }
+
+        Ok(None)
+    }
+
+    /// Completes `overrides`. The first node listens on the LAN of `vips`, and the others on their
+    /// route to it.
+    ///
+    /// `vips` are never selected as the node's address.
+    pub fn detect(&self, overrides: &Overrides, vips: &[IpAddr]) -> Result<Detected> {
+        let lan = overrides
+            .interface
+            .as_deref()
+            .or_else(|| self.interface_for(vips));
+        let listen = match overrides.address {
+            Some(address) => address,
+            None => SocketAddr::new(self.select_address(lan, vips)?, DEFAULT_PORT),
+        };
+
+        let own_interface = self.interface_with(listen.ip()).with_context(|| {
+            format!(
+                "{} is not on an interface of this host. Pass one of its addresses with --address",
+                listen.ip()
+            )
+        })?;
+
+        let name = match &overrides.node_name {
+            Some(name) => name.clone(),
+            None => node_name(&self.name)?,
+        };
+
+        Ok(Detected {
+            name,
+            listen,
+            second_link: None,
+            interface: lan.unwrap_or(own_interface).to_owned(),
+        })
+    }
+
+    /// As [`Self::detect`], with a second mesh link if the host has one and the address was not
+    /// given.
+    ///
+    /// A joining node uses the second link of the director that has issued `token`, if that answers
+    /// a probe.
+    pub fn detect_links(
+        &self,
+        overrides: &Overrides,
+        vips: &[IpAddr],
+        token: Option<&JoinToken>,
+    ) -> Result<Detected> {
+        let detected = self.detect(overrides, vips)?;
+        if overrides.address.is_some() {
+            return Ok(detected);
+        }
+
+        let mut candidates = self.other_networks(detected.listen.ip(), vips);
+        let second = match token {
+            None => {
+                candidates.find(|own| is_private(own.address.addr()) && is_wired(&own.interface))
+            }
+            Some(token) => token.second_link().and_then(|director| {
+                let answers = |own: &InterfaceAddress| {
+                    self.find_any(&own.interface, &[director])
+                        .is_ok_and(|user| user.is_some())
+                };
+                candidates.find(|own| own.address.contains(&director) && answers(own))
+            }),
+        };
+
+        Ok(Detected {
+            second_link: second.map(|own| SocketAddr::new(own.address.addr(), DEFAULT_PORT)),
+            ..detected
+        })
+    }
+
+    /// The fixed addresses that share neither an interface nor a subnet with `first`.
+    fn other_networks(
+        &self,
+        first: IpAddr,
+        vips: &[IpAddr],
+    ) -> impl Iterator<Item = &InterfaceAddress> {
+        let interface = self.interface_with(first);
+        self.addresses.iter().filter(move |own| {
+            let is_separate =
+                Some(own.interface.as_str()) != interface && !own.address.contains(&first);
+            is_separate
+                && own.address.prefix_len() < own.address.max_prefix_len()
+                && !vips.contains(&own.address.addr())
+        })
+    }
+
+    fn select_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Result<IpAddr> {
+        let routed = self.route_source.filter(|source| !vips.contains(source));
+        if self.is_joining {
+            return routed.context(
+                "this host has no route to the cluster. Check its network, or pass --address",
+            );
+        }
+
+        let fixed: Vec<_> = self
+            .addresses
+            .iter()
+            .filter(|own| !vips.contains(&own.address.addr()))
+            .collect();
+        let only = match fixed.as_slice() {
+            [own] => Some(own.address.addr()),
+            _ => None,
+        };
+
+        // IPv4 is preferred because the first IPv6 address of an interface is often a temporary
+        // one.
+        let on_lan = fixed
+            .iter()
+            .filter(|own| Some(own.interface.as_str()) == lan)
+            .min_by_key(|own| {
+                let shares_vip_subnet = vips.iter().any(|vip| own.address.contains(vip));
+                (own.address.addr().is_ipv6(), !shares_vip_subnet)
+            });
+
+        let selected = on_lan.map(|own| own.address.addr()).or(routed).or(only);
+        selected.context("cannot detect this node's address. Pass it with --address")
+    }
+}
+
+/// The mesh does not listen on a further public address unless the operator lists it.
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_private() || address.is_link_local(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
+}
+
+/// Excludes tunnels, interfaces without a carrier, and bridges, which usually lead only to
+/// containers.
+fn is_wired(interface: &str) -> bool {
+    let mut entries = getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter(|entry| entry.interface_name == interface);
+    let is_connected = entries.any(|entry| {
+        entry.flags.contains(InterfaceFlags::IFF_RUNNING)
+            && !entry
+                .flags
+                .intersects(InterfaceFlags::IFF_NOARP | InterfaceFlags::IFF_POINTOPOINT)
+    });
+
+    let bridge = Path::new("/sys/class/net").join(interface).join("bridge");
+    is_connected && !bridge.exists()
+}
+
+/// Connecting a UDP socket selects its source address.
+pub fn source_address(peer: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if peer.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// Turns a host name into a DNS label.
+fn node_name(host_name: &str) -> Result<String> {
+    let label = host_name
+        .to_ascii_lowercase()
+        .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let label = label.trim_matches('-');
+    ensure!(
+        !label.is_empty(),
+        "the host name `{host_name}` is not usable as a node name. Pass one with --node-name"
+    );
+
+    Ok(label.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESSES: [(&str, &str); 5] = [
+        ("eth0", "172.16.0.11/24"),
+        ("eth1", "10.0.0.100/24"),
+        ("eth1", "2001:db8::11/64"),
+        ("eth1", "10.9.0.11/24"),
+        ("eth1", "10.0.0.11/24"),
+    ];
+
+    fn host(route_source: Option<&str>, is_joining: bool) -> Host {
+        let addresses = ADDRESSES.map(|(name, address)| InterfaceAddress {
+            interface: name.into(),
+            address: address.parse().unwrap(),
+        });
+        let route_source = route_source.map(|source| source.parse().unwrap());
+        Host {
+            name: "LB_1".into(),
+            addresses: addresses.into(),
+            route_source,
+            is_joining,
+        }
+    }
+
+    fn detect(host: &Host, overrides: &Overrides, vip: &str) -> String {
+        match host.detect(overrides, &[vip.parse().unwrap()]) {
+            Ok(Detected {
+                name,
+                listen,
+                interface,
+                ..
+            }) => format!("{name} {listen} {interface}"),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn first_node_listens_in_the_subnet_of_the_vip() {
+        let host = host(Some("172.16.0.11"), false);
+        assert_eq!(
+            detect(&host, &Overrides::default(), "10.0.0.100"),
+            "lb-1 10.0.0.11:7112 eth1"
+        );
+    }
+
+    #[test]
+    fn vip_outside_all_subnets_uses_the_default_route() {
+        let overrides = Overrides::default();
+        assert_eq!(
+            detect(&host(Some("172.16.0.11"), false), &overrides, "192.0.2.10"),
+            "lb-1 172.16.0.11:7112 eth0"
+        );
+        assert!(detect(&host(None, false), &overrides, "192.0.2.10").contains("--address"));
+    }
+
+    #[test]
+    fn joining_node_listens_on_its_route_to_the_cluster() {
+        let overrides = Overrides::default();
+        assert_eq!(
+            detect(&host(Some("172.16.0.11"), true), &overrides, "10.0.0.100"),
+            "lb-1 172.16.0.11:7112 eth1"
+        );
+        assert!(
+            detect(&host(None, true), &overrides, "10.0.0.100").contains("no route to the cluster")
+        );
+    }
+
+    #[test]
+    fn second_link_has_an_interface_and_a_subnet_of_its_own() {
+        let host = host(None, false);
+        let others = |first: &str| {
+            let vips = ["10.0.0.100".parse().unwrap()];
+
+            host.other_networks(first.parse().unwrap(), &vips)
+                .map(|own| own.address.to_string())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(others("10.0.0.11"), ["172.16.0.11/24"]);
+        assert_eq!(
+            others("172.16.0.11"),
+            ["2001:db8::11/64", "10.9.0.11/24", "10.0.0.11/24"]
+        );
+    }
+
+    #[test]
+    fn overrides_replace_detected_values() {
+        let host = host(None, false);
+        let address = parse_address("10.9.0.11:8000").ok();
+        let overrides = Overrides {
+            node_name: Some("a".into()),
+            address,
+            interface: Some("eth0".into()),
+        };
+        assert_eq!(
+            detect(&host, &overrides, "10.0.0.100"),
+            "a 10.9.0.11:8000 eth0"
+        );
+        let foreign = Overrides {
+            address: parse_address("10.0.0.12").ok(),
+            ..overrides
+        };
+        assert!(detect(&host, &foreign, "10.0.0.100").contains("10.0.0.12 is not on an interface"));
+    }
+}

@@ -1,0 +1,135 @@
+//! Checks that this host is connected to the LANs of its VIPs, before it continues a cluster alone.
+
+use super::host::Host;
+use anyhow::{Context, Result};
+use hamesh_config::{Config, VipMode};
+use hamesh_kernel::link;
+use hamesh_kernel::neighbour::NeighbourTables;
+use hamesh_model::address::Mac;
+use hamesh_vrrp::neighbour::format_mac;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use tokio::runtime::Builder;
+
+/// The most hosts to probe on one LAN.
+const MAX_NEIGHBOURS: usize = 64;
+
+/// A sign that this host is cut off, or that another one still serves.
+#[derive(Debug, thiserror::Error)]
+pub enum LanObstacle {
+    #[error("{0} has no carrier, so the other nodes may be serving. Reconnect it")]
+    NoCarrier(String),
+    #[error(
+        "no known host responds on {0}, so the other nodes may be serving. Check its switch port \
+         and VLAN"
+    )]
+    NoNeighbour(String),
+    #[error("the host with the MAC address {} still serves {address}", format_mac(*mac))]
+    StillServed { address: IpAddr, mac: Mac },
+}
+
+/// Checks each interface on which this node could serve a VIP. `members` are the mesh addresses of
+/// the other nodes.
+///
+/// Takes up to 300 ms per interface and address family, and needs `CAP_NET_RAW`.
+pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<LanObstacle>> {
+    let read = async { anyhow::Ok(NeighbourTables::read(&link::connect()?.0).await?) };
+    let tables = Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(read)?;
+    let host = Host::inspect(&[]);
+    let vips = config.vips();
+
+    let instances = config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some());
+    let interfaces: BTreeSet<_> = instances
+        .map(|instance| instance.interface.as_str())
+        .collect();
+
+    for interface in interfaces {
+        if !has_carrier(interface)? {
+            return Ok(Some(LanObstacle::NoCarrier(interface.to_owned())));
+        }
+        if interface == "lo" {
+            continue;
+        }
+
+        let device = tables
+            .devices
+            .iter()
+            .find(|(_, device)| device.name == interface && device.uses_arp);
+        let Some((&index, _)) = device else {
+            continue;
+        };
+
+        let gateways = tables
+            .gateways
+            .iter()
+            .filter(|(device, _)| device == interface)
+            .map(|(_, gateway)| *gateway);
+        let cached = tables
+            .neighbours
+            .iter()
+            .filter(|entry| entry.device == index)
+            .filter_map(|entry| entry.address);
+        let neighbours: Vec<_> = gateways
+            .chain(members.iter().copied())
+            .chain(cached)
+            .filter(|host| !vips.contains(host))
+            .take(MAX_NEIGHBOURS)
+            .collect();
+
+        let responder = host
+            .find_any(interface, &neighbours)
+            .with_context(|| format!("cannot probe {interface}"))?;
+        if responder.is_none() {
+            return Ok(Some(LanObstacle::NoNeighbour(interface.to_owned())));
+        }
+    }
+
+    Ok(None)
+}
+
+/// Finds another host that answers for one of this node's VIPs. A running daemon listens for
+/// advertisements instead.
+pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
+    let host = Host::inspect(&[]);
+    let instances: Vec<_> = config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp)
+        .collect();
+    let interfaces: BTreeSet<_> = instances
+        .iter()
+        .map(|instance| instance.interface.as_str())
+        .collect();
+
+    for interface in interfaces {
+        let vips: Vec<_> = instances
+            .iter()
+            .filter(|instance| instance.interface == interface)
+            .flat_map(|instance| instance.definition().addresses)
+            .collect();
+
+        let owner = host
+            .find_any(interface, &vips)
+            .with_context(|| format!("cannot probe {interface}"))?;
+        if let Some((address, mac)) = owner {
+            return Ok(Some(LanObstacle::StillServed { address, mac }));
+        }
+    }
+
+    Ok(None)
+}
+
+fn has_carrier(interface: &str) -> Result<bool> {
+    let mut entries = getifaddrs().context("cannot list the interfaces")?;
+    Ok(entries.any(|entry| {
+        entry.interface_name == interface && entry.flags.contains(InterfaceFlags::IFF_RUNNING)
+    }))
+}

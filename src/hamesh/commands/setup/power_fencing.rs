@@ -1,0 +1,82 @@
+//! Writes or removes `[power_fencing]` in `hamesh.toml`. The rest of the file stays as it is.
+
+use anyhow::{Context, Result};
+use hamesh_kernel::files::write_atomically;
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+use toml_edit::{DocumentMut, InlineTable, table, value};
+
+const SECTION: &str = "power_fencing";
+
+/// The fence agent that controls the power of the other director. The doc comments are the `--help`
+/// texts.
+#[derive(clap::Args)]
+pub struct Agent {
+    /// The fence agent, such as /usr/sbin/fence_ipmilan.
+    #[arg(long = "agent", value_name = "PROGRAM")]
+    program: String,
+    /// An option of the agent, as under STDIN PARAMETERS in its manual page. May be repeated.
+    #[arg(long = "option", value_name = "NAME=VALUE", value_parser = parse_assignment)]
+    options: Vec<(String, String)>,
+    /// An option whose value is in a file, such as a password. May be repeated.
+    #[arg(long = "secret-file", value_name = "NAME=FILE", value_parser = parse_assignment)]
+    secret_files: Vec<(String, String)>,
+}
+
+fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("expected a name, `=` and a value")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+/// Sets the agent in the file at `path`. An existing `delay` or `timeout` is kept.
+pub fn enable(path: &Path, peer: &str, agent: &Agent) -> Result<()> {
+    let inline = |pairs: &[(String, String)]| value(pairs.iter().cloned().collect::<InlineTable>());
+
+    edit(path, |document| {
+        let section = document.entry(SECTION).or_insert_with(table);
+        if !section.is_table_like() {
+            *section = table();
+        }
+
+        section["peer"] = value(peer);
+        section["agent"] = value(&agent.program);
+        section["options"] = inline(&agent.options);
+        section["secret_files"] = inline(&agent.secret_files);
+    })?;
+
+    Ok(())
+}
+
+/// Returns whether the file at `path` had the section.
+pub fn disable(path: &Path) -> Result<bool> {
+    edit(path, |document| {
+        document.remove(SECTION);
+    })
+}
+
+/// Replaces the file if `change` gives another valid configuration. Returns whether it has changed.
+fn edit(path: &Path, change: impl FnOnce(&mut DocumentMut)) -> Result<bool> {
+    let before =
+        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let mut document: DocumentMut = before
+        .parse()
+        .with_context(|| format!("cannot parse {}", path.display()))?;
+
+    change(&mut document);
+    let after = document.to_string();
+    if after == before {
+        return Ok(false);
+    }
+    hamesh_config::load_draft(path, &after).context("nothing was changed")?;
+
+    // The path may be a symbolic link into a repository.
+    let target = fs::canonicalize(path)?;
+    let metadata = fs::metadata(&target)?;
+    write_atomically(&target, after.as_bytes(), 0o600)?;
+    chown(&target, Some(metadata.uid()), Some(metadata.gid()))?;
+    fs::set_permissions(&target, metadata.permissions())?;
+    Ok(true)
+}

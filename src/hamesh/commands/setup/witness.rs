@@ -1,0 +1,138 @@
+//! The instances of `hamesh-witness@.service`, with which one host is the witness of several
+//! clusters.
+
+use super::files::{NODE_FILE, NodeFile};
+use super::host::{DEFAULT_PORT, Detected};
+use anyhow::{Context, Result};
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_mesh::transport::{bind_links, lease_address};
+use hamesh_state::command::ClusterId;
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+const MAX_NAME_LENGTH: usize = 32;
+/// Each instance has two consecutive ports.
+const MAX_INSTANCES: u16 = 500;
+
+/// A witness with its own unit, files and ports. The name consists of letters, digits, `-` and `_`.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub struct WitnessInstance(String);
+
+impl FromStr for WitnessInstance {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        if name.is_empty() || name.len() > MAX_NAME_LENGTH || !name.chars().all(is_allowed) {
+            return Err("expected 1 to 32 letters, digits, `-` or `_`");
+        }
+        Ok(Self(name.to_owned()))
+    }
+}
+
+impl WitnessInstance {
+    /// Returns the instance that is a member of `cluster`. If there is none, but the host's main
+    /// node belongs to another cluster, returns a new one that is named after the cluster's ID.
+    pub fn for_cluster(cluster: ClusterId) -> Option<Self> {
+        for instance in Self::list() {
+            if cluster_of(&instance.file()) == Some(cluster) {
+                return Some(instance);
+            }
+        }
+
+        let main_cluster = cluster_of(Path::new(NODE_FILE))?;
+        if main_cluster == cluster {
+            return None;
+        }
+
+        Some(Self(cluster.to_string().chars().take(8).collect()))
+    }
+
+    fn list() -> Vec<Self> {
+        let directory = Path::new(NODE_FILE).with_file_name("");
+        let names = fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.file_name());
+        names
+            .filter_map(|name| {
+                name.to_str()?
+                    .strip_prefix("witness-")?
+                    .strip_suffix(".toml")?
+                    .parse()
+                    .ok()
+            })
+            .collect()
+    }
+
+    /// The name of its systemd unit.
+    pub fn unit(&self) -> String {
+        format!("hamesh-witness@{self}.service")
+    }
+
+    /// Its node configuration, as named in the unit.
+    pub fn file(&self) -> PathBuf {
+        Path::new(NODE_FILE).with_file_name(format!("witness-{self}.toml"))
+    }
+
+    /// Generates the configuration, without writing it. A listen address with the default port gets
+    /// free ports instead.
+    pub fn draft(&self, node: &Detected) -> Result<NodeFile> {
+        let listen = if node.listen.port() == DEFAULT_PORT {
+            find_free_ports(node.listen.ip())?
+        } else {
+            node.listen
+        };
+
+        let name = toml::Value::from(node.name.as_str());
+        let text = format!(
+            "# The settings of {unit}.\n\
+             [node]\nname = {name}\nrole = \"witness\"\nlisten = \"{listen}\"\n\
+             data_dir = \"/var/lib/hamesh-witness-{self}\"\n\n\
+             [admin]\nsocket = \"/run/hamesh-witness-{self}/hamesh.sock\"\nmetrics = false\n",
+            unit = self.unit(),
+        );
+
+        NodeFile::from_text(self.file(), text)
+    }
+}
+
+fn cluster_of(file: &Path) -> Option<ClusterId> {
+    let config = hamesh_config::load_for_join(file).ok()?;
+    Some(Identity::load(&config.node.data_dir).ok()?.record.cluster)
+}
+
+/// Leaves the default ports to the main node, and skips those of nodes that are merely stopped.
+fn find_free_ports(ip: IpAddr) -> Result<SocketAddr> {
+    let mut files: Vec<_> = WitnessInstance::list()
+        .iter()
+        .map(WitnessInstance::file)
+        .collect();
+    files.push(NODE_FILE.into());
+
+    let mut configured = BTreeSet::new();
+    for file in files {
+        let Ok(config) = hamesh_config::load_for_join(&file) else {
+            continue;
+        };
+        for mesh in config.node.address.listen() {
+            configured.extend([mesh.port(), lease_address(mesh).port()]);
+        }
+    }
+
+    let is_free = |address: SocketAddr| {
+        !configured.contains(&address.port()) && bind_links(&[address]).is_ok()
+    };
+    let mut candidates =
+        (1..=MAX_INSTANCES).map(|number| SocketAddr::new(ip, DEFAULT_PORT + 2 * number));
+    let free = candidates.find(|mesh| is_free(*mesh) && is_free(lease_address(*mesh)));
+    free.with_context(|| {
+        format!(
+            "no two UDP ports above {DEFAULT_PORT} are free on {ip}. Choose them with --address"
+        )
+    })
+}

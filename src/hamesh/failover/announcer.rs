@@ -1,0 +1,210 @@
+//! Schedules bursts of gratuitous ARP and unsolicited neighbour advertisements.
+//!
+//! As in keepalived, a burst consists of rounds over all of an instance's addresses. Every waiting
+//! burst sends its first round before any sends its second, so that hosts quickly learn all
+//! addresses after a large takeover.
+
+use hamesh_director::Announcement;
+use hamesh_fencing::clock::LeaseInstant;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+
+#[derive(Default)]
+pub(super) struct Announcer {
+    /// The queue `None` holds the bursts that have no pause between packets.
+    queues: BTreeMap<Option<String>, Queue>,
+}
+
+#[derive(Default)]
+struct Queue {
+    current: Option<Burst>,
+    first_rounds: VecDeque<Burst>,
+    later_rounds: VecDeque<Burst>,
+    ready_at: LeaseInstant,
+}
+
+struct Burst {
+    announcement: Announcement,
+    next_address: usize,
+    consecutive_drops: usize,
+}
+
+impl Queue {
+    fn next_deadline(&self) -> Option<LeaseInstant> {
+        let empty =
+            self.current.is_none() && self.first_rounds.is_empty() && self.later_rounds.is_empty();
+        (!empty).then_some(self.ready_at)
+    }
+
+    /// Queues `burst` instead of any that waits for the same addresses, with the higher number of
+    /// rounds. It keeps the place of a first round.
+    fn replace(&mut self, mut burst: Burst) {
+        burst.absorb_from(&mut self.later_rounds);
+        match burst.absorb_from(&mut self.first_rounds) {
+            Some(position) => self.first_rounds.insert(position, burst),
+            None => self.first_rounds.push_back(burst),
+        }
+    }
+
+    fn pop(&mut self) -> Option<Burst> {
+        self.current
+            .take()
+            .or_else(|| self.first_rounds.pop_front())
+            .or_else(|| self.later_rounds.pop_front())
+    }
+
+    fn send_next(
+        &mut self,
+        now: LeaseInstant,
+        mut send: impl FnMut(&Announcement, IpAddr) -> bool,
+    ) {
+        let Some(mut burst) = self.pop() else { return };
+        let addresses = &burst.announcement.addresses;
+        let count = addresses.len();
+
+        if send(&burst.announcement, addresses[burst.next_address]) {
+            burst.consecutive_drops = 0;
+        } else {
+            burst.consecutive_drops += 1;
+        }
+
+        // A few drops indicate a full transmit queue. A whole round of them indicates a closed
+        // gate.
+        if burst.consecutive_drops >= count {
+            return;
+        }
+
+        self.ready_at = now + burst.announcement.interval;
+        burst.next_address = (burst.next_address + 1) % count;
+        if burst.next_address > 0 {
+            self.current = Some(burst);
+        } else if burst.announcement.rounds > 1 {
+            burst.announcement.rounds -= 1;
+            self.later_rounds.push_back(burst);
+        }
+    }
+}
+
+impl Burst {
+    /// Removes the burst for the same addresses from `waiting`, and returns its position.
+    fn absorb_from(&mut self, waiting: &mut VecDeque<Self>) -> Option<usize> {
+        let position = waiting
+            .iter()
+            .position(|other| other.announcement.addresses == self.announcement.addresses)?;
+        let replaced = waiting.remove(position)?;
+        self.announcement.rounds = self.announcement.rounds.max(replaced.announcement.rounds);
+        Some(position)
+    }
+}
+
+impl Announcer {
+    pub(super) fn push(&mut self, announcement: Announcement) {
+        let is_paced = !announcement.interval.is_zero();
+        let name = is_paced.then(|| announcement.queue.clone());
+        let queue = self.queues.entry(name).or_default();
+
+        let burst = Burst {
+            announcement,
+            next_address: 0,
+            consecutive_drops: 0,
+        };
+        if is_paced {
+            // A paced queue could otherwise grow without bound.
+            queue.replace(burst);
+        } else {
+            queue.first_rounds.push_back(burst);
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.queues
+            .values()
+            .filter_map(Queue::next_deadline)
+            .reduce(LeaseInstant::earlier)
+    }
+
+    /// Sends one packet from each queue that is due. `send` returns false if the packet was
+    /// dropped.
+    pub(super) fn poll(
+        &mut self,
+        now: LeaseInstant,
+        mut send: impl FnMut(&Announcement, IpAddr) -> bool,
+    ) {
+        for queue in self.queues.values_mut() {
+            if now.reached(queue.ready_at) {
+                queue.send_next(now, &mut send);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    const INTERVAL: Duration = Duration::from_millis(20);
+
+    fn address(host: u8) -> IpAddr {
+        IpAddr::from([10, 9, 0, host])
+    }
+
+    /// Runs the bursts, given as hosts and rounds. Returns the attempted packets and the time of
+    /// the last.
+    fn run(
+        bursts: &[(&[u8], u8)],
+        interval: Duration,
+        passes: impl Fn(IpAddr) -> bool,
+    ) -> (Vec<IpAddr>, Duration) {
+        let mut announcer = Announcer::default();
+        for &(hosts, rounds) in bursts {
+            let (interface, queue) = ("eth0".to_owned(), "eth0".to_owned());
+            let addresses = hosts.iter().copied().map(address).collect();
+            announcer.push(Announcement {
+                interface,
+                mac: [2; 6],
+                addresses,
+                router: false,
+                rounds,
+                interval,
+                queue,
+            });
+        }
+        let (mut attempts, mut elapsed) = (Vec::new(), Duration::ZERO);
+        while let Some(now) = announcer.next_deadline() {
+            elapsed = now.since(LeaseInstant::default());
+            announcer.poll(now, |_, address| {
+                attempts.push(address);
+                passes(address)
+            });
+        }
+        (attempts, elapsed)
+    }
+
+    #[test]
+    fn all_first_rounds_precede_any_second_round() {
+        for interval in [Duration::ZERO, INTERVAL] {
+            let expected = [1, 2, 3, 1, 2, 3, 1, 2].map(address).to_vec();
+            assert_eq!(
+                run(&[(&[1, 2], 3), (&[3], 2)], interval, |_| true),
+                (expected, interval * 7)
+            );
+        }
+    }
+
+    #[test]
+    fn paced_burst_replaces_its_duplicate() {
+        assert_eq!(
+            run(&[(&[1], 2), (&[2], 1), (&[1], 1)], INTERVAL, |_| true).0,
+            [1, 2, 1].map(address)
+        );
+    }
+
+    #[test]
+    fn burst_ends_after_a_whole_round_of_drops() {
+        let (attempts, _) = run(&[(&[1, 2], 200), (&[3, 4], 2)], INTERVAL, |sent| {
+            sent == address(4)
+        });
+        assert_eq!(attempts, [1, 2, 3, 4, 3, 4].map(address));
+    }
+}

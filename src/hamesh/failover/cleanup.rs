@@ -1,0 +1,92 @@
+//! Removes the kernel state of a daemon that stops or is gone.
+
+use super::error::FailoverError;
+use crate::host::lvs;
+use hamesh_config::Config;
+use hamesh_director::localnode_addresses;
+use hamesh_gate::RecordFile;
+use hamesh_gate::{Gate, GateConfig};
+use hamesh_kernel::link;
+use hamesh_kernel::routing::Routes;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use tokio::runtime::Builder;
+
+/// The last step of a clean stop, after addresses and services have been removed. Blocks.
+pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
+    delete_nat_mappings(&gate.addresses())?;
+    Ok(gate.remove()?)
+}
+
+/// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate and
+/// `[static]` stay in place.
+///
+/// Fails, and changes nothing, while a daemon runs in this network namespace.
+pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
+    let mut ruleset = Gate::acquire()?;
+    let record = RecordFile::in_directory(&config.admin.runtime_dir());
+    record
+        .write(None)
+        .map_err(FailoverError::io("delete the lease record"))?;
+    if config.node.guard {
+        return Ok(());
+    }
+
+    let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+    let mut vips = config.vips();
+    // A reload may have been interrupted before it removed an address.
+    vips.extend(ruleset.stale_addresses(&[])?);
+    let vips: Vec<_> = vips.into_iter().collect();
+
+    // Each step runs even if an earlier one has failed.
+    let routes = Routes::new(links);
+    let addresses_removed = addresses.remove_everywhere(&vips).await;
+    let local_routes_set = routes.set_local(&localnode_addresses(config)).await;
+    routes.remove_all_except(&config.statics.routing).await?;
+    Ok(addresses_removed.and(local_routes_set)?)
+}
+
+/// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.
+///
+/// If `data_dir` is given, the daemon's IPVS services and virtual MAC devices are removed too. Pass
+/// `None` if they may belong to a guarded keepalived. After an error, the gate stays in place.
+pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
+    let mut ruleset = Gate::acquire()?;
+    let mut released: BTreeSet<_> = ruleset.stale_addresses(&[])?.into_iter().collect();
+    let devices = ruleset.stale_devices(&GateConfig::default())?;
+
+    let runtime = Builder::new_current_thread()
+        .enable_io()
+        .build()
+        .map_err(FailoverError::io("create a runtime"))?;
+    runtime.block_on(async {
+        let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+        // This also finds the addresses of a gate that has been flushed.
+        released.extend(addresses.added_by_hamesh().await?);
+        let vips: Vec<_> = released.iter().copied().collect();
+        addresses.remove_everywhere(&vips).await?;
+
+        if let Some(data_dir) = data_dir {
+            lvs::remove_stale_services(data_dir)?;
+            for device in &devices {
+                links.remove(device).await?;
+            }
+        } else {
+            // keepalived is MASTER for the remaining addresses, and keeps their connections.
+            for (_, assigned) in addresses.find_everywhere(&vips).await? {
+                released.remove(&assigned.vip.address);
+            }
+        }
+
+        delete_nat_mappings(&released)
+    })?;
+
+    Ok(ruleset.remove()?)
+}
+
+fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> Result<(), FailoverError> {
+    hamesh_gate::delete_nat_mappings(vips)
+        .map(drop)
+        .map_err(FailoverError::io("delete the NAT mappings of the VIPs"))
+}

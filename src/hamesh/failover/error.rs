@@ -1,0 +1,62 @@
+//! The error type of this module.
+
+use crate::host::lvs::LvsError;
+use hamesh_director::ReloadError;
+use hamesh_gate::GateError;
+use hamesh_kernel::KernelError;
+use hamesh_mesh::transport::BindError;
+use hamesh_model::address::Vip;
+use std::fmt::Display;
+use std::io;
+use std::net::IpAddr;
+
+/// A failure to start, reconfigure or clean up a director.
+#[derive(Debug, thiserror::Error)]
+pub enum FailoverError {
+    #[error("cannot {0}: {1}")]
+    Io(String, io::Error),
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
+    #[error(transparent)]
+    Gate(#[from] GateError),
+    #[error(transparent)]
+    Lvs(#[from] LvsError),
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    #[error(transparent)]
+    Reload(#[from] ReloadError),
+    #[error(
+        "{0} is already on this host, and another process has a VRRP socket open. Stop \
+         keepalived first, or set `guard = true` in [node]. If keepalived is not running, run \
+         `ip address del {0} dev INTERFACE`"
+    )]
+    OtherMaster(Vip),
+    #[error(
+        "{address} is this host's own address on {device}, so it cannot become a VIP. Choose \
+         another address, or remove it from {device} first"
+    )]
+    AddressTaken { address: IpAddr, device: String },
+    #[error(
+        "the interface {0} already exists and hamesh did not create it. Give the virtual MAC \
+         device another name"
+    )]
+    DeviceTaken(String),
+    #[error(
+        "guard mode needs Linux 5.16 or newer: this kernel cannot block keepalived's gratuitous \
+         ARP. keepalived is left unguarded"
+    )]
+    GuardUnsupported,
+    #[error("the lease thread has stopped")]
+    Stopped,
+}
+
+impl FailoverError {
+    /// For `map_err`. `operation` completes the sentence "cannot ...".
+    pub(super) fn io(operation: impl Display) -> impl FnOnce(io::Error) -> Self {
+        move |cause| Self::Io(operation.to_string(), cause)
+    }
+
+    pub(super) fn netlink(cause: io::Error) -> Self {
+        Self::io("open a route netlink socket")(cause)
+    }
+}

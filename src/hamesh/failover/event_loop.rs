@@ -1,0 +1,313 @@
+//! The main loop of the lease thread. It sleeps until an input arrives or a state machine's
+//! deadline is reached.
+
+use super::error::FailoverError;
+use super::executor::Executor;
+use super::gate_driver::GateStatus;
+use super::lease_service::{ClusterHandles, LeaseService};
+use crate::host::privsep::ReportWriter;
+use futures_util::future::OptionFuture;
+use hamesh_config::Config;
+use hamesh_director::{DirectorStatus, Event, ReloadError};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::{self, LogProgress};
+use hamesh_fencing::tie_breaker;
+use hamesh_gate::Gate;
+use hamesh_gate::lease_now;
+use hamesh_kernel::watchdog::Watchdog;
+use hamesh_mesh::transport::{ConnectionTiming, Datagram, LeaseEndpoint, PeerConnectivity};
+use hamesh_raft::{RaftStatus, ReplicationStatus};
+use hamesh_state::ClusterView;
+use hamesh_state::command::{GroupName, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::sleep;
+
+/// A request from another thread.
+pub(super) enum Command {
+    Event(Event),
+    Reload(Arc<Config>, oneshot::Sender<Result<(), ReloadError>>),
+    Status(oneshot::Sender<FailoverStatus>),
+    AttachWatchdog(Watchdog),
+    /// Stops the director. The voter and the grantor keep running.
+    Stop(oneshot::Sender<Option<Gate>>),
+}
+
+/// A snapshot of the lease thread.
+#[derive(Clone, Debug, Default)]
+pub struct FailoverStatus {
+    /// Empty on a witness.
+    pub director: DirectorStatus,
+    /// `None` on a witness.
+    pub gate: Option<GateStatus>,
+    /// `None` unless the cluster is a pair with a tie-breaker.
+    pub tie_breaker: Option<tie_breaker::Status>,
+    /// The members that are connected on the lease port.
+    pub lease_peers: BTreeSet<NodeId>,
+    /// For each group and node: the number of recent lease losses, and the remaining hold-down
+    /// time.
+    pub losses: BTreeMap<(GroupName, NodeId), (u32, Duration)>,
+    /// The VRRP packets dropped because the receive queue was full.
+    pub dropped_adverts: u64,
+    /// The ARP and NDP packets dropped because the receive queue was full.
+    pub dropped_neighbour_packets: u64,
+}
+
+pub(super) struct EventLoop {
+    leases: LeaseService,
+    /// `None` on a witness.
+    executor: Option<Executor>,
+    reports: ReportWriter,
+    watchdog: Option<Watchdog>,
+    commands: mpsc::UnboundedReceiver<Command>,
+    datagrams: mpsc::Receiver<Datagram>,
+    view: watch::Receiver<ClusterView>,
+    raft_status: watch::Receiver<RaftStatus>,
+    replication: watch::Receiver<ReplicationStatus>,
+    lease_connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+    lease_peers: watch::Sender<BTreeSet<NodeId>>,
+    /// Each new view costs a pass over all groups. During a burst of log entries, views get half of
+    /// the thread's time.
+    next_view_at: LeaseInstant,
+}
+
+impl EventLoop {
+    /// Binds the lease port.
+    pub(super) fn new(
+        handles: ClusterHandles,
+        executor: Option<Executor>,
+        reports: ReportWriter,
+        commands: mpsc::UnboundedReceiver<Command>,
+        lease_peers: watch::Sender<BTreeSet<NodeId>>,
+    ) -> Result<Self, FailoverError> {
+        let address = handles.config.borrow().node.address.clone();
+        let (endpoint, datagrams) = LeaseEndpoint::bind(
+            &address,
+            handles.identity.clone(),
+            handles.incarnation,
+            ConnectionTiming::LEASE,
+        )?;
+        handles.mesh.attach(&endpoint);
+
+        Ok(Self {
+            lease_connectivity: endpoint.connectivity(),
+            executor,
+            reports,
+            watchdog: None,
+            commands,
+            datagrams,
+            view: handles.raft.view(),
+            raft_status: handles.raft.status(),
+            replication: handles.raft.replication(),
+            leases: LeaseService::new(endpoint, handles),
+            lease_peers,
+            next_view_at: LeaseInstant::default(),
+        })
+    }
+
+    /// Runs until all handles have been dropped.
+    pub(super) async fn run(mut self) {
+        self.on_view();
+        self.on_raft_status();
+        self.on_connectivity();
+
+        loop {
+            self.do_work();
+            if self.timeout(lease_now()).is_zero() {
+                // The QUIC endpoint and the packet readers are tasks of this thread.
+                tokio::task::yield_now().await;
+            }
+
+            let now = lease_now();
+            let timeout = self.timeout(now);
+            tokio::select! {
+                biased;
+                Some(datagram) = self.datagrams.recv() => self.on_datagram(&datagram),
+                Ok(()) = self.raft_status.changed() => self.on_raft_status(),
+                Ok(()) = self.view.changed(), if now.reached(self.next_view_at) => self.on_view(),
+                Ok(()) = self.replication.changed() => self.on_replication(),
+                Ok(()) = self.lease_connectivity.changed() => self.on_connectivity(),
+                command = self.commands.recv() => match command {
+                    Some(command) => self.on_command(command),
+                    None => return,
+                },
+                Some(()) = OptionFuture::from(self.executor.as_mut().map(Executor::receive)) => {}
+                () = std::future::ready(()), if timeout.is_zero() => {}
+                () = sleep(timeout) => {}
+            }
+        }
+    }
+
+    fn do_work(&mut self) {
+        while let Ok(datagram) = self.datagrams.try_recv() {
+            self.on_datagram(&datagram);
+        }
+        while let Ok(command) = self.commands.try_recv() {
+            self.on_command(command);
+        }
+
+        self.leases.poll_timer(lease_now());
+        if let Some(executor) = &mut self.executor {
+            executor.run_slice(&self.leases, &mut self.reports);
+        }
+
+        self.reports.poll(lease_now());
+        if !self.is_gate_stuck()
+            && let Some(watchdog) = &mut self.watchdog
+        {
+            watchdog.feed(lease_now());
+        }
+    }
+
+    /// The heartbeats also wake the thread often enough to feed a watchdog.
+    fn timeout(&self, now: LeaseInstant) -> Duration {
+        let mut timeout = self.reports.timeout(now);
+        if let Some(deadline) = self.leases.next_deadline() {
+            timeout = timeout.min(now.until(deadline));
+        }
+        if let Some(executor) = &self.executor
+            && let Some(until_work) = executor.timeout(now)
+        {
+            timeout = timeout.min(until_work);
+        }
+
+        let until_next_view = now.until(self.next_view_at);
+        if !until_next_view.is_zero() {
+            timeout = timeout.min(until_next_view);
+        }
+        timeout
+    }
+
+    /// True if a session has ended and the gate could not be closed. The watchdog is then left to
+    /// reset the machine.
+    fn is_gate_stuck(&self) -> bool {
+        self.executor
+            .as_ref()
+            .is_some_and(|executor| executor.director().holder().is_closing_gate())
+    }
+
+    fn send_to_director(&mut self, event: Event) {
+        if let Some(executor) = &mut self.executor {
+            executor.handle_event(event);
+        }
+    }
+
+    fn on_datagram(&mut self, datagram: &Datagram) {
+        let message = self.leases.receive(datagram);
+        if let Some(executor) = &mut self.executor {
+            executor.on_datagram(&self.leases, datagram.from, message);
+        }
+    }
+
+    fn on_view(&mut self) {
+        let started = lease_now();
+        let view = self.view.borrow_and_update().clone();
+        self.leases.apply(&view);
+        if let Some(executor) = &mut self.executor {
+            executor.on_view(&self.leases, view);
+        }
+
+        self.do_work();
+        self.next_view_at = started + lease_now().since(started) * 2;
+    }
+
+    fn on_raft_status(&mut self) {
+        let leadership = self.raft_status.borrow_and_update().leading;
+
+        // The grantor must have the state that a new leader has applied before it acts as that
+        // leader.
+        if self.view.has_changed().unwrap_or(false) {
+            self.on_view();
+        }
+
+        self.leases
+            .run_grantor(grantor::Event::LeadershipChanged(leadership));
+        self.on_replication();
+    }
+
+    fn on_replication(&mut self) {
+        let ReplicationStatus {
+            last_log_index,
+            applied,
+            matched,
+            mut responsive,
+        } = self.replication.borrow_and_update().clone();
+
+        responsive.insert(self.leases.node());
+        self.leases
+            .run_grantor(grantor::Event::ReachableNodes(responsive));
+
+        let progress = LogProgress {
+            appended: last_log_index,
+            applied,
+            matched,
+        };
+        self.leases.run_grantor(grantor::Event::Progress(progress));
+    }
+
+    fn on_connectivity(&mut self) {
+        let connected = PeerConnectivity::connected_peers(&self.lease_connectivity.borrow());
+        if *self.lease_peers.borrow() != connected {
+            self.lease_peers.send_replace(connected);
+        }
+    }
+
+    fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Event(event) => {
+                if let Event::Peers(links) = &event {
+                    self.leases
+                        .run_grantor(grantor::Event::LanReports(links.lan_reports()));
+                }
+                self.send_to_director(event);
+            }
+            Command::Reload(config, reply) => match &mut self.executor {
+                Some(executor) => executor.reload(config, reply),
+                None => drop(reply.send(Ok(()))),
+            },
+            Command::Status(reply) => drop(reply.send(self.status())),
+            Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
+            Command::Stop(reply) => self.stop(reply),
+        }
+    }
+
+    fn stop(&mut self, reply: oneshot::Sender<Option<Gate>>) {
+        if !self.is_gate_stuck() {
+            self.disarm_watchdog();
+        }
+
+        match &mut self.executor {
+            Some(executor) => executor.stop(reply),
+            None => drop(reply.send(None)),
+        }
+    }
+
+    fn disarm_watchdog(&mut self) {
+        let Some(watchdog) = self.watchdog.take() else {
+            return;
+        };
+        if let Err(error) = watchdog.disarm() {
+            tracing::error!(%error, "cannot disarm the watchdog; it will reset this machine");
+        }
+    }
+
+    fn status(&self) -> FailoverStatus {
+        let now = lease_now();
+        let executor = self.executor.as_ref();
+
+        FailoverStatus {
+            director: executor
+                .map(|executor| executor.director().status(now))
+                .unwrap_or_default(),
+            gate: executor.map(Executor::gate_status),
+            tie_breaker: executor.and_then(|executor| executor.tie_breaker_status(now)),
+            lease_peers: self.lease_peers.borrow().clone(),
+            losses: self.leases.losses(now),
+            dropped_adverts: executor.map_or(0, |executor| executor.packets().dropped_adverts()),
+            dropped_neighbour_packets: executor
+                .map_or(0, |executor| executor.packets().dropped_neighbour_packets()),
+        }
+    }
+}

@@ -1,0 +1,475 @@
+//! Polls the director and performs its actions.
+
+use super::announcer::Announcer;
+use super::cpu_budget::CpuBudget;
+use super::error::FailoverError;
+use super::fault_injection::kill_point;
+use super::gate_driver::{GateDriver, GateStatus};
+use super::lease_service::{ClusterHandles, LeaseService};
+use super::netlink::{Netlink, Request, Response};
+use super::off_lan_file;
+use super::recovery::{self, AddressListFile, PreparedHost};
+use super::rx::PacketQueues;
+use super::sockets::LinkSockets;
+use super::tie_breaker::{Parts, TieBreakerDriver};
+use super::tx::Transmitter;
+use crate::host::lvs::Lvs;
+use crate::host::privsep::{Report, ReportWriter};
+use hamesh_config::Config;
+use hamesh_director::{
+    Action, Director, Event, FenceOp, OffLanVerdicts, Operation, OperationId, PeerLinkState,
+    ReloadError, Setup, StartMode,
+};
+use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
+use hamesh_fencing::holder::{Identity, LeaseTiming};
+use hamesh_fencing::message::Message;
+use hamesh_fencing::tie_breaker;
+use hamesh_gate::Gate;
+use hamesh_gate::lease_now;
+use hamesh_mesh::wall_now;
+use hamesh_model::InstanceName;
+use hamesh_state::ClusterView;
+use hamesh_state::command::{ClusterEpoch, NodeId};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+
+/// The director yields after this long, so that lease messages can be sent and received.
+const TIME_SLICE: Duration = Duration::from_millis(5);
+/// Announcements get this much time even if the director has used the whole slice.
+const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
+
+/// The consumers of the director's output outside the lease thread. Sending to them never blocks.
+pub(super) struct Outputs {
+    pub(super) lvs: Lvs,
+    pub(super) link_states: mpsc::UnboundedSender<(InstanceName, Option<PeerLinkState>)>,
+    pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
+    pub(super) scan_requests: Arc<Notify>,
+    pub(super) takeover: watch::Sender<Option<ClusterEpoch>>,
+}
+
+pub(super) struct Executor {
+    director: Director,
+    tie_breaker: TieBreakerDriver,
+    /// True if the last time slice ended before the director was idle.
+    preempted: bool,
+    budget: CpuBudget,
+    gate_driver: GateDriver,
+    netlink: Netlink,
+    response_sender: mpsc::UnboundedSender<Response>,
+    responses: mpsc::UnboundedReceiver<Response>,
+    packets: PacketQueues,
+    readers: BTreeMap<String, JoinSet<()>>,
+    /// The latest [`Operation::OpenLink`] of each interface. Sockets from any other are discarded.
+    opening: BTreeMap<String, OperationId>,
+    transmitter: Transmitter,
+    announcer: Announcer,
+    address_list_file: AddressListFile,
+    off_lan: watch::Sender<OffLanVerdicts>,
+    outputs: Outputs,
+    reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
+    stop_reply: Option<oneshot::Sender<Option<Gate>>>,
+}
+
+impl Executor {
+    pub(super) fn new(
+        host: PreparedHost,
+        config: Arc<Config>,
+        mode: StartMode,
+        handles: &ClusterHandles,
+        outputs: Outputs,
+    ) -> Result<Self, FailoverError> {
+        let (response_sender, responses) = mpsc::unbounded_channel();
+        let netlink = Netlink::start(
+            config.node.guard,
+            response_sender.clone(),
+            outputs.interface_states.clone(),
+        );
+
+        let ttl = config.lease.ttl;
+        let gate = host.gate.as_ref();
+        let off_lan = off_lan_file::open(&config.node.data_dir);
+        let tie_breaker = TieBreakerDriver::new(handles, config.clone(), outputs.takeover.clone());
+
+        let setup = Setup {
+            identity: Identity {
+                node: handles.node,
+                incarnation: handles.incarnation,
+                process: u64::from_be_bytes(recovery::random_bytes()?),
+                gate: recovery::gate_id(gate.map(Gate::id))?,
+            },
+            timing: LeaseTiming {
+                ttl,
+                promise: promise_duration(ttl, MAX_CLOSE_DELAY),
+                renew_interval: config.lease.renew,
+            },
+            config,
+            resumed: host.resumed,
+            open_definitions: gate.map(|gate| gate.held().to_vec()).unwrap_or_default(),
+            persistent_gate: gate.is_some_and(Gate::is_persistent),
+            links: host.links.iter().map(|(link, _)| link.clone()).collect(),
+            address_lists: host.address_list_file.read(),
+            off_lan: off_lan.borrow().clone(),
+            mode,
+        };
+
+        let mut executor = Self {
+            director: Director::new(lease_now(), wall_now(), setup),
+            tie_breaker,
+            preempted: true,
+            budget: CpuBudget::default(),
+            gate_driver: GateDriver::new(host.gate, host.record_file)
+                .map_err(FailoverError::io("monitor the gate"))?,
+            netlink: netlink.map_err(FailoverError::io("start the netlink thread"))?,
+            response_sender,
+            responses,
+            packets: PacketQueues::default(),
+            readers: BTreeMap::new(),
+            opening: BTreeMap::new(),
+            transmitter: Transmitter::default(),
+            announcer: Announcer::default(),
+            address_list_file: host.address_list_file,
+            off_lan,
+            outputs,
+            reload_replies: VecDeque::new(),
+            stop_reply: None,
+        };
+
+        for (link, sockets) in host.links {
+            executor.replace_sockets(link.interface.name, Some(sockets));
+        }
+        Ok(executor)
+    }
+
+    pub(super) fn director(&self) -> &Director {
+        &self.director
+    }
+
+    pub(super) fn gate_status(&self) -> GateStatus {
+        self.gate_driver.status()
+    }
+
+    pub(super) fn packets(&self) -> &PacketQueues {
+        &self.packets
+    }
+
+    pub(super) fn tie_breaker_status(&self, now: LeaseInstant) -> Option<tie_breaker::Status> {
+        self.tie_breaker.status(now)
+    }
+
+    pub(super) fn on_view(&mut self, leases: &LeaseService, view: ClusterView) {
+        self.gate_driver.set_format_level(view.state.format_level());
+        self.with_tie_breaker(leases, |driver, parts| driver.on_view(parts, &view));
+        self.handle_event(Event::Applied(view.applied, view.state, view.effective));
+    }
+
+    /// Handles a datagram from a member. `message` is `None` if the voter or the grantor has
+    /// consumed it.
+    pub(super) fn on_datagram(
+        &mut self,
+        leases: &LeaseService,
+        from: NodeId,
+        message: Option<Message>,
+    ) {
+        self.with_tie_breaker(leases, |driver, parts| {
+            driver.on_datagram(parts, from, message.as_ref());
+        });
+        if let Some(message) = message {
+            self.handle_event(Event::Message(from, message));
+        }
+    }
+
+    fn with_tie_breaker(
+        &mut self,
+        leases: &LeaseService,
+        step: impl FnOnce(&mut TieBreakerDriver, Parts<'_>),
+    ) {
+        let parts = Parts {
+            leases,
+            lan: self.director.lan_view(),
+            transmitter: &self.transmitter,
+        };
+        step(&mut self.tie_breaker, parts);
+    }
+
+    pub(super) fn handle_event(&mut self, event: Event) {
+        self.director.handle_event(event);
+    }
+
+    pub(super) fn reload(
+        &mut self,
+        config: Arc<Config>,
+        reply: oneshot::Sender<Result<(), ReloadError>>,
+    ) {
+        self.reload_replies.push_back(reply);
+        self.handle_event(Event::Reload(config));
+    }
+
+    /// `reply` receives the gate if it is to be removed. Removal blocks, and the voter must keep
+    /// running.
+    pub(super) fn stop(&mut self, reply: oneshot::Sender<Option<Gate>>) {
+        self.stop_reply = Some(reply);
+        self.handle_event(Event::Stop);
+    }
+
+    /// The time until [`Self::run_slice`] has work to do. The CPU budget never postpones lease
+    /// work.
+    pub(super) fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
+        let earliest = |deadlines: [Option<LeaseInstant>; 2]| {
+            deadlines
+                .into_iter()
+                .flatten()
+                .map(|deadline| now.until(deadline))
+                .min()
+        };
+
+        let pause = self.budget.required_pause(now);
+        let work = if !pause.is_zero() {
+            // Packets may arrive during a pause, so its end is a deadline too.
+            Some(pause)
+        } else if self.preempted {
+            earliest([Some(now), self.announcer.next_deadline()])
+        } else {
+            earliest([
+                self.director.next_deadline(),
+                self.announcer.next_deadline(),
+            ])
+        };
+
+        let lease_work = earliest([
+            self.director.lease_deadline(),
+            self.tie_breaker.next_deadline(),
+        ]);
+        work.into_iter().chain(lease_work).min()
+    }
+
+    /// Waits for one input from the kernel or the LAN. Cancel safe.
+    pub(super) async fn receive(&mut self) {
+        let throttled = !self.budget.required_pause(lease_now()).is_zero();
+        tokio::select! {
+            biased;
+            () = self.gate_driver.maintain() => {}
+            Some(response) = self.responses.recv() => self.handle_response(response),
+            Some(packet) = self.packets.recv(), if !throttled => {
+                deliver(&mut self.director, &mut self.tie_breaker, packet);
+            }
+        }
+    }
+
+    fn handle_response(&mut self, response: Response) {
+        match response {
+            Response::Event(event) => self.director.handle_event(event),
+            Response::Opened(id, name, sockets) if self.opening.get(&name) == Some(&id) => {
+                self.replace_sockets(name, Some(sockets));
+            }
+            Response::Opened(_, _, sockets) => sockets.close(),
+        }
+    }
+
+    /// Runs the director for at most one time slice, and then the tie-breaker.
+    pub(super) fn run_slice(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
+        self.run_director(leases, reports);
+        self.with_tie_breaker(leases, TieBreakerDriver::poll);
+    }
+
+    fn run_director(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
+        while let Ok(response) = self.responses.try_recv() {
+            self.handle_response(response);
+        }
+
+        let started = lease_now();
+        let is_throttled = !self.budget.required_pause(started).is_zero();
+        if is_throttled && !is_due(started, self.director.lease_deadline()) {
+            return;
+        }
+
+        for packet in self.packets.take_batch() {
+            deliver(&mut self.director, &mut self.tie_breaker, packet);
+        }
+        if is_due(started, self.director.next_deadline()) {
+            self.director.handle_event(Event::Tick);
+        }
+
+        let end = started + TIME_SLICE;
+        let mut now = started;
+        self.preempted = false;
+        while !self.preempted {
+            let Some(action) = self.director.poll_action(now, wall_now()) else {
+                break;
+            };
+            self.perform(action, leases, reports);
+            now = lease_now();
+            self.preempted = now.reached(end);
+        }
+        self.transmitter.flush();
+
+        self.send_announcements(now, end.later(now + MIN_ANNOUNCE_SLICE));
+        self.budget
+            .charge(self.packets.take_work(), started, lease_now());
+    }
+
+    /// Sends the announcements that are due, until `end`.
+    fn send_announcements(&mut self, mut now: LeaseInstant, end: LeaseInstant) {
+        while is_due(now, self.announcer.next_deadline()) && !now.reached(end) {
+            // Pending lease work may be a release, and an address that is being released must not
+            // be announced.
+            if is_due(now, self.director.lease_deadline()) {
+                return;
+            }
+
+            self.announcer.poll(now, |burst, address| {
+                self.gate_driver.may_announce(address) && self.transmitter.announce(burst, address)
+            });
+            now = lease_now();
+        }
+    }
+
+    fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
+        if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
+            self.transmitter.flush();
+        }
+
+        match action {
+            Action::Fence(op) => {
+                let result = self.gate_driver.apply(&op);
+                if let (FenceOp::Arm(deadline), Ok(())) = (&op, &result) {
+                    self.netlink.set_lease_deadline(*deadline);
+                }
+                self.director
+                    .complete_fence(lease_now(), wall_now(), op, result);
+            }
+            Action::Start(id, operation) => self.start(id, operation),
+            Action::DisableServices(groups) => {
+                for group in groups {
+                    self.outputs.lvs.disable(group);
+                }
+                kill_point("release", 3);
+            }
+            Action::WatchLinks(set) => self.netlink.watch_links(set),
+            Action::CloseSockets(interface) => self.replace_sockets(interface, None),
+            Action::Advertise(advertisement) => self.transmitter.advertise(advertisement),
+            Action::Announce(announcement) => self.announcer.push(announcement),
+            Action::Probe {
+                interface,
+                mac,
+                source,
+                target,
+            } => self.transmitter.probe(&interface, mac, source, target),
+            Action::VerifyConflict(suspect) => self.netlink.send(Request::VerifyConflict(suspect)),
+            Action::ScanNeighbours => self.outputs.scan_requests.notify_one(),
+            Action::PollKeepalived => {
+                if let Some(adverts) = self.gate_driver.keepalived_adverts() {
+                    self.handle_event(Event::KeepalivedAdverts(adverts));
+                }
+            }
+            Action::Send(recipients, message) => {
+                if let Some(reply) = leases.send(&recipients, &message) {
+                    self.handle_event(Event::Message(leases.node(), reply));
+                }
+            }
+            Action::Propose(command) => leases.propose(None, command),
+            Action::Publish(instance, state) => {
+                self.outputs.link_states.send((instance, state)).ok();
+            }
+            Action::AllowRefresh(deadline) => self.netlink.set_lease_deadline(deadline),
+            Action::Notify(event) => reports.send(&Report::Event(event)),
+            Action::LeaseChanged(event) => reports.send(&Report::Lease(event)),
+            Action::SaveAddressLists(lists) => self
+                .address_list_file
+                .write(self.gate_driver.format_level(), &lists),
+            Action::SaveOffLan(verdicts) => {
+                self.off_lan.send_replace(verdicts);
+            }
+            Action::ReloadFinished(result) => {
+                if let Some(reply) = self.reload_replies.pop_front() {
+                    reply.send(result).ok();
+                }
+            }
+            Action::Stopped { remove_gate } => self.finish_stop(remove_gate),
+        }
+    }
+
+    fn finish_stop(&mut self, remove_gate: bool) {
+        let Some(reply) = self.stop_reply.take() else {
+            return;
+        };
+        let gate = if remove_gate {
+            self.gate_driver.take_gate()
+        } else {
+            None
+        };
+        reply.send(gate).ok();
+    }
+
+    fn start(&mut self, id: OperationId, operation: Operation) {
+        let lvs = self.outputs.lvs.clone();
+        match &operation {
+            Operation::EnableServices(groups) => {
+                return self.complete_after(id, lvs.enable(groups.clone()));
+            }
+            Operation::ReplayConnections(groups) => {
+                return self.complete_after(id, lvs.replay_connections(groups.clone()));
+            }
+            Operation::ShutDownIpvs => {
+                return self.complete_after(id, async move { lvs.shut_down().await });
+            }
+            Operation::AddAddresses(..) => kill_point("claim", 1),
+            Operation::OpenLink(interface, _) => {
+                self.opening.insert(interface.name.clone(), id);
+            }
+            Operation::RemoveAddresses(_)
+            | Operation::RefreshAddresses(..)
+            | Operation::RestoreAddresses(..)
+            | Operation::SetLocalRoutes(_)
+            | Operation::CreateVmac { .. }
+            | Operation::DeleteVmac(_) => {}
+        }
+
+        self.netlink.send(Request::Perform(id, operation));
+    }
+
+    fn complete_after(
+        &self,
+        id: OperationId,
+        operation: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let responses = self.response_sender.clone();
+        tokio::spawn(async move {
+            operation.await;
+            responses
+                .send(Response::Event(Event::Completed(id, Ok(()))))
+                .ok();
+        });
+    }
+
+    fn replace_sockets(&mut self, interface: String, sockets: Option<LinkSockets>) {
+        self.opening.remove(&interface);
+        let mut old_readers = self.readers.remove(&interface).unwrap_or_default();
+        if let Some(sockets) = &sockets {
+            self.readers.insert(
+                interface.clone(),
+                self.packets.spawn_readers(&interface, sockets),
+            );
+        }
+
+        if let Some(old) = self.transmitter.replace_sockets(interface, sockets) {
+            tokio::spawn(async move {
+                old_readers.shutdown().await;
+                old.close();
+            });
+        }
+    }
+}
+
+fn is_due(now: LeaseInstant, deadline: Option<LeaseInstant>) -> bool {
+    deadline.is_some_and(|deadline| now.reached(deadline))
+}
+
+fn deliver(director: &mut Director, tie_breaker: &mut TieBreakerDriver, packet: Event) {
+    if let Event::Neighbour(packet) = &packet {
+        tie_breaker.on_neighbour(director.lan_view(), packet);
+    }
+    director.handle_event(packet);
+}

@@ -1,0 +1,205 @@
+//! Compares a configuration with the addresses and devices that hamesh did not create.
+
+use super::error::FailoverError;
+use hamesh_config::{Config, InstanceConfig};
+use hamesh_kernel::address::{Addresses, AssignedAddress};
+use hamesh_kernel::link::{self, Links};
+use hamesh_kernel::ownership::Origin;
+use hamesh_model::address::Vip;
+use hamesh_state::command::{Family, Role};
+use ipnet::IpNet;
+use nix::net::if_::if_indextoname;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// Fails if a VIP or a virtual MAC device that `new` adds to `old` already exists on this host.
+///
+/// The gate selects by address and by device name, so it would block the existing one.
+pub async fn check_nothing_is_taken(old: &Config, new: &Config) -> Result<(), FailoverError> {
+    // A witness has no gate, and in guard mode keepalived creates the addresses and devices.
+    if new.node.role != Role::Director || new.node.guard {
+        return Ok(());
+    }
+
+    let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+    check_new_devices(old, new, &links).await?;
+    check_new_addresses(old, new, &addresses).await
+}
+
+async fn check_new_devices(old: &Config, new: &Config, links: &Links) -> Result<(), FailoverError> {
+    let known: BTreeSet<_> = local_instances(old)
+        .flat_map(InstanceConfig::macvlans)
+        .collect();
+    for device in local_instances(new).flat_map(InstanceConfig::macvlans) {
+        if known.contains(&device) {
+            continue;
+        }
+        if links
+            .is_name_taken(device.name, device.parent, device.mac)
+            .await?
+        {
+            return Err(FailoverError::DeviceTaken(device.name.to_owned()));
+        }
+    }
+    Ok(())
+}
+
+async fn check_new_addresses(
+    old: &Config,
+    new: &Config,
+    addresses: &Addresses,
+) -> Result<(), FailoverError> {
+    let added: Vec<_> = new.vips().difference(&old.vips()).copied().collect();
+    if added.is_empty() {
+        return Ok(());
+    }
+
+    for (index, AssignedAddress { vip, origin, .. }) in addresses.find_everywhere(&added).await? {
+        // An error means that the device has just been deleted.
+        let Ok(device) = if_indextoname(index) else {
+            continue;
+        };
+
+        let device = device.to_string_lossy().into_owned();
+        if origin == Origin::Foreign && !is_deliberate_copy(new, vip, &device) {
+            return Err(FailoverError::AddressTaken {
+                address: vip.address,
+                device,
+            });
+        }
+    }
+    Ok(())
+}
+
+fn local_instances(config: &Config) -> impl Iterator<Item = &InstanceConfig> {
+    config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some())
+}
+
+/// Real servers with direct routing, and kube-proxy, put a VIP as a host address on a device of
+/// their own.
+fn is_deliberate_copy(config: &Config, copy: Vip, device: &str) -> bool {
+    let is_configured_there = |instance: &InstanceConfig| {
+        instance
+            .addresses_on(device)
+            .any(|vip| vip.address == copy.address)
+    };
+    copy.network() == IpNet::from(copy.address)
+        && !config.instances.values().any(is_configured_there)
+}
+
+/// Selects the `vips` that a keepalived has left among the `assigned` addresses of one interface.
+///
+/// keepalived does not mark its addresses. At its own start, it deletes any copy of a VIP. This
+/// spares the last address of an interface that `sends_adverts`, because that must be the host's
+/// own.
+pub(super) fn left_by_keepalived(
+    assigned: &[AssignedAddress],
+    vips: &BTreeSet<IpAddr>,
+    sends_adverts: bool,
+) -> Vec<Vip> {
+    let scope = |address: IpAddr| {
+        let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        (Family::of(address), is_link_local)
+    };
+
+    let (copies, others): (Vec<&AssignedAddress>, Vec<_>) = assigned
+        .iter()
+        .partition(|found| vips.contains(&found.vip.address));
+    let own_scopes: BTreeSet<_> = others
+        .iter()
+        .map(|found| scope(found.vip.address))
+        .collect();
+
+    copies
+        .into_iter()
+        .filter(|found| found.lifetime.is_none())
+        .map(|found| found.vip)
+        .filter(|vip| !sends_adverts || own_scopes.contains(&scope(vip.address)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::resolve_config;
+    use hamesh_testing::veth::{ip, with_veth_pair};
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn existing_address_or_device_name_is_refused() {
+        with_veth_pair(async |_| {
+            ip("link add br9 type bridge");
+            ip("addr add 10.8.0.1/24 dev br9 valid_lft 3600 preferred_lft 3600");
+            ip("addr add 10.9.0.50/32 dev lo");
+            let config = |address: &str, extra: &str| {
+                resolve_config(&format!(
+                    "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['{address}']\n{extra}"
+                ))
+            };
+            let old = config("10.9.0.100/24", "");
+
+            for (address, extra, refusal) in [
+                ("10.9.0.101/24", "virtual_mac = true", None),
+                ("10.9.0.50/24", "", None),
+                (
+                    "10.9.0.1/32",
+                    "",
+                    Some("10.9.0.1 is this host's own address on eth0"),
+                ),
+                (
+                    "10.8.0.1/24",
+                    "",
+                    Some("10.8.0.1 is this host's own address on br9"),
+                ),
+                (
+                    "10.9.0.100/24",
+                    "virtual_mac = 'br9'",
+                    Some("the interface br9 already exists"),
+                ),
+                (
+                    "10.9.0.101/24 dev br9@eth0",
+                    "",
+                    Some("the interface br9 already exists"),
+                ),
+            ] {
+                let error = check_nothing_is_taken(&old, &config(address, extra))
+                    .await
+                    .err()
+                    .map(|e| e.to_string());
+                assert_eq!(
+                    error.is_some(),
+                    refusal.is_some(),
+                    "{address} {extra}: {error:?}"
+                );
+                assert!(
+                    error
+                        .zip(refusal)
+                        .is_none_or(|(error, refusal)| error.starts_with(refusal)),
+                    "{address}"
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn last_address_of_the_vrrp_interface_is_not_a_leftover() {
+        let permanent = |host: u8| {
+            let vip = Vip::new([10, 0, 0, host].into(), 24);
+            AssignedAddress {
+                vip,
+                origin: Origin::Foreign,
+                usable: true,
+                lifetime: None,
+            }
+        };
+        let (own, copy) = (permanent(1), permanent(100));
+        let vips = BTreeSet::from([copy.vip.address]);
+
+        assert_eq!(left_by_keepalived(&[own, copy], &vips, true), [copy.vip]);
+        assert_eq!(left_by_keepalived(&[copy], &vips, false), [copy.vip]);
+        assert_eq!(left_by_keepalived(&[copy], &vips, true), []);
+    }
+}

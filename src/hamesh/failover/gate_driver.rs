@@ -1,0 +1,360 @@
+//! Applies [`FenceOp`]s to the gate and the lease record, and keeps the gate intact between them.
+
+use super::fault_injection::kill_point;
+use hamesh_config::{Config, InstanceConfig, ServiceConfig};
+use hamesh_director::{FenceOp, Hold, HostError};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gate::RecordFile;
+use hamesh_gate::lease_now;
+use hamesh_gate::{Gate, GateConfig, GateError, RulesetMonitor};
+use hamesh_kernel::socket::register_descriptor;
+use hamesh_mesh::transport::lease_address;
+use hamesh_model::advertisement::ObservedAdvertisement;
+use hamesh_model::ipvs::ServiceKey;
+use hamesh_state::codec::FormatLevel;
+use hamesh_state::command::GroupDefinition;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep_until};
+
+const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The capabilities of a director's gate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GateStatus {
+    Enabled {
+        /// Other processes cannot change it (Linux 6.9).
+        persistent: bool,
+        /// It also filters gratuitous ARP and neighbour advertisements (Linux 5.16).
+        fences_packet_sockets: bool,
+    },
+    /// Fault injection has disabled the gate.
+    Disabled,
+}
+
+pub(super) struct GateDriver {
+    /// `None` after a clean stop, or if fault injection has disabled the gate.
+    gate: Option<MonitoredGate>,
+    status: GateStatus,
+    record: RecordFile,
+    armed_until: LeaseInstant,
+}
+
+struct MonitoredGate {
+    gate: Gate,
+    clock_step: AsyncFd<OwnedFd>,
+    /// `None` if other processes cannot change the gate.
+    ruleset: Option<(RulesetMonitor, AsyncFd<OwnedFd>)>,
+    repair_at: Option<Instant>,
+}
+
+impl GateDriver {
+    pub(super) fn new(gate: Option<Gate>, record: RecordFile) -> io::Result<Self> {
+        let status = match &gate {
+            Some(gate) => GateStatus::Enabled {
+                persistent: gate.is_persistent(),
+                fences_packet_sockets: gate.fences_packet_sockets(),
+            },
+            None => GateStatus::Disabled,
+        };
+
+        Ok(Self {
+            gate: gate.map(MonitoredGate::new).transpose()?,
+            status,
+            record,
+            armed_until: LeaseInstant::default(),
+        })
+    }
+
+    /// The format level of the files that pass to the next process.
+    pub(super) fn format_level(&self) -> FormatLevel {
+        self.record.level()
+    }
+
+    pub(super) fn set_format_level(&mut self, level: FormatLevel) {
+        if let Err(error) = self.record.set_level(level) {
+            tracing::warn!(%error, level, "cannot convert the lease record");
+        }
+    }
+
+    pub(super) fn status(&self) -> GateStatus {
+        self.status
+    }
+
+    pub(super) fn apply(&mut self, op: &FenceOp) -> Result<(), HostError> {
+        match op {
+            FenceOp::WriteRecord(record) => {
+                kill_point("record", 1);
+                self.record.write(record.as_ref()).map_err(HostError::new)?;
+                kill_point("record", 2);
+            }
+            FenceOp::Arm(deadline) => {
+                self.update(|gate| match gate.arm(*deadline) {
+                    // A stall during the update has closed the gate, but the lease may still be
+                    // valid. Waiting for the next renewal would turn that stall into an outage.
+                    Err(GateError::Late) => gate.arm(*deadline),
+                    result => result,
+                })?;
+                self.armed_until = *deadline;
+            }
+            FenceOp::Open(holds) => {
+                kill_point("claim", 2);
+                self.update(|gate| gate.hold(&definitions(holds)))?;
+                kill_point("claim", 3);
+            }
+            FenceOp::Close(holds) => {
+                kill_point("release", 1);
+                self.update(|gate| gate.release(&definitions(holds)))?;
+                kill_point("release", 2);
+            }
+            FenceOp::CloseAll => self.update(Gate::close)?,
+            FenceOp::Amend { before, after } => {
+                self.update(|gate| gate.amend(before, &after.definitions))?;
+            }
+            FenceOp::Configure(configs) => {
+                let configs: Vec<&Config> = configs.iter().map(AsRef::as_ref).collect();
+                let definitions: Vec<_> = configs
+                    .iter()
+                    .flat_map(|config| config.definitions())
+                    .collect();
+                self.update(|gate| gate.reconfigure(&definitions, &gate_config(&configs)))?;
+            }
+            FenceOp::RefreshInterfaces => self.update(Gate::interfaces_changed)?,
+            FenceOp::SetNoAccept(addresses) => self.update(|gate| gate.set_no_accept(addresses))?,
+            FenceOp::SetLocalnode(addresses, directors) => {
+                self.update(|gate| gate.set_localnode(addresses, directors))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn update(
+        &mut self,
+        change: impl FnOnce(&mut Gate) -> Result<(), GateError>,
+    ) -> Result<(), HostError> {
+        match &mut self.gate {
+            Some(monitored) => change(&mut monitored.gate).map_err(HostError::new),
+            None => Ok(()),
+        }
+    }
+
+    /// Before Linux 5.16 the gate does not see announcements, so the lease is checked here before
+    /// each one.
+    pub(super) fn may_announce(&self, address: IpAddr) -> bool {
+        match &self.gate {
+            Some(MonitoredGate { gate, .. }) => {
+                gate.fences_packet_sockets()
+                    || is_open(gate.held(), self.armed_until, lease_now(), address)
+            }
+            None => self.status == GateStatus::Disabled,
+        }
+    }
+
+    pub(super) fn keepalived_adverts(&mut self) -> Option<Vec<ObservedAdvertisement>> {
+        let adverts = self.gate.as_mut()?.gate.observed_advertisements();
+        adverts
+            .inspect_err(|error| tracing::warn!(%error, "cannot read keepalived's advertisements"))
+            .ok()
+    }
+
+    pub(super) fn take_gate(&mut self) -> Option<Gate> {
+        self.gate.take().map(|monitored| monitored.gate)
+    }
+
+    /// Waits for one external change that affects the gate, and handles it. Cancel safe.
+    pub(super) async fn maintain(&mut self) {
+        let Some(MonitoredGate {
+            gate,
+            clock_step,
+            ruleset,
+            repair_at,
+        }) = &mut self.gate
+        else {
+            return std::future::pending().await;
+        };
+
+        let ruleset_event = async {
+            let (monitor, descriptor) = ruleset.as_mut()?;
+            descriptor.readable().await.ok()?.clear_ready();
+            Some(monitor)
+        };
+
+        tokio::select! {
+            Ok(mut ready) = clock_step.readable() => {
+                ready.clear_ready();
+                if let Err(error) = gate.rearm_wall_clock() {
+                    tracing::warn!(%error, "cannot rearm the gate after a wall clock step");
+                }
+            }
+            Some(monitor) = ruleset_event, if repair_at.is_none() => {
+                if monitor.drain(gate) {
+                    *repair_at = repair(gate);
+                }
+            }
+            () = sleep_until(repair_at.unwrap_or_else(Instant::now)), if repair_at.is_some() => {
+                *repair_at = repair(gate);
+            }
+        }
+    }
+}
+
+impl MonitoredGate {
+    fn new(gate: Gate) -> io::Result<Self> {
+        let clock_step = register_descriptor(gate.wall_clock().try_clone_to_owned()?)?;
+        let ruleset = if gate.is_persistent() {
+            None
+        } else {
+            let monitor = RulesetMonitor::new()?;
+            let descriptor = register_descriptor(monitor.as_fd().try_clone_to_owned()?)?;
+            Some((monitor, descriptor))
+        };
+
+        Ok(Self {
+            clock_step,
+            ruleset,
+            // The ruleset may have changed before the subscription.
+            repair_at: Some(Instant::now()),
+            gate,
+        })
+    }
+}
+
+/// Rewrites the gate if another process has changed it. After a failure, returns the time of the
+/// next attempt.
+fn repair(gate: &mut Gate) -> Option<Instant> {
+    let result = match gate.is_intact() {
+        Ok(true) => return None,
+        Ok(false) => gate.repair(),
+        Err(error) => Err(error),
+    };
+
+    match result {
+        Ok(()) => {
+            tracing::warn!("gate restored after another process changed the nftables ruleset");
+        }
+        Err(GateError::Late) => {
+            tracing::warn!("gate restored; it stays closed until the next renewal");
+        }
+        Err(error) => {
+            tracing::error!(%error, "cannot restore the gate; retrying");
+            return Some(Instant::now() + REPAIR_RETRY_INTERVAL);
+        }
+    }
+    None
+}
+
+fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
+    holds
+        .iter()
+        .flat_map(|hold| hold.definitions.clone())
+        .collect()
+}
+
+fn is_open(
+    held: &[GroupDefinition],
+    deadline: LeaseInstant,
+    now: LeaseInstant,
+    address: IpAddr,
+) -> bool {
+    !now.reached(deadline) && held.iter().any(|group| group.addresses.contains(&address))
+}
+
+/// The interfaces, endpoints and marks that the gate needs in order to guard all of `configs`.
+pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
+    let instances = || configs.iter().flat_map(|config| config.instances.values());
+    let vrrp_interfaces: BTreeSet<_> = instances()
+        .filter(|instance| instance.uses_vrrp())
+        .flat_map(InstanceConfig::required_interfaces)
+        .collect();
+    let virtual_macs = instances()
+        .filter(|instance| instance.priority.is_some())
+        .flat_map(|instance| {
+            instance
+                .macvlans()
+                .into_iter()
+                .map(|device| (instance.definition(), device.name.to_owned()))
+        });
+    let mesh_endpoints = configs
+        .iter()
+        .flat_map(|config| config.node.address.listen())
+        .flat_map(|mesh| [mesh, lease_address(mesh)]);
+
+    let mut service_marks = BTreeSet::new();
+    let mut service_endpoints = BTreeSet::new();
+    for service in configs.iter().flat_map(|config| leased_services(config)) {
+        for key in &service.listen {
+            match *key {
+                ServiceKey::Mark(mark, _) => {
+                    service_marks.insert(mark.get());
+                }
+                ServiceKey::Address(protocol, endpoint) if service.vip.is_none() => {
+                    service_endpoints.insert((protocol as u8, (endpoint.ip, endpoint.port).into()));
+                }
+                // The rules for its VIP cover this service.
+                ServiceKey::Address(..) => {}
+            }
+        }
+    }
+
+    GateConfig {
+        mesh_endpoints: mesh_endpoints.collect(),
+        service_marks,
+        service_endpoints,
+        vrrp_interfaces: vrrp_interfaces.into_iter().map(str::to_owned).collect(),
+        virtual_macs: virtual_macs.collect(),
+        guard_mode: configs.iter().any(|config| config.node.guard),
+        exempt_addresses: exempt_addresses(instances()),
+    }
+}
+
+fn leased_services(config: &Config) -> impl Iterator<Item = &ServiceConfig> {
+    config.services.values().filter(|service| {
+        let instance = service
+            .vip
+            .as_ref()
+            .and_then(|vip| config.instances.get(vip));
+        !instance.is_some_and(|instance| instance.serves_without_quorum)
+    })
+}
+
+/// During a reload, an address stays fenced if either configuration needs a lease for it.
+fn exempt_addresses<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> BTreeSet<IpAddr> {
+    let mut exempt = BTreeSet::new();
+    let mut fenced = BTreeSet::new();
+    for instance in instances {
+        let addresses = if instance.serves_without_quorum {
+            &mut exempt
+        } else {
+            &mut fenced
+        };
+        addresses.extend(instance.definition().addresses);
+    }
+
+    &exempt - &fenced
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_state::command::Family;
+
+    #[test]
+    fn only_held_addresses_are_announced_and_only_until_the_deadline() {
+        let [vip, released] = [10, 11].map(|host| IpAddr::from([10, 9, 0, host]));
+        let held = [GroupDefinition {
+            family: Family::V4,
+            vrid: 1,
+            addresses: vec![vip],
+        }];
+        let now = LeaseInstant::default();
+        let deadline = now + Duration::from_secs(1);
+        assert!(is_open(&held, deadline, now, vip));
+        assert!(!is_open(&[], deadline, now, vip));
+        assert!(!is_open(&held, deadline, now, released));
+        assert!(!is_open(&held, deadline, deadline, vip));
+    }
+}

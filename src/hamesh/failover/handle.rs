@@ -1,0 +1,365 @@
+//! Starts the lease thread, and provides the handle through which other threads control it.
+
+use super::cleanup::remove_own_gate;
+use super::error::FailoverError;
+use super::event_loop::{Command, EventLoop, FailoverStatus};
+use super::executor::{Executor, Outputs};
+use super::lease_service::ClusterHandles;
+use super::probe_targets::Scanner;
+use super::recovery::prepare_host;
+use crate::host::lvs::Lvs;
+use crate::host::privsep::{self, ReportWriter};
+use hamesh_config::Config;
+use hamesh_director::{Event, KnownRevision, PeerLinkState, PeerLinks, StartMode};
+use hamesh_gate::Gate;
+use hamesh_gossip::{Gossip, live_facts};
+use hamesh_kernel::realtime;
+use hamesh_kernel::watchdog::Watchdog;
+use hamesh_model::InstanceName;
+use hamesh_model::track::TrackEffect;
+use hamesh_state::command::{ClusterEpoch, NodeId, Role};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Builder;
+use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// Limits the handover and the removal of services and addresses at a stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// If the lease thread does not respond within this time, the previous snapshot is returned.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time between two snapshots is at least this base plus a share per instance. This limits the
+/// load from clients.
+const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
+const STATUS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(50);
+/// The pause after parsing the link states of all directors, as a multiple of the time that it
+/// took.
+const PEER_LINKS_IDLE_RATIO: u32 = 50;
+const MAX_PEER_LINKS_PAUSE: Duration = Duration::from_millis(200);
+
+/// Starts the lease thread. On a director, also installs or adopts the gate and removes the
+/// previous run's state.
+///
+/// Call this before anything slow, such as opening the Raft log.
+pub async fn recover(
+    config: Arc<Config>,
+    lvs: Lvs,
+    reports: ReportWriter,
+    mode: StartMode,
+) -> Result<Recovered, FailoverError> {
+    let (commands, command_receiver) = mpsc::unbounded_channel();
+    let (link_state_sender, link_states) = mpsc::unbounded_channel();
+    let interface_states = watch::Sender::default();
+    let lease_peers = watch::Sender::default();
+    let takeover = watch::Sender::default();
+    let scan_requests = Arc::default();
+
+    let failover = Failover {
+        takeover: takeover.subscribe(),
+        commands,
+        interface_states: interface_states.subscribe(),
+        lease_peers: lease_peers.subscribe(),
+        status_cache: Arc::new(Mutex::new(StatusCache {
+            requested_at: Instant::now(),
+            pending: false,
+            answered: false,
+            status: Arc::default(),
+        })),
+    };
+    let outputs = Outputs {
+        lvs,
+        link_states: link_state_sender,
+        interface_states,
+        scan_requests: Arc::clone(&scan_requests),
+        takeover,
+    };
+
+    let (prepared_sender, prepared) = oneshot::channel();
+    let run = async move || {
+        let host = match config.node.role {
+            Role::Director => Some(prepare_host(&config, &outputs.lvs).await?),
+            Role::Witness => None,
+        };
+
+        let (handles_sender, handles) = oneshot::channel();
+        prepared_sender.send(handles_sender).ok();
+        let Ok(handles) = handles.await else {
+            return Ok(());
+        };
+
+        let executor = host
+            .map(|host| Executor::new(host, config, mode, &handles, outputs))
+            .transpose()?;
+        EventLoop::new(handles, executor, reports, command_receiver, lease_peers)?
+            .run()
+            .await;
+        Ok(())
+    };
+    let exit = spawn_lease_thread(run)?;
+
+    match prepared.await {
+        Ok(handles) => Ok(Recovered {
+            failover,
+            handles,
+            exit,
+            link_states,
+            scan_requests,
+        }),
+        Err(_) => Err(exit.await.unwrap_or(FailoverError::Stopped)),
+    }
+}
+
+/// Runs `run` with real-time priority on a runtime of its own. The receiver yields its error.
+fn spawn_lease_thread(
+    run: impl AsyncFnOnce() -> Result<(), FailoverError> + Send + 'static,
+) -> Result<oneshot::Receiver<FailoverError>, FailoverError> {
+    let (exit_sender, exit) = oneshot::channel();
+    let body = move || {
+        privsep::enable_realtime(realtime::LEASE_THREAD_PRIORITY);
+        let runtime = Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .enable_all()
+            .build()
+            .map_err(FailoverError::io("create a runtime"));
+
+        if let Err(error) = runtime.and_then(|runtime| runtime.block_on(run())) {
+            exit_sender.send(error).ok();
+        }
+    };
+
+    std::thread::Builder::new()
+        .name("lease".to_owned())
+        .spawn(body)
+        .map_err(FailoverError::io("start the lease thread"))?;
+    Ok(exit)
+}
+
+/// A lease thread that has prepared the host and is waiting for Raft to start.
+pub struct Recovered {
+    failover: Failover,
+    handles: oneshot::Sender<ClusterHandles>,
+    exit: oneshot::Receiver<FailoverError>,
+    link_states: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
+    scan_requests: Arc<Notify>,
+}
+
+impl Recovered {
+    /// Returns a handle, whose requests are answered after [`Self::start`].
+    pub fn handle(&self) -> Failover {
+        self.failover.clone()
+    }
+
+    /// Starts the event loop, and its gossip tasks on the current runtime. The future resolves if
+    /// the thread exits.
+    pub fn start(self, handles: ClusterHandles) -> (Failover, impl Future<Output = FailoverError>) {
+        let failover = self.failover.clone();
+        let scanner = Scanner::new(handles.node, handles.config.clone(), handles.gossip.clone());
+        tokio::spawn(scanner.run(self.scan_requests, move |targets| {
+            failover.send_event(Event::ProbeTargets(targets));
+        }));
+        tokio::spawn(publish_link_states(
+            handles.gossip.clone(),
+            self.link_states,
+        ));
+        tokio::spawn(forward_peer_links(
+            handles.gossip.clone(),
+            self.failover.clone(),
+        ));
+
+        self.handles.send(handles).ok();
+        let exited = async move { self.exit.await.unwrap_or(FailoverError::Stopped) };
+        (self.failover, exited)
+    }
+}
+
+async fn publish_link_states(
+    gossip: Gossip,
+    mut updates: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
+) {
+    while let Some((instance, state)) = updates.recv().await {
+        let key = format!("{}{instance}", PeerLinkState::KEY_PREFIX);
+        match state.and_then(|state| serde_json::to_string(&state).ok()) {
+            Some(value) => gossip.set_fact(key, value),
+            None => gossip.remove_fact(key),
+        }
+    }
+}
+
+async fn forward_peer_links(gossip: Gossip, failover: Failover) {
+    let mut parsed = BTreeMap::new();
+    let mut forwarded = PeerLinks::default();
+    let mut facts = gossip.facts();
+    facts.mark_changed();
+
+    while facts.changed().await.is_ok() {
+        let live = live_facts(&facts.borrow_and_update());
+        if live == parsed {
+            continue;
+        }
+
+        let started = Instant::now();
+        let links = PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)));
+        if links != forwarded {
+            failover.send_event(Event::Peers(links.clone()));
+        }
+        parsed = live;
+        forwarded = links;
+
+        // With a thousand instances, each pass costs milliseconds here and on the lease thread.
+        sleep((started.elapsed() * PEER_LINKS_IDLE_RATIO).min(MAX_PEER_LINKS_PAUSE)).await;
+    }
+}
+
+/// Controls the lease thread. The thread shares no lock with the callers of these methods.
+#[derive(Clone)]
+pub struct Failover {
+    commands: mpsc::UnboundedSender<Command>,
+    interface_states: watch::Receiver<BTreeMap<String, bool>>,
+    lease_peers: watch::Receiver<BTreeSet<NodeId>>,
+    takeover: watch::Receiver<Option<ClusterEpoch>>,
+    status_cache: Arc<Mutex<StatusCache>>,
+}
+
+struct StatusCache {
+    requested_at: Instant,
+    /// Stays true if the caller is cancelled. `status` is then older than `requested_at`.
+    pending: bool,
+    /// Whether `status` is the response to the latest request.
+    answered: bool,
+    status: Arc<FailoverStatus>,
+}
+
+impl StatusCache {
+    fn next_request_at(&self) -> Instant {
+        let instances = u32::try_from(self.status.director.instances.len()).unwrap_or(u32::MAX);
+        self.requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances
+    }
+}
+
+impl Failover {
+    /// Switches the director to `config`. Instances that have to release their lease first change
+    /// afterwards. After an error, the director keeps the previous configuration.
+    pub async fn reload(&self, config: Arc<Config>) -> Result<(), FailoverError> {
+        Ok(self
+            .request(|reply| Command::Reload(config, reply))
+            .await??)
+    }
+
+    /// Returns a snapshot that is newer than this call, or the previous one if the lease thread
+    /// does not respond.
+    pub async fn status(&self) -> Arc<FailoverStatus> {
+        self.refresh_status().await.0
+    }
+
+    /// Like [`Self::status`], but returns `None` instead of an old snapshot.
+    pub async fn current_status(&self) -> Option<Arc<FailoverStatus>> {
+        let (status, is_current) = self.refresh_status().await;
+        is_current.then_some(status)
+    }
+
+    /// Returns a snapshot and whether it is current. Concurrent callers share one.
+    async fn refresh_status(&self) -> (Arc<FailoverStatus>, bool) {
+        let called_at = Instant::now();
+        let mut cache = self.status_cache.lock().await;
+        if cache.pending || cache.requested_at <= called_at {
+            sleep_until(cache.next_request_at()).await;
+            cache.requested_at = Instant::now();
+            cache.pending = true;
+            cache.answered = false;
+
+            if let Ok(Ok(snapshot)) = timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
+                cache.status = Arc::new(snapshot);
+                cache.answered = true;
+            }
+            cache.pending = false;
+        }
+
+        (cache.status.clone(), cache.answered)
+    }
+
+    /// Reports the combined result of an instance's trackers.
+    pub fn set_track_effect(&self, instance: InstanceName, effect: TrackEffect) {
+        self.send_event(Event::Track(instance, effect));
+    }
+
+    /// Reports whether this director reaches far fewer of an instance's real servers than other
+    /// directors do.
+    pub fn set_path_degraded(&self, instance: InstanceName, degraded: bool) {
+        self.send_event(Event::PathDegraded(instance, degraded));
+    }
+
+    /// Reports that the services of an anycast instance equal those of the other directors.
+    pub fn set_services_ready(&self, instance: InstanceName) {
+        self.send_event(Event::ServicesReady(instance));
+    }
+
+    /// Reports the newest revision of `cluster.toml` whose text this node knows.
+    pub fn set_known_revision(&self, known: KnownRevision) {
+        self.send_event(Event::Revision(known));
+    }
+
+    /// Whether each used or tracked interface is up, after its configured delays. A missing
+    /// interface is down.
+    pub fn interface_states(&self) -> watch::Receiver<BTreeMap<String, bool>> {
+        self.interface_states.clone()
+    }
+
+    /// The members that are connected on the lease port.
+    pub fn lease_peers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.lease_peers.clone()
+    }
+
+    /// The epoch that this node must begin, while the tie-breaker lets it take over from its peer.
+    pub fn takeover(&self) -> watch::Receiver<Option<ClusterEpoch>> {
+        self.takeover.clone()
+    }
+
+    /// Makes the lease thread feed `watchdog` for as long as the thread runs and can close the
+    /// gate.
+    pub fn attach_watchdog(&self, watchdog: Watchdog) {
+        self.commands.send(Command::AttachWatchdog(watchdog)).ok();
+    }
+
+    /// Hands over all groups, cleans up the host and removes the gate. Failures are logged.
+    pub async fn stop(&self) {
+        self.stop_with(|gate| tokio::task::block_in_place(|| remove_own_gate(gate)))
+            .await;
+    }
+
+    /// Like [`Self::stop`], but leaves the closed gate in place.
+    ///
+    /// The next process finds its identifier, and so can end a session that this one could not
+    /// close.
+    pub async fn stop_for_restart(&self) {
+        self.stop_with(|_| Ok(())).await;
+    }
+
+    async fn stop_with(&self, dispose: impl FnOnce(Gate) -> Result<(), FailoverError>) {
+        let result = match timeout(STOP_TIMEOUT, self.request(Command::Stop)).await {
+            Ok(Ok(Some(gate))) => dispose(gate),
+            Ok(result) => result.map(drop),
+            Err(elapsed) => Err(FailoverError::io("release the VIPs")(elapsed.into())),
+        };
+        if let Err(error) = result {
+            tracing::error!(
+                %error,
+                "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`"
+            );
+        }
+    }
+
+    fn send_event(&self, event: Event) {
+        // If the thread has exited, the daemon is already stopping.
+        self.commands.send(Command::Event(event)).ok();
+    }
+
+    async fn request<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, FailoverError> {
+        let (reply, response) = oneshot::channel();
+        self.commands.send(command(reply)).ok();
+        response.await.map_err(|_| FailoverError::Stopped)
+    }
+}

@@ -1,0 +1,192 @@
+//! The lease port, and the two roles behind it that every node has: the voter and the grantor.
+
+use hamesh_config::Config;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::{self, Grantor};
+use hamesh_fencing::holder::STANDBY_ROUND;
+use hamesh_fencing::message::Message;
+use hamesh_fencing::voter::{self, Voter};
+use hamesh_gate::lease_now;
+use hamesh_gossip::Gossip;
+use hamesh_kernel::thread::lock;
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, Mesh, SendError};
+use hamesh_raft::Raft;
+use hamesh_state::ClusterView;
+use hamesh_state::codec::WIRE;
+use hamesh_state::command::{Command, GroupName, Leadership, NodeId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+
+/// The handles that the lease thread needs once Raft is running.
+pub struct ClusterHandles {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub identity: Arc<Identity>,
+    /// Shared with the Raft log, so that a promise and a Fence entry are strictly ordered.
+    pub voter: Arc<Mutex<Voter>>,
+    /// Shared with the proposer, which uses it to choose successors.
+    pub grantor: Arc<Mutex<Grantor>>,
+    pub raft: Raft,
+    pub mesh: Mesh,
+    pub gossip: Gossip,
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Commands for the leader. A command with a leadership may only be proposed under that
+    /// leadership.
+    pub proposals: mpsc::UnboundedSender<(Option<Leadership>, Command)>,
+}
+
+pub(super) struct LeaseService {
+    endpoint: LeaseEndpoint,
+    cluster: ClusterHandles,
+    grantor_deadline: Option<LeaseInstant>,
+}
+
+impl LeaseService {
+    pub(super) fn new(endpoint: LeaseEndpoint, cluster: ClusterHandles) -> Self {
+        Self {
+            endpoint,
+            cluster,
+            grantor_deadline: None,
+        }
+    }
+
+    pub(super) fn node(&self) -> NodeId {
+        self.cluster.node
+    }
+
+    pub(super) fn propose(&self, leadership: Option<Leadership>, command: Command) {
+        // The proposer stops only when the node does.
+        self.cluster.proposals.send((leadership, command)).ok();
+    }
+
+    /// Handles a datagram for the voter or the grantor, or returns the message if it is for the
+    /// director.
+    pub(super) fn receive(&mut self, Datagram { from, via, bytes }: &Datagram) -> Option<Message> {
+        let (message, level) = WIRE
+            .decode_request(bytes, DATAGRAM_LIMIT)
+            .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
+            .ok()?;
+
+        match message {
+            Message::Renew(_) | Message::SessionQuery(_) => {
+                let reply = self.run_voter(*from, &message)?;
+                log_send_error(self.endpoint.reply(via, WIRE.encode(level, &reply).into()));
+            }
+            Message::SessionReport(report) if report.round != STANDBY_ROUND => {
+                self.run_grantor(grantor::Event::ReportReceived(*from, report));
+            }
+            Message::Relay(proposals) => {
+                self.run_grantor(grantor::Event::Relayed(*from, proposals));
+            }
+            Message::SessionReport(_)
+            | Message::Ack(_)
+            | Message::TransferReady(_)
+            | Message::Ping(_)
+            | Message::Pong(_) => return Some(message),
+        }
+        None
+    }
+
+    /// Sends a message. If this node is among the recipients, returns the reply of its own voter.
+    pub(super) fn send(&self, recipients: &BTreeSet<NodeId>, message: &Message) -> Option<Message> {
+        for node in recipients.iter().filter(|node| **node != self.cluster.node) {
+            let bytes = WIRE.encode(self.endpoint.format_level(*node), message);
+            log_send_error(self.endpoint.send(*node, bytes.into()));
+        }
+
+        if !recipients.contains(&self.cluster.node) {
+            return None;
+        }
+        self.run_voter(self.cluster.node, message)
+    }
+
+    fn run_voter(&self, from: NodeId, message: &Message) -> Option<Message> {
+        let mut voter = lock(&self.cluster.voter);
+        // The clock is read under the lock, after the message was received (rule "atomic promise").
+        let actions = voter.handle(lease_now(), voter::Event::Received(from, message));
+        actions
+            .into_iter()
+            .map(|voter::Action::Reply(reply)| reply)
+            .next()
+    }
+
+    /// See [`voter::Event::PromisesUntil`].
+    pub(super) fn limit_promises(&self, deadline: LeaseInstant) {
+        lock(&self.cluster.voter).handle(lease_now(), voter::Event::PromisesUntil(deadline));
+    }
+
+    /// Whether this node is connected to `node` on the mesh port.
+    pub(super) fn is_on_mesh(&self, node: NodeId) -> bool {
+        self.cluster
+            .mesh
+            .connectivity()
+            .borrow()
+            .get(&node)
+            .is_some_and(|peer| peer.outgoing.is_some())
+    }
+
+    /// Whether the node could store a new epoch.
+    pub(super) fn has_working_disk(&self) -> bool {
+        self.cluster.raft.disk_health().fault.is_none()
+    }
+
+    pub(super) fn apply(&mut self, view: &ClusterView) {
+        self.endpoint.set_peers(hamesh_mesh::peers(&view.state));
+        self.run_grantor(grantor::Event::Applied(
+            view.state.clone(),
+            view.membership.clone(),
+        ));
+    }
+
+    pub(super) fn run_grantor(&mut self, event: grantor::Event) {
+        let mut events = VecDeque::from([event]);
+        while let Some(event) = events.pop_front() {
+            let actions = lock(&self.cluster.grantor).handle(lease_now(), event);
+            for action in actions {
+                match action {
+                    grantor::Action::Propose(leadership, command) => {
+                        self.propose(Some(leadership), command);
+                    }
+                    grantor::Action::SendQuery(voters, query) => {
+                        let own_reply = self.send(&voters, &Message::SessionQuery(query));
+                        if let Some(Message::SessionReport(report)) = own_reply {
+                            events.push_back(grantor::Event::ReportReceived(self.node(), report));
+                        }
+                    }
+                }
+            }
+        }
+
+        self.grantor_deadline = lock(&self.cluster.grantor).next_deadline(lease_now());
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.grantor_deadline
+    }
+
+    pub(super) fn poll_timer(&mut self, now: LeaseInstant) {
+        if let Some(deadline) = self.grantor_deadline
+            && now.reached(deadline)
+        {
+            let activities = lock(&self.cluster.voter).activities(lease_now());
+            self.run_grantor(grantor::Event::Tick(activities));
+        }
+    }
+
+    pub(super) fn losses(
+        &self,
+        now: LeaseInstant,
+    ) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+        lock(&self.cluster.grantor).all_losses(now)
+    }
+}
+
+/// The protocol treats an unsent datagram like a lost one.
+fn log_send_error(result: Result<(), SendError>) {
+    if let Err(error @ SendError::TooLong) = result {
+        tracing::error!(%error, "lease message not sent");
+    }
+}

@@ -1,0 +1,41 @@
+//! Runs the [director](hamesh_director), the voter and the grantor against the real kernel and
+//! network.
+//!
+//! The lease thread has real-time priority, and handles everything that a renewal or an
+//! advertisement depends on. It never waits for a disk, for route netlink or for a status request.
+//! The netlink thread changes addresses, routes and devices on its behalf, and monitors the
+//! interfaces.
+
+mod announcer;
+mod cleanup;
+mod cpu_budget;
+mod error;
+mod event_loop;
+mod executor;
+pub mod fault_injection;
+mod foreign;
+mod gate_driver;
+mod handle;
+mod lease_service;
+mod link_monitor;
+mod netlink;
+mod off_lan_file;
+mod probe_targets;
+mod recovery;
+mod rx;
+mod sockets;
+mod static_network;
+mod tie_breaker;
+mod tie_breaker_choice;
+mod tx;
+
+pub use cleanup::{remove_claims, remove_gate};
+pub use error::FailoverError;
+pub use event_loop::FailoverStatus;
+pub use foreign::check_nothing_is_taken;
+pub use gate_driver::GateStatus;
+pub use handle::{Failover, recover};
+pub use lease_service::ClusterHandles;
+pub use recovery::{check_no_other_master, close_gate, has_lease_record};
+pub use static_network::StaticNetwork;
+pub use tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker};

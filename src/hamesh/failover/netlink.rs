@@ -1,0 +1,599 @@
+//! The netlink thread: performs the director's address, route and device operations in order.
+//!
+//! Refreshing thousands of addresses takes longer than a claim may wait, so a refresh advances only
+//! while no other request is queued.
+
+use super::error::FailoverError;
+use super::link_monitor;
+use super::sockets::LinkSockets;
+use crate::host::privsep;
+use hamesh_director::{
+    AddressSet, Event, HostError, LinkWatchSet, Operation, OperationId, Placement,
+    SuspectedConflict,
+};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gate::lease_now;
+use hamesh_kernel::address::Addresses;
+use hamesh_kernel::link::{self, LinkMonitor, Links};
+use hamesh_kernel::routing::Routes;
+use hamesh_kernel::socket::is_local_mac;
+use hamesh_kernel::{KernelError, realtime};
+use hamesh_model::link::Link;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+
+pub(super) enum Request {
+    Perform(OperationId, Operation),
+    VerifyConflict(SuspectedConflict),
+}
+
+pub(super) enum Response {
+    Event(Event),
+    /// Precedes the completion of an [`Operation::OpenLink`].
+    Opened(OperationId, String, LinkSockets),
+}
+
+/// The handle of the thread. No method waits for the kernel, and no request is dropped.
+pub(super) struct Netlink {
+    requests: mpsc::UnboundedSender<Request>,
+    watched: watch::Sender<LinkWatchSet>,
+    lease_deadline: watch::Sender<LeaseInstant>,
+}
+
+impl Netlink {
+    /// Starts the thread. It registers new sockets with the caller's runtime, and publishes whether
+    /// each watched interface is up in `interface_states`.
+    pub(super) fn start(
+        guard_mode: bool,
+        responses: mpsc::UnboundedSender<Response>,
+        interface_states: watch::Sender<BTreeMap<String, bool>>,
+    ) -> io::Result<Self> {
+        let lease_runtime = Handle::current();
+        let (ready, started) = std::sync::mpsc::channel();
+
+        hamesh_kernel::thread::spawn("netlink", move || async move {
+            privsep::enable_realtime(realtime::NETLINK_THREAD_PRIORITY);
+            let run = async {
+                let (handle, worker) = Worker::new(guard_mode, lease_runtime, responses.clone())?;
+                let watched = handle.watched.subscribe();
+                let report = move |name: String, link: Option<Link>| {
+                    let up = link.as_ref().is_some_and(|link| link.up);
+                    publish_state(&interface_states, &watched, &name, up);
+                    responses
+                        .send(Response::Event(Event::Link(name, link)))
+                        .ok();
+                };
+
+                // A netlink socket supports one dump at a time, so the monitor has its own.
+                let (links, _) = link::connect()?;
+                tokio::spawn(link_monitor::run(
+                    LinkMonitor::start()?,
+                    links,
+                    handle.watched.subscribe(),
+                    report,
+                ));
+
+                ready.send(Ok(handle)).ok();
+                worker.run().await;
+                io::Result::Ok(())
+            };
+            if let Err(error) = run.await {
+                ready.send(Err(error)).ok();
+            }
+        })?;
+
+        started.recv().map_err(io::Error::other)?
+    }
+
+    pub(super) fn send(&self, request: Request) {
+        // The thread runs until this handle is dropped.
+        self.requests.send(request).ok();
+    }
+
+    pub(super) fn watch_links(&self, set: LinkWatchSet) {
+        self.watched.send_replace(set);
+    }
+
+    /// Addresses are refreshed and restored only before this deadline.
+    pub(super) fn set_lease_deadline(&self, deadline: LeaseInstant) {
+        self.lease_deadline.send_replace(deadline);
+    }
+}
+
+/// Sets the state of the interface `name`, and forgets the interfaces that are no longer watched.
+fn publish_state(
+    states: &watch::Sender<BTreeMap<String, bool>>,
+    watched: &watch::Receiver<LinkWatchSet>,
+    name: &str,
+    up: bool,
+) {
+    states.send_if_modified(|states| {
+        let previous = states.insert(name.to_owned(), up);
+        if states.len() > watched.borrow().names.len() {
+            states.retain(|name, _| watched.borrow().names.contains(name));
+        }
+        previous != Some(up)
+    });
+}
+
+struct Worker {
+    requests: mpsc::UnboundedReceiver<Request>,
+    responses: mpsc::UnboundedSender<Response>,
+    lease_deadline: watch::Receiver<LeaseInstant>,
+    lease_runtime: Handle,
+    guard_mode: bool,
+    links: Links,
+    addresses: Addresses,
+    refresh: Refresh,
+    /// The addresses that the director knows as rejected, and that are retried with each refresh.
+    rejected: BTreeSet<IpAddr>,
+}
+
+impl Worker {
+    fn new(
+        guard_mode: bool,
+        lease_runtime: Handle,
+        responses: mpsc::UnboundedSender<Response>,
+    ) -> io::Result<(Netlink, Self)> {
+        let (links, addresses) = link::connect()?;
+        let (sender, requests) = mpsc::unbounded_channel();
+
+        let handle = Netlink {
+            requests: sender,
+            watched: watch::Sender::default(),
+            lease_deadline: watch::Sender::default(),
+        };
+        let worker = Self {
+            requests,
+            responses,
+            lease_deadline: handle.lease_deadline.subscribe(),
+            lease_runtime,
+            guard_mode,
+            links,
+            addresses,
+            refresh: Refresh::default(),
+            rejected: BTreeSet::new(),
+        };
+        Ok((handle, worker))
+    }
+
+    async fn run(mut self) {
+        loop {
+            while self.requests.is_empty() {
+                let Some(placement) = self.refresh.remaining.pop() else {
+                    break;
+                };
+                if !self.is_lease_valid() {
+                    continue;
+                }
+                if let Err(error) = self
+                    .refresh_addresses(&placement, self.refresh.lifetime)
+                    .await
+                {
+                    tracing::error!(%error, "address refresh failed");
+                }
+            }
+
+            match self.requests.recv().await {
+                Some(Request::Perform(id, operation)) => {
+                    let result = self.perform(id, operation).await.map_err(HostError::new);
+                    self.send_event(Event::Completed(id, result));
+                }
+                Some(Request::VerifyConflict(suspect)) => {
+                    if !is_local_mac(suspect.mac).unwrap_or(false) {
+                        self.send_event(Event::Conflict(suspect));
+                    }
+                }
+                None => return,
+            }
+        }
+    }
+
+    fn send_event(&self, event: Event) {
+        self.responses.send(Response::Event(event)).ok();
+    }
+
+    fn is_lease_valid(&self) -> bool {
+        !lease_now().reached(*self.lease_deadline.borrow())
+    }
+
+    async fn perform(
+        &mut self,
+        id: OperationId,
+        operation: Operation,
+    ) -> Result<(), FailoverError> {
+        match operation {
+            Operation::AddAddresses(set, lifetime) => {
+                let added = self.add_addresses(&set.placements, lifetime).await;
+                added.inspect_err(|error| tracing::warn!(%error, "addresses not added"))?;
+                self.add_routes(&set).await;
+            }
+            Operation::RemoveAddresses(set) => self.remove_addresses(&set).await?,
+            Operation::RefreshAddresses(placements, lifetime) => {
+                self.refresh.restart(placements, lifetime);
+            }
+            Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
+            Operation::RestoreAddresses(set, lifetime) => {
+                for placement in &set.placements {
+                    if let Err(error) = self.restore(placement.clone(), lifetime).await {
+                        tracing::error!(%error, "cannot restore deleted addresses");
+                    }
+                }
+                self.add_routes(&set).await;
+            }
+            Operation::SetLocalRoutes(addresses) => {
+                Routes::new(self.links.clone())
+                    .set_local(&addresses)
+                    .await?;
+            }
+            Operation::CreateVmac { name, parent, mac } => {
+                self.links.ensure_macvlan(&name, &parent, mac).await?;
+            }
+            Operation::DeleteVmac(name) => self.links.remove(&name).await?,
+            Operation::OpenLink(interface, spec) => {
+                if spec.vmac.is_some() {
+                    self.links.set_up(&interface).await?;
+                }
+
+                let _runtime = self.lease_runtime.enter();
+                let sockets = LinkSockets::open(&interface, &spec, self.guard_mode)?;
+                self.responses
+                    .send(Response::Opened(id, interface.name, sockets))
+                    .ok();
+            }
+            // The executor sends these to the IPVS thread.
+            Operation::EnableServices(_)
+            | Operation::ReplayConnections(_)
+            | Operation::ShutDownIpvs => {}
+        }
+        Ok(())
+    }
+
+    /// Attempts every removal, and returns the first failure.
+    async fn remove_addresses(&mut self, set: &AddressSet) -> Result<(), KernelError> {
+        let mut result = Ok(());
+        for routing in &set.routing {
+            let removed = Routes::new(self.links.clone()).remove(routing).await;
+            result = result.and(removed);
+        }
+
+        for placement in &set.placements {
+            self.refresh.exclude(placement);
+            let removed = self
+                .addresses
+                .remove(&placement.interface, &placement.vips)
+                .await;
+            result = result.and(removed);
+        }
+        result
+    }
+
+    /// Reports rejected addresses with an event, and fails for them only if none is left.
+    async fn add_addresses(
+        &mut self,
+        placements: &[Placement],
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
+        let mut rejections = Vec::new();
+        for Placement { interface, vips } in placements {
+            rejections.extend(self.addresses.set(interface, vips, lifetime).await?);
+        }
+
+        let addresses: Vec<_> = placements
+            .iter()
+            .flat_map(|placement| &placement.vips)
+            .map(|vip| vip.address)
+            .collect();
+        if rejections.len() == addresses.len() {
+            return rejections.pop().map_or(Ok(()), |(_, error)| Err(error));
+        }
+
+        // The director forgets earlier rejections at each claim.
+        for (address, _) in &rejections {
+            self.rejected.remove(address);
+        }
+        self.report_rejections(addresses, rejections);
+        Ok(())
+    }
+
+    async fn refresh_addresses(
+        &mut self,
+        placement: &Placement,
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
+        let rejections = self
+            .addresses
+            .set(&placement.interface, &placement.vips, lifetime)
+            .await?;
+        self.report_rejections(placement.vips.iter().map(|vip| vip.address), rejections);
+        Ok(())
+    }
+
+    /// Reports those of the `attempted` addresses whose result has changed.
+    fn report_rejections(
+        &mut self,
+        attempted: impl IntoIterator<Item = IpAddr>,
+        rejections: Vec<(IpAddr, KernelError)>,
+    ) {
+        let mut rejections: BTreeMap<_, _> = rejections.into_iter().collect();
+        let mut changes = BTreeMap::new();
+        for address in attempted {
+            let error = rejections.remove(&address);
+            let has_changed = if error.is_some() {
+                self.rejected.insert(address)
+            } else {
+                self.rejected.remove(&address)
+            };
+            if has_changed {
+                changes.insert(address, error.map(HostError::new));
+            }
+        }
+
+        if !changes.is_empty() {
+            self.send_event(Event::Rejections(changes));
+        }
+    }
+
+    /// A rejected route does not fail the claim. Other directors would probably reject it too,
+    /// leaving the VIP unserved.
+    async fn add_routes(&self, set: &AddressSet) {
+        for routing in &set.routing {
+            if let Err(error) = Routes::new(self.links.clone()).set(routing).await {
+                tracing::error!(%error, "route or rule not added");
+            }
+        }
+    }
+
+    async fn restore(&self, placement: Placement, lifetime: Duration) -> Result<(), KernelError> {
+        let Placement {
+            interface,
+            mut vips,
+        } = placement;
+        let assigned: BTreeSet<_> = self
+            .addresses
+            .list(&interface)
+            .await?
+            .iter()
+            .map(|address| address.vip.identity())
+            .collect();
+        vips.retain(|vip| {
+            !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address)
+        });
+
+        let Some(first) = vips.first() else {
+            return Ok(());
+        };
+
+        tracing::warn!(
+            interface = interface.name,
+            count = vips.len(),
+            %first,
+            "restoring deleted addresses"
+        );
+        self.addresses
+            .set(&interface, &vips, lifetime)
+            .await
+            .map(drop)
+    }
+}
+
+/// A refresh in progress.
+#[derive(Default)]
+struct Refresh {
+    /// Processed from the end.
+    remaining: Vec<Placement>,
+    lifetime: Duration,
+}
+
+impl Refresh {
+    /// Continues where an unfinished refresh stopped, so that the last addresses cannot starve.
+    fn restart(&mut self, mut placements: Vec<Placement>, lifetime: Duration) {
+        let next = self.remaining.last();
+        if let Some(index) = placements
+            .iter()
+            .position(|placement| Some(placement) == next)
+        {
+            placements.rotate_left(index + 1);
+        }
+
+        self.remaining = placements;
+        self.lifetime = lifetime;
+    }
+
+    /// Keeps the refresh from adding addresses again after their removal.
+    fn exclude(&mut self, removed: &Placement) {
+        for placement in &mut self.remaining {
+            if placement.interface != removed.interface {
+                continue;
+            }
+            placement
+                .vips
+                .retain(|vip| !removed.vips.iter().any(|other| other.is_same_address(vip)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_kernel::address::AssignedAddress;
+    use hamesh_model::address::{Interface, Vip};
+    use hamesh_testing::veth::{LONG_LIFETIME, ip, with_veth_pair};
+    use hamesh_testing::wait_until;
+    use std::net::Ipv4Addr;
+    use std::thread;
+    use tokio::runtime::Builder;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// One placement for each of `count` addresses.
+    fn placements(interface: &Interface, count: u32) -> Vec<Placement> {
+        let vips =
+            (0..count).map(|number| Vip::new(Ipv4Addr::from(0x0a09_0100 + number).into(), 32));
+        vips.map(|vip| Placement {
+            interface: interface.clone(),
+            vips: vec![vip],
+        })
+        .collect()
+    }
+
+    struct Fixture {
+        netlink: Netlink,
+        responses: mpsc::UnboundedReceiver<Response>,
+        eth0: Interface,
+    }
+
+    /// Runs the worker on the test's thread, so that it only advances while the test awaits.
+    fn with_worker(test: impl AsyncFnOnce(Fixture) + Send + 'static) {
+        with_veth_pair(async |_| {
+            let (sender, responses) = mpsc::unbounded_channel();
+            let (netlink, worker) = Worker::new(false, Handle::current(), sender).unwrap();
+            let eth0 = worker
+                .links
+                .get("eth0", &[])
+                .await
+                .unwrap()
+                .unwrap()
+                .interface;
+            netlink.set_lease_deadline(lease_now() + LONG_LIFETIME);
+            tokio::select! {
+                () = worker.run() => panic!("the worker stopped"),
+                () = test(Fixture { netlink, responses, eth0 }) => {}
+            }
+        });
+    }
+
+    impl Fixture {
+        fn set(&self, count: u32) -> AddressSet {
+            AddressSet {
+                placements: placements(&self.eth0, count),
+                routing: Vec::new(),
+            }
+        }
+
+        async fn perform(&mut self, operation: Operation) {
+            self.netlink
+                .send(Request::Perform(OperationId(0), operation));
+            assert!(matches!(
+                self.responses.recv().await,
+                Some(Response::Event(Event::Completed(_, Ok(()))))
+            ));
+        }
+
+        async fn start_refresh(&mut self, count: u32) {
+            self.perform(Operation::RefreshAddresses(
+                placements(&self.eth0, count),
+                2 * LONG_LIFETIME,
+            ))
+            .await;
+        }
+
+        /// Blocks the worker while it lists the test's addresses.
+        fn assigned(&self) -> Vec<AssignedAddress> {
+            let list = async { link::connect().unwrap().1.list(&self.eth0).await.unwrap() };
+            let run = || {
+                Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                    .unwrap()
+                    .block_on(list)
+            };
+            let all = thread::scope(|scope| scope.spawn(run).join().unwrap());
+            all.into_iter()
+                .filter(|address| address.vip.prefix_len == 32)
+                .collect()
+        }
+
+        fn count_refreshed(&self) -> usize {
+            self.assigned()
+                .iter()
+                .filter(|address| address.lifetime > Some(LONG_LIFETIME * 3 / 2))
+                .count()
+        }
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn deleted_address_is_restored() {
+        with_worker(async |mut test| {
+            test.perform(Operation::AddAddresses(test.set(3), LONG_LIFETIME))
+                .await;
+            ip("addr del 10.9.1.1/32 dev eth0");
+            test.perform(Operation::RestoreAddresses(test.set(3), LONG_LIFETIME))
+                .await;
+            assert_eq!(test.assigned().len(), 3);
+        });
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn expired_lease_prevents_refresh_and_restore() {
+        with_worker(async |mut test| {
+            test.netlink.set_lease_deadline(lease_now());
+            test.start_refresh(1).await;
+            test.perform(Operation::RestoreAddresses(test.set(1), LONG_LIFETIME))
+                .await;
+            assert!(test.assigned().is_empty());
+        });
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn long_refresh_continues_across_renewals() {
+        with_worker(async |mut test| {
+            test.perform(Operation::AddAddresses(test.set(4000), LONG_LIFETIME))
+                .await;
+            let first_deadline = lease_now() + SECOND;
+            test.netlink.set_lease_deadline(first_deadline);
+            test.start_refresh(4000).await;
+            test.netlink.set_lease_deadline(lease_now() + LONG_LIFETIME);
+            thread::sleep(lease_now().until(first_deadline) + SECOND / 100);
+            wait_until("all addresses are refreshed", async || {
+                test.count_refreshed() == 4000
+            })
+            .await;
+        });
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn removal_overtakes_a_refresh_and_is_not_undone() {
+        with_worker(async |mut test| {
+            test.perform(Operation::AddAddresses(test.set(1000), LONG_LIFETIME))
+                .await;
+            test.start_refresh(1000).await;
+            test.perform(Operation::RemoveAddresses(test.set(1))).await;
+            assert!(
+                test.count_refreshed() < 999,
+                "the removal waited for the refresh"
+            );
+            wait_until("the other addresses are refreshed", async || {
+                test.count_refreshed() == 999
+            })
+            .await;
+            test.perform(Operation::RemoveAddresses(test.set(0))).await;
+            assert_eq!(test.assigned().len(), 999);
+        });
+    }
+
+    #[test]
+    fn restarted_refresh_continues_at_the_same_address() {
+        let all = placements(
+            &Interface {
+                index: 1,
+                name: "eth0".to_owned(),
+            },
+            4,
+        );
+        let mut refresh = Refresh::default();
+        refresh.restart(all.clone(), SECOND);
+        assert_eq!(refresh.remaining, all);
+        refresh.remaining.truncate(2);
+        refresh.restart(all.clone(), SECOND);
+        assert_eq!(refresh.remaining, [&all[2..], &all[..2]].concat());
+    }
+}

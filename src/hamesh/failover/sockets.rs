@@ -1,0 +1,99 @@
+//! Opens the VRRP, ARP and NDP sockets of an interface.
+
+use super::error::FailoverError;
+use hamesh_director::LinkSpec;
+use hamesh_kernel::socket::{Encapsulation, NeighbourSocket, VrrpSocket};
+use hamesh_kernel::sysctl;
+use hamesh_model::address::Interface;
+use hamesh_state::command::Family;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// The sockets of one interface.
+#[derive(Default)]
+pub(super) struct LinkSockets {
+    pub(super) vrrp: BTreeMap<Family, Arc<VrrpSocket>>,
+    /// For VRRPv2 with an authentication header.
+    pub(super) ah: Option<Arc<VrrpSocket>>,
+    pub(super) neighbour: BTreeMap<Family, Arc<NeighbourSocket>>,
+    /// True on a virtual MAC device. Packets are received on its parent.
+    pub(super) send_only: bool,
+}
+
+impl LinkSockets {
+    /// Registers the sockets with the current runtime. Except in guard mode, also sets the
+    /// interface's sysctls.
+    ///
+    /// These calls can wait for the kernel's RTNL lock, so a running lease thread must not make
+    /// them.
+    pub(super) fn open(
+        interface: &Interface,
+        spec: &LinkSpec,
+        guard_mode: bool,
+    ) -> Result<Self, FailoverError> {
+        let name = &interface.name;
+        if !guard_mode && !spec.families.is_empty() {
+            sysctl::promote_secondaries(name)?;
+        }
+        if !guard_mode && spec.localnode {
+            sysctl::restrict_arp_replies(name)?;
+            sysctl::restrict_arp_source(name)?;
+        }
+
+        let mut sockets = Self {
+            send_only: spec.vmac.is_some(),
+            ..Self::default()
+        };
+        for &family in &spec.families {
+            let socket = NeighbourSocket::open(name, family).map_err(FailoverError::io(
+                format!("open an ARP or NDP socket on {name}"),
+            ))?;
+            sockets.neighbour.insert(family, Arc::new(socket));
+
+            let open = |encapsulation| {
+                open_vrrp(interface, spec, family, encapsulation)
+                    .map_err(FailoverError::io(format!("open a VRRP socket on {name}")))
+            };
+            if multicast_groups(spec, family).next().is_some() {
+                sockets.vrrp.insert(family, open(Encapsulation::Plain)?);
+            }
+            if spec.ah && family == Family::V4 {
+                sockets.ah = Some(open(Encapsulation::Ah)?);
+            }
+        }
+
+        Ok(sockets)
+    }
+
+    /// Closes the sockets on another thread, because closing a packet socket waits for an RCU grace
+    /// period.
+    pub(super) fn close(self) {
+        tokio::task::spawn_blocking(|| drop(self));
+    }
+}
+
+fn open_vrrp(
+    interface: &Interface,
+    spec: &LinkSpec,
+    family: Family,
+    encapsulation: Encapsulation,
+) -> io::Result<Arc<VrrpSocket>> {
+    if spec.vmac.is_some() {
+        return VrrpSocket::open_send_only(interface, family, encapsulation).map(Arc::new);
+    }
+
+    let socket = VrrpSocket::open(interface, family, encapsulation)?;
+    for group in multicast_groups(spec, family) {
+        socket.join(group)?;
+    }
+    Ok(Arc::new(socket))
+}
+
+fn multicast_groups(spec: &LinkSpec, family: Family) -> impl Iterator<Item = IpAddr> {
+    spec.multicast_groups
+        .iter()
+        .copied()
+        .filter(move |group| Family::of(*group) == family)
+}

@@ -1,0 +1,353 @@
+//! The I/O of [`hamesh_fencing::tie_breaker`]: pings on the lease port, probes on the LAN, and the
+//! stored mandate.
+//!
+//! It runs beside the director, because the voter needs its mandate until the node has handed over
+//! its vote.
+
+use super::lease_service::{ClusterHandles, LeaseService};
+use super::tx::Transmitter;
+use crate::host::privsep;
+use hamesh_config::Config;
+use hamesh_director::{LanPort, LanView, NeighbourPacket};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::message::{Message, Ping};
+use hamesh_fencing::power::takeover_epoch;
+use hamesh_fencing::tie_breaker::{Beacon, Conditions, Mandate, Probe, Stage, Status, TieBreaker};
+use hamesh_gate::lease_now;
+use hamesh_kernel::files::boot_id;
+use hamesh_mesh::wall_now;
+use hamesh_state::ClusterView;
+use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId};
+use hamesh_state::state::State;
+use hamesh_vrrp::reachability;
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fs, io};
+use tokio::sync::watch;
+
+/// The parts of the lease thread that the driver uses.
+#[derive(Clone, Copy)]
+pub(super) struct Parts<'a> {
+    pub(super) leases: &'a LeaseService,
+    pub(super) lan: LanView<'a>,
+    pub(super) transmitter: &'a Transmitter,
+}
+
+pub(super) struct TieBreakerDriver {
+    node: NodeId,
+    incarnation: u64,
+    cluster: ClusterId,
+    config: Arc<Config>,
+    view: Option<ClusterView>,
+    /// `None` unless the cluster is a pair with a tie-breaker.
+    active: Option<Active>,
+    file: MandateFile,
+    /// The epoch that the daemon must begin.
+    takeover: watch::Sender<Option<ClusterEpoch>>,
+}
+
+struct Active {
+    machine: TieBreaker,
+    address: IpAddr,
+    peer: NodeId,
+    /// The port from which the tie-breaker was last probed.
+    port: Option<LanPort>,
+    vip_probes: usize,
+}
+
+impl TieBreakerDriver {
+    pub(super) fn new(
+        handles: &ClusterHandles,
+        config: Arc<Config>,
+        takeover: watch::Sender<Option<ClusterEpoch>>,
+    ) -> Self {
+        Self {
+            node: handles.node,
+            incarnation: handles.incarnation,
+            cluster: handles.identity.record.cluster,
+            file: MandateFile::open(&config),
+            config,
+            view: None,
+            active: None,
+            takeover,
+        }
+    }
+
+    pub(super) fn status(&self, now: LeaseInstant) -> Option<Status> {
+        Some(self.active.as_ref()?.machine.status(now))
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        Some(self.active.as_ref()?.machine.next_deadline())
+    }
+
+    pub(super) fn on_view(&mut self, parts: Parts<'_>, view: &ClusterView) {
+        let previous = self.view.replace(view.clone());
+        let (Some(address), Some(peer)) = (
+            view.state.active_tie_breaker(),
+            view.state.peer_of(self.node),
+        ) else {
+            self.active = None;
+            return self.publish(parts);
+        };
+        let Some(conditions) = self.conditions(parts, peer) else {
+            return;
+        };
+
+        if let Some(active) = &mut self.active {
+            active.address = address;
+            active.peer = peer;
+            active.machine.set_conditions(conditions);
+        } else {
+            let now = lease_now();
+            // If the tie-breaker is newer than this process, the peer has had no time to take over.
+            let is_new = previous.is_some_and(|previous| self.is_registered(&previous.state));
+            let mandate = if is_new {
+                Some(Mandate {
+                    confirmed_at: now,
+                    pending_epoch: None,
+                })
+            } else {
+                self.file.mandate
+            };
+
+            let machine = TieBreaker::new(now, conditions, mandate);
+            self.active = Some(Active {
+                machine,
+                address,
+                peer,
+                port: None,
+                vip_probes: 0,
+            });
+        }
+        self.publish(parts);
+    }
+
+    fn is_registered(&self, state: &State) -> bool {
+        state
+            .members
+            .get(&self.node)
+            .is_some_and(|own| own.incarnation == self.incarnation)
+    }
+
+    fn conditions(&self, parts: Parts<'_>, peer: NodeId) -> Option<Conditions> {
+        let view = self.view.as_ref()?;
+        let epoch = view.state.cluster.as_ref()?.epoch;
+        let last_token = view.state.token_at(view.applied).0;
+
+        // A drained node takes over too, so that the operator can undrain it.
+        let could_take_over =
+            || parts.lan.has_available_instance() && parts.leases.has_working_disk();
+
+        Some(Conditions {
+            epoch,
+            next_epoch: takeover_epoch(epoch, last_token, wall_now(), self.node, peer),
+            has_lower_id: self.node < peer,
+            is_sole_voter: view.effective.is_quorum(&[self.node].into()),
+            can_serve: parts.lan.is_serving() || could_take_over(),
+            ttl: self.config.lease.ttl,
+            promise: self.config.longest_promise(&view.state),
+        })
+    }
+
+    /// Handles any datagram from a member. `message` is `None` if the voter or the grantor has
+    /// consumed it.
+    pub(super) fn on_datagram(
+        &mut self,
+        parts: Parts<'_>,
+        from: NodeId,
+        message: Option<&Message>,
+    ) {
+        let now = lease_now();
+        let machine = self
+            .active
+            .as_mut()
+            .filter(|active| active.peer == from)
+            .map(|active| &mut active.machine);
+        if let Some(Message::Ping(ping)) = message {
+            // The peer may have applied the tie-breaker first.
+            let may_answer = match machine {
+                Some(machine) => machine.on_ping(now),
+                None => true,
+            };
+            if may_answer {
+                parts.leases.send(&[from].into(), &Message::Pong(*ping));
+            }
+            return;
+        }
+
+        let Some(machine) = machine else { return };
+        match message {
+            Some(Message::Pong(ping)) if ping.incarnation == self.incarnation => {
+                machine.on_pong(now, ping.sent_at);
+                self.publish(parts);
+            }
+            _ if parts.leases.is_on_mesh(from) => machine.on_peer_sign(now),
+            _ => {}
+        }
+    }
+
+    pub(super) fn on_neighbour(&mut self, lan: LanView<'_>, packet: &NeighbourPacket) {
+        let Some(Active {
+            machine,
+            address,
+            port: Some(port),
+            ..
+        }) = &mut self.active
+        else {
+            return;
+        };
+
+        // Some switches and bonds return a host's own broadcasts.
+        if packet.mac == port.mac {
+            return;
+        }
+
+        let now = lease_now();
+        let is_answer = packet.address == *address
+            && packet.reply_to == Some(port.source)
+            && packet.interface == port.interface;
+        if let Some(beacon) = packet.tag.and_then(|tag| Beacon::decode(tag, self.cluster)) {
+            machine.on_beacon(now, beacon);
+        } else if lan.is_vip_of_peer(packet) {
+            machine.on_peer_sign(now);
+        } else if is_answer {
+            if let Some(time) = lan.peer_advertised_at() {
+                machine.on_peer_sign(time);
+            }
+            machine.on_answer(now, packet.arrived_after);
+        }
+    }
+
+    /// Sends the packets that are due, and acts on those that have been received.
+    pub(super) fn poll(&mut self, parts: Parts<'_>) {
+        let now = lease_now();
+        let Some(active) = &self.active else { return };
+        if now.reached(active.machine.next_deadline())
+            && let Some(conditions) = self.conditions(parts, active.peer)
+        {
+            self.send_round(parts, now, conditions);
+        }
+        self.publish(parts);
+    }
+
+    fn send_round(&mut self, parts: Parts<'_>, now: LeaseInstant, conditions: Conditions) {
+        let Some(active) = &mut self.active else {
+            return;
+        };
+        active.machine.set_conditions(conditions);
+        let round = active.machine.poll(now);
+
+        // Without the mesh port no VIP can move, so the two must act as if they were apart.
+        if round.ping && parts.leases.is_on_mesh(active.peer) {
+            let ping = Ping {
+                incarnation: self.incarnation,
+                sent_at: now,
+            };
+            parts
+                .leases
+                .send(&[active.peer].into(), &Message::Ping(ping));
+        }
+
+        if round.probe_vip
+            && let Some((address, port)) = parts.lan.vip_to_probe(active.vip_probes)
+        {
+            active.vip_probes = active.vip_probes.wrapping_add(1);
+            parts.transmitter.probe(
+                &port.interface,
+                port.mac,
+                port.source,
+                reachability::Probe { address, mac: None },
+            );
+        }
+
+        let tag = match round.probe {
+            Some(Probe::Beacon(beacon)) => beacon.encode(self.cluster),
+            Some(Probe::Idle) => [0; 6],
+            None => return,
+        };
+        active.port = parts.lan.port_to(active.address);
+        if let Some(port) = &active.port {
+            parts.transmitter.tagged_probe(port, active.address, tag);
+        }
+    }
+
+    /// Passes the mandate to the next process, to the voter and to the task that takes over.
+    fn publish(&mut self, parts: Parts<'_>) {
+        let machine = self.active.as_ref().map(|active| &active.machine);
+        if let Some(mandate) = machine.and_then(TieBreaker::stored_mandate) {
+            self.file.write(mandate);
+        }
+        if let Some(deadline) = machine.and_then(TieBreaker::promises_until) {
+            parts.leases.limit_promises(deadline);
+        }
+
+        let stage = self.status(lease_now()).map(|status| status.stage);
+        let pending = if let Some(Stage::TakingOver(epoch)) = stage {
+            Some(epoch)
+        } else {
+            None
+        };
+        if *self.takeover.borrow() != pending {
+            self.takeover.send_replace(pending);
+        }
+    }
+}
+
+/// Lets a director without its peer restart. An old mandate is harmless, because it has lapsed.
+struct MandateFile {
+    path: PathBuf,
+    boot_id: String,
+    mandate: Option<Mandate>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredMandate {
+    /// The lease clocks start again with each boot.
+    boot_id: String,
+    mandate: Mandate,
+}
+
+impl MandateFile {
+    /// A missing or damaged file counts as no mandate.
+    fn open(config: &Config) -> Self {
+        let path = privsep::reachable_path(&config.admin.runtime_dir()).join("mandate.json");
+        let boot_id = boot_id().unwrap_or_default();
+
+        let stored = fs::read(&path)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice::<StoredMandate>(&bytes).ok());
+        let mandate = stored
+            .filter(|stored| stored.boot_id == boot_id)
+            .map(|stored| stored.mandate);
+        Self {
+            path,
+            boot_id,
+            mandate,
+        }
+    }
+
+    fn write(&mut self, mandate: Mandate) {
+        if self.mandate == Some(mandate) {
+            return;
+        }
+        self.mandate = Some(mandate);
+
+        // The next process then has to wait, as after a boot.
+        if let Err(error) = self.replace(mandate) {
+            tracing::debug!(%error, "cannot store the mandate");
+        }
+    }
+
+    fn replace(&self, mandate: Mandate) -> io::Result<()> {
+        let stored = StoredMandate {
+            boot_id: self.boot_id.clone(),
+            mandate,
+        };
+        let temporary = self.path.with_extension("new");
+        fs::write(&temporary, serde_json::to_vec(&stored)?)?;
+        fs::rename(&temporary, &self.path)
+    }
+}

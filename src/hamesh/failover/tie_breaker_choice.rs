@@ -1,0 +1,132 @@
+//! Finds and verifies the address that an operator chooses as the tie-breaker.
+
+use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
+use hamesh_kernel::link;
+use hamesh_kernel::neighbour::NeighbourTables;
+use hamesh_kernel::socket::find_users;
+use hamesh_model::address::Mac;
+use hamesh_state::command::Family;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use tokio::task::spawn_blocking;
+
+/// Why an address cannot be the tie-breaker.
+#[derive(Debug, thiserror::Error)]
+pub enum TieBreakerError {
+    #[error(
+        "a tie-breaker needs a director with a VIP in the mode `vrrp`. Use a witness or power \
+         fencing instead"
+    )]
+    NoLan,
+    #[error(
+        "this node has no gateway on the LAN of a VIP. Name the address of a router, switch or \
+         other host there"
+    )]
+    NoGateway,
+    #[error("{0} belongs to the cluster. Choose a host that stays up when either director fails")]
+    OwnAddress(IpAddr),
+    #[error("{0} is not on the LAN of a VIP of the same address family. Choose a host there")]
+    OffLan(IpAddr),
+    #[error("{address} does not answer ARP or NDP on {interface}. Choose another host")]
+    Silent { address: IpAddr, interface: String },
+    #[error("cannot probe the LAN: {0}")]
+    Probe(#[from] io::Error),
+}
+
+/// The known addresses of the cluster's members, none of which can be the tie-breaker.
+#[derive(Default)]
+pub struct MemberAddresses {
+    pub ips: BTreeSet<IpAddr>,
+    /// These reveal the further IP addresses of a member.
+    pub macs: BTreeSet<Mac>,
+}
+
+/// Returns `requested`, or else the gateway of a VIP's LAN, once it has answered a probe. Needs
+/// `CAP_NET_RAW`.
+pub async fn choose_tie_breaker(
+    config: &Config,
+    requested: Option<IpAddr>,
+    members: &MemberAddresses,
+) -> Result<IpAddr, TieBreakerError> {
+    let instances: Vec<_> = config
+        .instances
+        .values()
+        .filter(|instance| instance.priority.is_some() && instance.uses_vrrp())
+        .collect();
+    if instances.is_empty() {
+        return Err(TieBreakerError::NoLan);
+    }
+
+    let vips = config.vips();
+    let address = match requested {
+        Some(address) => address,
+        None => find_gateway(&instances, &vips).await?,
+    };
+
+    let own = spawn_blocking(|| Disk.interface_addresses())
+        .await
+        .map_err(io::Error::from)?;
+    if vips.contains(&address)
+        || members.ips.contains(&address)
+        || own.iter().any(|own| own.address.addr() == address)
+    {
+        return Err(TieBreakerError::OwnAddress(address));
+    }
+
+    let instance = instances
+        .iter()
+        .find(|instance| is_on_lan(instance, &own, address));
+    let interface = instance
+        .ok_or(TieBreakerError::OffLan(address))?
+        .interface
+        .clone();
+
+    let mut sources = own
+        .iter()
+        .filter(|own| own.interface == interface)
+        .map(|own| own.address.addr());
+    // An interface with only a link-local address cannot be checked here. `hamesh status` reports
+    // the result later.
+    let Some(source) =
+        sources.find(|own| Family::of(*own) == Family::of(address) && !vips.contains(own))
+    else {
+        return Ok(address);
+    };
+
+    let probed_interface = interface.clone();
+    let probe = spawn_blocking(move || find_users(&probed_interface, source, &[address].into()));
+    match probe.await.map_err(io::Error::from)??.get(&address) {
+        None => Err(TieBreakerError::Silent { address, interface }),
+        Some(mac) if members.macs.contains(mac) => Err(TieBreakerError::OwnAddress(address)),
+        Some(_) => Ok(address),
+    }
+}
+
+async fn find_gateway(
+    instances: &[&InstanceConfig],
+    vips: &BTreeSet<IpAddr>,
+) -> Result<IpAddr, TieBreakerError> {
+    let (links, _) = link::connect()?;
+    let tables = NeighbourTables::read(&links)
+        .await
+        .map_err(io::Error::other)?;
+
+    for (interface, gateway) in tables.gateways {
+        let is_on_lan = instances.iter().any(|instance| {
+            instance.interface == interface && instance.family == Family::of(gateway)
+        });
+        if is_on_lan && !vips.contains(&gateway) {
+            return Ok(gateway);
+        }
+    }
+    Err(TieBreakerError::NoGateway)
+}
+
+/// As [`hamesh_director::LanView::port_to`].
+fn is_on_lan(instance: &InstanceConfig, own: &[InterfaceAddress], host: IpAddr) -> bool {
+    let is_in_subnet = own
+        .iter()
+        .any(|own| own.interface == instance.interface && own.address.contains(&host));
+    instance.family == Family::of(host) && (is_in_subnet || instance.is_beside_vips(host))
+}

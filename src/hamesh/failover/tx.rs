@@ -1,0 +1,176 @@
+//! Sends advertisements, announcements and probes.
+
+use super::sockets::LinkSockets;
+use hamesh_director::{Advertisement, Announcement, LanPort};
+use hamesh_kernel::socket::{NeighbourSocket, VrrpSocket};
+use hamesh_model::address::Mac;
+use hamesh_state::command::Family;
+use hamesh_vrrp::advert::IpHeader;
+use hamesh_vrrp::neighbour::Tag;
+use hamesh_vrrp::reachability::Probe;
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+/// The most advertisements per system call. A packet that the gate drops ends its call, so larger
+/// batches waste work.
+const SEND_BATCH: usize = 64;
+
+/// Packets for an interface that has no sockets are dropped.
+#[derive(Default)]
+pub(super) struct Transmitter {
+    sockets: BTreeMap<String, LinkSockets>,
+    batches: Vec<Batch>,
+}
+
+/// Advertisements that can share a system call.
+struct Batch {
+    interface: String,
+    header: IpHeader,
+    packets: Vec<Vec<u8>>,
+}
+
+impl Batch {
+    fn send(&self, socket: &VrrpSocket) {
+        let IpHeader {
+            source,
+            destination,
+            ttl,
+        } = self.header;
+        let mut remaining = &self.packets[..];
+
+        while !remaining.is_empty() {
+            let packets = &remaining[..remaining.len().min(SEND_BATCH)];
+            let handled = match socket.send(source, destination, ttl, packets) {
+                Ok(sent) => sent,
+                // An error applies to the first packet only.
+                Err(error) => {
+                    log_send_error(&self.interface, destination, &error);
+                    1
+                }
+            };
+            remaining = &remaining[handled..];
+        }
+    }
+}
+
+impl Transmitter {
+    /// Sets or removes the sockets of an interface, and returns the previous ones.
+    pub(super) fn replace_sockets(
+        &mut self,
+        interface: String,
+        sockets: Option<LinkSockets>,
+    ) -> Option<LinkSockets> {
+        match sockets {
+            Some(sockets) => self.sockets.insert(interface, sockets),
+            None => self.sockets.remove(&interface),
+        }
+    }
+
+    /// Sends an advertisement, at the latest in the next [`Self::flush`].
+    pub(super) fn advertise(&mut self, advertisement: Advertisement) {
+        let Advertisement {
+            interface,
+            header,
+            ah,
+            bytes,
+        } = advertisement;
+        if ah && let IpAddr::V4(destination) = header.destination {
+            return self.send_with_ah(&interface, destination, &bytes);
+        }
+
+        let existing = self
+            .batches
+            .iter_mut()
+            .find(|batch| batch.header == header && batch.interface == interface);
+        match existing {
+            Some(batch) => batch.packets.push(bytes),
+            None => self.batches.push(Batch {
+                interface,
+                header,
+                packets: vec![bytes],
+            }),
+        }
+    }
+
+    fn send_with_ah(&self, interface: &str, destination: Ipv4Addr, packet: &[u8]) {
+        let Some(LinkSockets {
+            ah: Some(socket), ..
+        }) = self.sockets.get(interface)
+        else {
+            return;
+        };
+        if let Err(error) = socket.send_with_ip_header(destination, packet) {
+            log_send_error(interface, destination.into(), &error);
+        }
+    }
+
+    pub(super) fn flush(&mut self) {
+        for batch in self.batches.drain(..) {
+            if let Some(sockets) = self.sockets.get(&batch.interface)
+                && let Some(socket) = sockets.vrrp.get(&Family::of(batch.header.source))
+            {
+                batch.send(socket);
+            }
+        }
+    }
+
+    /// Sends one packet of a burst. Returns false if it was dropped.
+    pub(super) fn announce(&self, burst: &Announcement, address: IpAddr) -> bool {
+        let Announcement {
+            interface,
+            mac,
+            router,
+            ..
+        } = burst;
+        let Some(socket) = self.neighbour_socket(interface, address) else {
+            return false;
+        };
+        let Err(error) = socket.announce(*mac, address, *router) else {
+            return true;
+        };
+
+        // A packet socket reports both a full queue and a closed gate as ENOBUFS.
+        if error.raw_os_error() != Some(libc::ENOBUFS) {
+            tracing::warn!(interface, %address, %error, "announcement not sent");
+        }
+        false
+    }
+
+    pub(super) fn probe(&self, interface: &str, mac: Mac, source: IpAddr, target: Probe) {
+        let Some(socket) = self.neighbour_socket(interface, source) else {
+            return;
+        };
+        if let Err(error) = socket.probe(mac, source, target.mac, target.address) {
+            tracing::debug!(interface, address = %target.address, %error, "probe not sent");
+        }
+    }
+
+    pub(super) fn tagged_probe(&self, port: &LanPort, address: IpAddr, tag: Tag) {
+        let LanPort {
+            interface,
+            mac,
+            source,
+        } = port;
+        let Some(socket) = self.neighbour_socket(interface, *source) else {
+            return;
+        };
+        if let Err(error) = socket.tagged_probe(*mac, *source, address, tag) {
+            tracing::debug!(interface, %address, %error, "probe not sent");
+        }
+    }
+
+    fn neighbour_socket(&self, interface: &str, address: IpAddr) -> Option<&NeighbourSocket> {
+        let sockets = self.sockets.get(interface)?;
+        sockets.neighbour.get(&Family::of(address)).map(Arc::as_ref)
+    }
+}
+
+fn log_send_error(interface: &str, destination: IpAddr, error: &io::Error) {
+    if error.kind() == ErrorKind::PermissionDenied {
+        tracing::debug!(interface, "advertisement dropped by the gate");
+    } else {
+        tracing::warn!(interface, %destination, %error, "advertisement not sent");
+    }
+}

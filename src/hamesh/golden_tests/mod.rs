@@ -1,0 +1,231 @@
+//! Compares every type that passes between versions with the files in `tests/formats/golden`.
+
+mod sampler;
+
+use crate::admin::rollout;
+use crate::cluster::history;
+use crate::cluster::power_fencing::record::StoredRecord;
+use crate::cluster::rpc;
+use crate::commands::setup::backup::Backup;
+use hamesh_director::PeerLinkState;
+use hamesh_fencing::message::Message;
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_mesh::join::{JoinRequest, JoinResponse, JoinToken};
+use hamesh_mesh::transport::{Hello, handshake};
+use hamesh_raft::{RaftRequest, RaftResponse};
+use hamesh_state::LogStatus;
+use hamesh_state::codec::{FIRST_LEVEL, Format, HANDSHAKE, LEVELS, LOG, RECORD, WIRE};
+use hamesh_state::command::{ClusterId, InvitationId, Role};
+use hamesh_state::entry::{LogEntry, Snapshot, Vote};
+use hamesh_vrrp::address_lists::AddressLists;
+use sampler::samples;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{env, fs};
+
+/// Names a directory in which the tests create the golden files that it lacks.
+const WRITE_VARIABLE: &str = "HAMESH_WRITE_GOLDEN";
+const ADVICE: &str = "see tests/formats/README.md";
+
+/// Returns the contents of the golden file `name`. `actual` is its text according to this build.
+fn golden_file(name: &str, actual: &str) -> String {
+    if let Some(path) =
+        env::var_os(WRITE_VARIABLE).map(|directory| Path::new(&directory).join(name))
+        && !path.exists()
+    {
+        fs::write(path, actual).unwrap();
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/formats/golden")
+        .join(name);
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+fn assert_golden(files: impl IntoIterator<Item = (String, String)>) {
+    // All files are written before the first failure.
+    let files = files
+        .into_iter()
+        .map(|(name, actual)| (golden_file(&name, &actual), actual, name))
+        .collect::<Vec<_>>();
+    for (expected, actual, name) in files {
+        for (number, (expected, actual)) in (1..).zip(expected.split('\n').zip(actual.split('\n')))
+        {
+            assert_eq!(
+                actual, expected,
+                "{name} differs in line {number}; {ADVICE}"
+            );
+        }
+        assert_eq!(
+            actual.len(),
+            expected.len(),
+            "{name} differs at its end; {ADVICE}"
+        );
+    }
+}
+
+/// Compares each version of `format` with its file. `sections` produce the text of one type each.
+fn assert_format(format: Format, sections: &[(&str, Section)]) {
+    assert_golden(format.versions.iter().map(|&version| {
+        let text = sections
+            .iter()
+            .map(|(title, section)| format!("# {title}\n{}", section(format, version)));
+        (
+            format!("{}-{version}.txt", format.name.replace(' ', "-")),
+            text.collect(),
+        )
+    }));
+}
+
+type Section = fn(Format, u8) -> String;
+
+/// Lists the layout and the bytes of each sample, and checks that the bytes are read back.
+fn section<T: Serialize + DeserializeOwned>(format: Format, version: u8) -> String {
+    let lines = samples::<T>(version).into_iter().map(|(layout, value)| {
+        let bytes = format.encode(version, &value);
+        let decoded: T = format
+            .decode(&bytes, bytes.len())
+            .unwrap_or_else(|error| panic!("{layout}: {error}"));
+        assert_eq!(
+            format.encode(LEVELS.newest, &decoded),
+            format.encode(LEVELS.newest, &value),
+            "{layout}"
+        );
+        format!(
+            "{layout}\n    {}\n",
+            bytes
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
+        )
+    });
+    lines.collect()
+}
+
+#[test]
+fn wire_format_matches_golden_files() {
+    assert_format(
+        WIRE,
+        &[
+            ("lease datagram", section::<Message>),
+            ("Raft request", section::<RaftRequest>),
+            ("Raft response", section::<RaftResponse>),
+            ("cluster request", section::<rpc::Request>),
+            ("cluster reply", section::<rpc::Reply>),
+            ("rollout request", section::<rollout::message::Request>),
+            (
+                "rollout reply: check",
+                section::<rollout::message::NodeCheck>,
+            ),
+            (
+                "rollout reply: running",
+                section::<rollout::message::RunningText>,
+            ),
+            (
+                "rollout reply: report",
+                section::<rollout::message::NodeReport>,
+            ),
+        ],
+    );
+}
+
+#[test]
+fn log_format_matches_golden_files() {
+    assert_format(
+        LOG,
+        &[
+            ("entry", section::<LogEntry>),
+            ("vote", section::<Vote>),
+            ("snapshot", section::<Snapshot>),
+            ("status", section::<LogStatus>),
+        ],
+    );
+}
+
+#[test]
+fn lease_record_format_matches_golden_files() {
+    assert_format(
+        RECORD,
+        &[
+            ("lease record", section::<LeaseRecord>),
+            ("address lists", section::<BTreeMap<String, AddressLists>>),
+        ],
+    );
+}
+
+#[test]
+fn handshake_format_matches_golden_file() {
+    assert_format(
+        HANDSHAKE,
+        &[
+            ("hello", section::<Hello>),
+            ("response", section::<handshake::Response>),
+            ("join request", section::<JoinRequest>),
+            ("join response", section::<JoinResponse>),
+            ("join token", token_section),
+        ],
+    );
+}
+
+fn token_section(_: Format, _: u8) -> String {
+    let token = JoinToken {
+        role: Role::Director,
+        addresses: vec![([10, 0, 0, 1], 7112).into()],
+        director_keys: vec![[1; 32]],
+        cluster: ClusterId(2),
+        invitation: InvitationId(3),
+        secret: [4; 16],
+        config_hash: Some([5; 32]),
+    };
+    token.encode() + "\n"
+}
+
+/// JSON has no versions. Fields may be added, but the golden values must stay readable and must be
+/// written again.
+#[test]
+fn json_of_golden_files_is_still_read() {
+    fn check<T: Serialize + DeserializeOwned>(name: &str) -> bool {
+        let lines = samples::<T>(FIRST_LEVEL)
+            .into_iter()
+            .map(|(_, value)| serde_json::to_string(&value).unwrap() + "\n");
+        let (name, actual) = (format!("{name}.jsonl"), lines.collect::<String>());
+        let golden = golden_file(&name, &actual);
+        for line in golden.lines() {
+            let value: T = serde_json::from_str(line)
+                .unwrap_or_else(|error| panic!("{name}: {error}; {ADVICE}"));
+            let (new, old) = (
+                serde_json::to_value(value).unwrap(),
+                serde_json::from_str(line).unwrap(),
+            );
+            assert!(extends(&new, &old), "{name}: {old} became {new}; {ADVICE}");
+        }
+        // Older builds reject a new variant, which has a sample of its own.
+        golden.lines().count() == actual.lines().count()
+    }
+    let has_same_variants = [
+        check::<history::Message>("history"),
+        check::<rollout::Store>("revisions"),
+        check::<StoredRecord>("power-fencing"),
+        check::<Backup>("backup"),
+        check::<PeerLinkState>("gossip-link"),
+    ];
+    assert_eq!(
+        has_same_variants, [true; 5],
+        "a JSON enum has changed; {ADVICE}"
+    );
+}
+
+/// Whether `new` equals `old` except for additional fields.
+fn extends(new: &Value, old: &Value) -> bool {
+    match (new, old) {
+        (Value::Object(new), Value::Object(old)) => old
+            .iter()
+            .all(|(key, old)| new.get(key).is_some_and(|new| extends(new, old))),
+        (Value::Array(new), Value::Array(old)) => {
+            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| extends(new, old))
+        }
+        _ => new == old,
+    }
+}

@@ -1,0 +1,478 @@
+//! The thread that programs IPVS and reverts changes made by other programs.
+
+use super::claims::PendingClaims;
+use super::eviction::Evictor;
+use super::ownership::{Ownership, scope};
+use super::progress::Progress;
+use super::replay::{ReplayRequest, Replayer};
+use super::settings::GlobalSettings;
+use super::tables::Tables;
+use chrono::Utc;
+use hamesh_config::{Config, IpvsConfig};
+use hamesh_kernel::KernelError;
+use hamesh_kernel::ipvs::{BATCH_SIZE, Ipvs};
+use hamesh_model::ipvs::{
+    DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff,
+};
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::time::{Duration, Instant};
+use tokio::sync::{oneshot, watch};
+
+/// How often the kernel's table is read. IPVS sends no change notifications.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after an audit is at least this multiple of its duration, which limits audits to 2% of
+/// a core.
+const AUDIT_PAUSE_FACTOR: u32 = 50;
+/// How often to check whether a connection resync has finished, so that the backup sync daemon can
+/// be stopped.
+const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The reason why IPVS cannot serve a configuration.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum LvsError {
+    #[error(
+        "cannot program the configured services: this kernel has no IPVS. Run `modprobe ip_vs`, \
+         or use `hamesh run --no-ipvs` to run health checks without load balancing"
+    )]
+    Unsupported,
+    #[error(
+        "cannot load the IPVS scheduler {0}: {1}; check that the kernel module ip_vs_{0} is \
+         installed"
+    )]
+    Scheduler(&'static str, KernelError),
+    #[error("cannot program the configured services: {0}")]
+    Kernel(Arc<KernelError>),
+    #[error(
+        "the IPVS service {0} exists and hamesh did not create it. Remove it with ipvsadm, \
+         or change `listen`"
+    )]
+    ServiceTaken(ServiceKey),
+    #[error("cannot start the IPVS thread: {0}")]
+    Thread(io::Error),
+    #[error("timed out removing stale IPVS services")]
+    StartupTimeout,
+}
+
+impl From<KernelError> for LvsError {
+    fn from(error: KernelError) -> Self {
+        Self::Kernel(Arc::new(error))
+    }
+}
+
+/// The reconciler's errors and statistics.
+#[derive(Clone, Debug, Default)]
+pub struct IpvsStatus {
+    /// The error from the latest attempt to read or program services.
+    pub service_error: Option<Arc<KernelError>>,
+    /// The error from the latest attempt to set the timeouts or sync daemons.
+    pub settings_error: Option<Arc<KernelError>>,
+    /// The number of external changes that were reverted.
+    pub repaired: u64,
+    /// The counters of the programmed services, as of the latest audit.
+    pub stats: Arc<TableStats>,
+    /// When `stats` were read, in milliseconds since the Unix epoch.
+    pub stats_read_at_ms: u64,
+}
+
+/// Requests from the methods of `Lvs`.
+pub(super) enum Command {
+    Enable(ServiceGroup, oneshot::Sender<()>),
+    Disable(ServiceGroup),
+    ReplayConnections(Vec<ServiceGroup>, oneshot::Sender<()>),
+    ShutDown(oneshot::Sender<()>),
+    SetServices(DesiredServices),
+    UpdateServices(DesiredServices),
+    Configure(Scope, IpvsConfig),
+    LoadSchedulers(BTreeSet<&'static str>, Sender<Result<(), LvsError>>),
+}
+
+/// The parts of the configuration that the thread starts with.
+pub(super) struct StartOptions {
+    scope: Scope,
+    data_dir: PathBuf,
+    settings: IpvsConfig,
+    schedulers: BTreeSet<&'static str>,
+    /// The groups whose services are kept from the previous run.
+    resumed: BTreeSet<ServiceGroup>,
+}
+
+impl StartOptions {
+    pub(super) fn new(config: &Config, resumed: BTreeSet<ServiceGroup>) -> Self {
+        Self {
+            scope: scope(config),
+            data_dir: config.node.data_dir.clone(),
+            settings: config.ipvs.clone(),
+            schedulers: schedulers(config),
+            resumed,
+        }
+    }
+}
+
+pub(super) struct Reconciler {
+    ipvs: Ipvs,
+    tables: Tables,
+    ownership: Ownership,
+    settings: GlobalSettings,
+    evictor: Evictor,
+    replayer: Replayer,
+    commands: Receiver<Command>,
+    /// Commands received but not yet handled.
+    backlog: VecDeque<Command>,
+    claims: PendingClaims,
+    shutdown_waiters: Vec<oneshot::Sender<()>>,
+    status: watch::Sender<IpvsStatus>,
+    progress: Arc<Progress>,
+}
+
+impl Reconciler {
+    /// Opens IPVS and removes stale services, except those of the `resumed` groups.
+    pub(super) fn new(
+        options: StartOptions,
+        commands: Receiver<Command>,
+        status: watch::Sender<IpvsStatus>,
+        progress: Arc<Progress>,
+    ) -> Result<Self, LvsError> {
+        let StartOptions {
+            scope,
+            data_dir,
+            settings,
+            schedulers,
+            resumed,
+        } = options;
+
+        let mut ownership = Ownership::load(&data_dir);
+        let mut ipvs = match Ipvs::open() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(LvsError::Unsupported);
+            }
+            result => result?,
+        };
+
+        // A flush would interrupt the resumed services.
+        if resumed.is_empty() {
+            if settings.flush {
+                ipvs.flush()?;
+            }
+            load_schedulers(&mut ipvs, &schedulers)?;
+        }
+
+        let settings = GlobalSettings::new(&mut ipvs, &settings)?;
+        ownership.set_scope(&scope, &mut ipvs)?;
+        let programmed = ipvs.table(&scope)?;
+
+        let mut reconciler = Self {
+            ipvs,
+            tables: Tables::new(scope, resumed, programmed),
+            ownership,
+            settings,
+            evictor: Evictor::default(),
+            replayer: Replayer::default(),
+            commands,
+            backlog: VecDeque::new(),
+            claims: PendingClaims::default(),
+            shutdown_waiters: Vec::new(),
+            status,
+            progress,
+        };
+        reconciler.reconcile();
+
+        // A settings error is not fatal: the sync daemon's interface may appear later.
+        let error = reconciler.status.borrow().service_error.clone();
+        match error {
+            Some(error) => Err(LvsError::Kernel(error)),
+            None => Ok(reconciler),
+        }
+    }
+
+    pub(super) fn programmed(&self) -> &Table {
+        self.tables.programmed()
+    }
+
+    /// Runs until all handles are dropped.
+    pub(super) fn run(mut self) {
+        let mut next_audit = Instant::now() + AUDIT_INTERVAL;
+        loop {
+            match self.next_command(next_audit) {
+                Ok(command) => {
+                    self.handle(command);
+                    // Claims arrive in bursts, and each one causes a comparison of the whole table.
+                    while let Some(command) = self.take_queued_command() {
+                        self.handle(command);
+                    }
+                    self.reconcile();
+                }
+                Err(RecvTimeoutError::Timeout) if Instant::now() < next_audit => {
+                    self.reconcile_settings();
+                }
+                Err(RecvTimeoutError::Timeout) => {
+                    let start = Instant::now();
+                    self.audit();
+                    next_audit =
+                        Instant::now() + AUDIT_INTERVAL.max(start.elapsed() * AUDIT_PAUSE_FACTOR);
+                }
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    fn next_command(&mut self, next_audit: Instant) -> Result<Command, RecvTimeoutError> {
+        let until_audit = next_audit.saturating_duration_since(Instant::now());
+        if let Some(command) = self.backlog.pop_front() {
+            Ok(command)
+        } else if self.settings.is_resyncing() {
+            self.commands
+                .recv_timeout(until_audit.min(RESYNC_POLL_INTERVAL))
+        } else if *self.tables.scope() == Scope::default()
+            && self.programmed().is_empty()
+            && self.settings.is_empty()
+        {
+            // There is nothing to audit.
+            Ok(self.commands.recv()?)
+        } else {
+            self.commands.recv_timeout(until_audit)
+        }
+    }
+
+    fn take_queued_command(&mut self) -> Option<Command> {
+        self.backlog
+            .pop_front()
+            .or_else(|| self.commands.try_recv().ok())
+    }
+
+    fn handle(&mut self, command: Command) {
+        match command {
+            Command::Enable(group, done) => {
+                self.tables.enable(group.clone());
+                self.settings.request_resync();
+                self.claims.add(group, done);
+            }
+            Command::Disable(group) => self.tables.disable(&group),
+            Command::ReplayConnections(groups, done) => {
+                if let Some(master) = self.settings.master_daemon() {
+                    self.replayer.send(ReplayRequest {
+                        master,
+                        services: self.tables.services_of(&groups),
+                        done,
+                    });
+                }
+            }
+            Command::ShutDown(done) => {
+                self.tables.disable_all();
+                self.settings.stop_sync(&mut self.ipvs);
+                self.shutdown_waiters.push(done);
+            }
+            Command::SetServices(desired) => {
+                if self.tables.desired().is_none() {
+                    self.settings.request_resync();
+                }
+                self.tables.set_desired(desired);
+            }
+            Command::UpdateServices(services) => self.tables.update_desired(services),
+            Command::Configure(scope, settings) => self.configure(scope, &settings),
+            Command::LoadSchedulers(schedulers, done) => {
+                let result = load_schedulers(&mut self.ipvs, &schedulers);
+                done.send(result).ok();
+            }
+        }
+    }
+
+    fn configure(&mut self, scope: Scope, settings: &IpvsConfig) {
+        self.settings.configure(&mut self.ipvs, settings);
+        if scope == *self.tables.scope() {
+            return;
+        }
+
+        if let Err(error) = self.ownership.set_scope(&scope, &mut self.ipvs) {
+            tracing::error!(%error, "cannot remove an IPVS service that is no longer configured");
+        }
+        self.tables.set_scope(scope);
+        self.read_table(|_| true);
+    }
+
+    /// Programs the target table. Returns early if a command arrives, so that releasing one VIP
+    /// does not wait for thousands of servers of another.
+    fn reconcile(&mut self) {
+        let (changes, target) = self.tables.take_changes();
+        self.evictor.record_changes(&changes, &target);
+
+        // A drained server must not have weight 0 while templates expire, so this comes before the
+        // changes.
+        if self.tables.expires_templates() == Some(false) {
+            self.evictor.set_template_expiry(Some(false));
+        }
+
+        let (changes, mut milestones) =
+            self.claims
+                .prioritise(changes, self.tables.desired(), &target);
+        let mut last_error = None;
+        let mut applied = 0;
+        self.claims.complete(applied, &mut milestones);
+
+        for batch in changes.chunks(BATCH_SIZE) {
+            let errors = self.progress.track(|| self.ipvs.apply(batch));
+            if errors.is_empty() {
+                self.tables.record_applied(batch);
+            } else {
+                self.tables.request_full_comparison();
+                self.read_table(|_| true);
+            }
+            for error in errors {
+                tracing::error!(%error, "cannot update IPVS; will retry");
+                last_error = Some(Arc::new(error));
+            }
+
+            applied += batch.len();
+            self.claims.complete(applied, &mut milestones);
+
+            self.backlog.extend(self.commands.try_iter());
+            if !self.backlog.is_empty() && batch.len() == BATCH_SIZE {
+                self.tables.request_full_comparison();
+                return;
+            }
+        }
+
+        self.evictor
+            .set_template_expiry(self.tables.expires_templates());
+        self.evictor.expire_flows(&mut self.ipvs);
+        self.tables.share_servers(&target);
+        self.status
+            .send_modify(|status| status.service_error = last_error);
+        self.reconcile_settings();
+
+        if !self.shutdown_waiters.is_empty() {
+            self.finish_shutdown();
+        }
+    }
+
+    fn finish_shutdown(&mut self) {
+        // After a clean stop, a service with the same key belongs to another program.
+        if let Err(error) = self.ownership.set_scope(&Scope::default(), &mut self.ipvs) {
+            tracing::error!(%error, "cannot remove an IPVS service at shutdown");
+        }
+
+        for waiter in self.shutdown_waiters.drain(..) {
+            waiter.send(()).ok();
+        }
+    }
+
+    fn reconcile_settings(&mut self) {
+        let result = self.settings.reconcile(
+            &mut self.ipvs,
+            self.tables.enabled(),
+            self.tables.programmed(),
+        );
+
+        let previous_error = self
+            .status
+            .borrow()
+            .settings_error
+            .as_ref()
+            .map(ToString::to_string);
+        match &result {
+            Ok(1..) => {
+                tracing::warn!("reverted external changes to the IPVS sync daemons or timeouts");
+            }
+            Err(error) if previous_error != Some(error.to_string()) => {
+                tracing::error!(%error, "cannot set the IPVS sync daemons or timeouts; will retry");
+            }
+            Ok(0) | Err(_) => {}
+        }
+
+        self.status.send_modify(|status| {
+            status.repaired += result.as_ref().unwrap_or(&0);
+            status.settings_error = result.err().map(Arc::new);
+        });
+    }
+
+    /// Refreshes the copy of the kernel's table. Returns false on an error, or if a command arrives
+    /// that cannot wait.
+    fn read_table(&mut self, can_wait: impl Fn(&Command) -> bool) -> bool {
+        let mut table = Table::new();
+        let mut stats = TableStats::new();
+        let visit = |key, mut service: Service, service_stats| {
+            if let Some(previous) = self.tables.programmed().get(&key) {
+                service.share_servers(previous);
+                if let Some(layout) = &mut service.layout
+                    && let Some(previous) = &previous.layout
+                {
+                    layout.restore_weights(previous);
+                }
+            }
+
+            table.insert(key, service);
+            stats.insert(key, service_stats);
+            self.progress.advance();
+
+            self.backlog.extend(self.commands.try_iter());
+            self.backlog.iter().all(&can_wait)
+        };
+        let result = self
+            .progress
+            .track(|| self.ipvs.visit_services(self.tables.scope(), visit));
+
+        match result {
+            Ok(true) => {
+                self.tables.set_programmed(table);
+                self.status.send_modify(|status| {
+                    status.stats = Arc::new(stats);
+                    status.stats_read_at_ms = Utc::now().timestamp_millis().try_into().unwrap_or(0);
+                });
+                true
+            }
+            Ok(false) => false,
+            Err(error) => {
+                self.status
+                    .send_modify(|status| status.service_error = Some(Arc::new(error)));
+                false
+            }
+        }
+    }
+
+    /// Reverts external changes and retries failed ones.
+    fn audit(&mut self) {
+        let expected = self.programmed().clone();
+        let can_wait = |command: &Command| {
+            matches!(
+                command,
+                Command::SetServices(_) | Command::UpdateServices(_)
+            )
+        };
+        if !self.read_table(can_wait) {
+            return;
+        }
+
+        let repairs = diff(self.programmed(), &expected);
+        if let Some(first) = repairs.first() {
+            tracing::warn!(changes = repairs.len(), %first, "reverting external changes to IPVS");
+            self.status
+                .send_modify(|status| status.repaired += repairs.len() as u64);
+        }
+
+        if self.tables.desired().is_some() || self.tables.enabled().is_empty() {
+            self.reconcile();
+        }
+    }
+}
+
+pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
+    config
+        .services
+        .values()
+        .map(|service| service.scheduler)
+        .collect()
+}
+
+/// Detects a missing kernel module in advance. Otherwise it would only be noticed during a
+/// failover.
+fn load_schedulers(ipvs: &mut Ipvs, schedulers: &BTreeSet<&'static str>) -> Result<(), LvsError> {
+    for name in schedulers {
+        ipvs.load_scheduler(name)
+            .map_err(|error| LvsError::Scheduler(name, error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,64 @@
+//! The thread that sends this director's IPVS connections to the other directors.
+//!
+//! Reading a large connection table takes seconds, and must not delay the reconciler.
+
+use hamesh_kernel::ipvs::{SyncDaemon, send_connections};
+use hamesh_model::ipvs::Table;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::Builder;
+use tokio::sync::oneshot;
+
+pub(super) struct ReplayRequest {
+    pub(super) master: SyncDaemon,
+    pub(super) services: Table,
+    /// Dropped when the connections have been sent, or cannot be.
+    pub(super) done: oneshot::Sender<()>,
+}
+
+/// Starts the thread with the first request.
+#[derive(Default)]
+pub(super) struct Replayer(Option<Sender<ReplayRequest>>);
+
+impl Replayer {
+    pub(super) fn send(&mut self, request: ReplayRequest) {
+        if self.0.is_none() {
+            let (sender, requests) = channel();
+            let spawned = Builder::new()
+                .name("ipvs-replay".to_owned())
+                .spawn(move || run(&requests));
+            match spawned {
+                Ok(_) => self.0 = Some(sender),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start the replay of the IPVS connections");
+                }
+            }
+        }
+
+        if let Some(sender) = &self.0 {
+            sender.send(request).ok();
+        }
+    }
+}
+
+/// All queued requests share one pass over the connection table.
+fn run(requests: &Receiver<ReplayRequest>) {
+    for first in requests {
+        let mut master = first.master;
+        let mut services = first.services;
+        let mut waiters = vec![first.done];
+        for request in requests.try_iter() {
+            master = request.master;
+            services.extend(request.services);
+            waiters.push(request.done);
+        }
+
+        match send_connections(&master, &services) {
+            Ok(connections) => {
+                tracing::info!(connections, "IPVS connections sent to the other directors");
+            }
+            Err(error) => {
+                tracing::warn!(%error, "IPVS connection replay failed; idle connections may break");
+            }
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Reconciles the IPVS settings that apply to all services: connection timeouts and sync daemons.
+
+use hamesh_config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
+use hamesh_kernel::KernelError;
+use hamesh_kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, resync_connections};
+use hamesh_model::ipvs::{Endpoint, ServiceGroup, ServiceKey, Table};
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
+
+pub(super) struct GlobalSettings {
+    sync: Option<IpvsSyncConfig>,
+    timeouts: IpvsTimeouts,
+    /// The daemons that ran after the latest reconciliation, used to detect external changes.
+    daemons: Vec<SyncDaemon>,
+    resync_requested: bool,
+    /// The thread that runs [`resync_connections`]. It needs the backup daemon until it finishes.
+    resync: Option<JoinHandle<()>>,
+}
+
+impl GlobalSettings {
+    /// Sets the timeouts. Stops the sync daemons of an earlier run, whose settings may differ.
+    pub(super) fn new(ipvs: &mut Ipvs, config: &IpvsConfig) -> Result<Self, KernelError> {
+        let settings = Self {
+            sync: config.sync.clone(),
+            timeouts: config.timeouts,
+            daemons: Vec::new(),
+            resync_requested: false,
+            resync: None,
+        };
+
+        settings.apply_timeouts(ipvs)?;
+        if settings.sync.is_some() {
+            for daemon in ipvs.sync_daemons()? {
+                ipvs.stop_sync(daemon.role)?;
+            }
+        }
+
+        Ok(settings)
+    }
+
+    /// Applies the settings. Returns the number of external changes that were reverted.
+    pub(super) fn reconcile(
+        &mut self,
+        ipvs: &mut Ipvs,
+        enabled: &BTreeSet<ServiceGroup>,
+        current: &Table,
+    ) -> Result<u64, KernelError> {
+        let mut repaired = u64::from(self.apply_timeouts(ipvs)?);
+        if self.resync.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.resync = None;
+        }
+
+        let Some(sync) = &self.sync else {
+            return Ok(repaired);
+        };
+
+        let running = ipvs.sync_daemons()?;
+        let (stopped, started) = diff_daemons(&self.daemons, &running);
+        repaired += u64::try_from(stopped.len() + started.len()).unwrap_or(u64::MAX);
+        let (mut stop, start) = diff_daemons(&running, &desired_daemons(sync, enabled));
+
+        if self.resync.is_none() && self.resync_requested {
+            self.resync_requested = false;
+            self.resync = spawn_resync(&running, current);
+        }
+
+        if self.resync.is_some() {
+            stop.retain(|role| *role != SyncRole::Backup);
+        }
+        self.daemons = running
+            .into_iter()
+            .filter(|daemon| !stop.contains(&daemon.role))
+            .collect();
+
+        // A failure of one daemon must not affect the other.
+        let mut last_error = None;
+        for role in stop {
+            if let Err(error) = ipvs.stop_sync(role) {
+                last_error = Some(error);
+            }
+        }
+        for daemon in start {
+            match ipvs.start_sync(&daemon) {
+                Ok(()) => self.daemons.push(daemon),
+                Err(error) => last_error = Some(error),
+            }
+        }
+
+        last_error.map_or(Ok(repaired), Err)
+    }
+
+    /// Whether neither a sync daemon nor a timeout is configured.
+    pub(super) fn is_empty(&self) -> bool {
+        self.sync.is_none() && self.timeouts == IpvsTimeouts::default()
+    }
+
+    /// The settings with which this director sends connections, or `None` without connection sync.
+    pub(super) fn master_daemon(&self) -> Option<SyncDaemon> {
+        Some(sync_daemon(self.sync.as_ref()?, SyncRole::Master))
+    }
+
+    pub(super) fn is_resyncing(&self) -> bool {
+        self.resync.is_some()
+    }
+
+    /// Makes the next [`Self::reconcile`] bind synchronised connections to newly added real
+    /// servers.
+    pub(super) fn request_resync(&mut self) {
+        self.resync_requested = true;
+    }
+
+    /// Switches to `config`. If the sync settings differ, the daemons stop until the next
+    /// [`Self::reconcile`].
+    pub(super) fn configure(&mut self, ipvs: &mut Ipvs, config: &IpvsConfig) {
+        if self.sync != config.sync {
+            self.stop_sync(ipvs);
+        }
+
+        self.sync.clone_from(&config.sync);
+        self.timeouts = config.timeouts;
+
+        // Otherwise `reconcile` would count new timeouts as a repair. It still retries and reports
+        // a failure.
+        self.apply_timeouts(ipvs).ok();
+    }
+
+    pub(super) fn stop_sync(&mut self, ipvs: &mut Ipvs) {
+        for daemon in self.daemons.drain(..) {
+            ipvs.stop_sync(daemon.role).ok();
+        }
+        self.sync = None;
+    }
+
+    /// Returns whether the kernel's timeouts had to be changed.
+    fn apply_timeouts(&self, ipvs: &mut Ipvs) -> Result<bool, KernelError> {
+        let differ = self.timeouts != IpvsTimeouts::default()
+            && timeouts_differ(ipvs.timeouts()?, self.timeouts);
+        if differ {
+            ipvs.set_timeouts(self.timeouts)?;
+        }
+        Ok(differ)
+    }
+}
+
+/// A desired timeout of zero is not configured and matches any value.
+fn timeouts_differ(current: IpvsTimeouts, desired: IpvsTimeouts) -> bool {
+    let pairs = [
+        (current.tcp, desired.tcp),
+        (current.tcp_fin, desired.tcp_fin),
+        (current.udp, desired.udp),
+    ];
+    pairs
+        .into_iter()
+        .any(|(current, desired)| !desired.is_zero() && current != desired)
+}
+
+fn persistence_timeouts(table: &Table) -> BTreeMap<Endpoint, Duration> {
+    let timeouts = table.iter().filter_map(|(key, service)| match key {
+        ServiceKey::Address(_, endpoint) => {
+            Some((*endpoint, service.settings.persistence.as_ref()?.timeout))
+        }
+        ServiceKey::Mark(..) => None,
+    });
+    timeouts.collect()
+}
+
+/// Returns `None` if no backup daemon is running, or the thread cannot be started.
+fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>> {
+    let backup = running
+        .iter()
+        .find(|daemon| daemon.role == SyncRole::Backup)?
+        .clone();
+    let timeouts = persistence_timeouts(table);
+
+    Builder::new()
+        .name("ipvs-resync".to_owned())
+        .spawn(move || run_resync(&backup, &timeouts))
+        .ok()
+}
+
+/// Runs on its own thread, so that a large connection table does not delay the removal of services.
+fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
+    match resync_connections(backup, timeouts) {
+        Ok(connections) => tracing::info!(connections, "synchronised IPVS connections taken over"),
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "IPVS connection resync failed; existing connections may break"
+            );
+        }
+    }
+}
+
+/// A node sends connections while it holds `sync.vip`, and receives them otherwise. Without a VIP
+/// it does both.
+fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<ServiceGroup>) -> Vec<SyncDaemon> {
+    let roles: &[SyncRole] = match &sync.vip {
+        None => &[SyncRole::Master, SyncRole::Backup],
+        Some(vip) if enabled.contains(&vip.as_str().into()) => &[SyncRole::Master],
+        Some(_) => &[SyncRole::Backup],
+    };
+    roles.iter().map(|role| sync_daemon(sync, *role)).collect()
+}
+
+fn sync_daemon(sync: &IpvsSyncConfig, role: SyncRole) -> SyncDaemon {
+    let IpvsSyncConfig {
+        interface,
+        vip: _,
+        id,
+        maxlen,
+        group,
+        port,
+        ttl,
+    } = sync.clone();
+    SyncDaemon {
+        role,
+        interface,
+        id,
+        maxlen,
+        group,
+        port,
+        ttl,
+    }
+}
+
+/// Returns the daemons to stop and the daemons to start.
+fn diff_daemons(
+    running: &[SyncDaemon],
+    desired: &[SyncDaemon],
+) -> (Vec<SyncRole>, Vec<SyncDaemon>) {
+    // The kernel clamps the other fields or fills in defaults, so they cannot be compared.
+    let is_same = |daemon: &SyncDaemon, other: &SyncDaemon| {
+        (daemon.role, &daemon.interface, daemon.id) == (other.role, &other.interface, other.id)
+    };
+    let without = |daemons: &[SyncDaemon], others: &[SyncDaemon]| {
+        let missing = daemons
+            .iter()
+            .filter(|daemon| !others.iter().any(|other| is_same(daemon, other)));
+        missing.cloned().collect::<Vec<_>>()
+    };
+
+    let stop = without(running, desired)
+        .iter()
+        .map(|daemon| daemon.role)
+        .collect();
+    let start = without(desired, running);
+    (stop, start)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sync() -> IpvsSyncConfig {
+        let (interface, vip) = ("bond1".to_owned(), Some("web".to_owned()));
+        IpvsSyncConfig {
+            interface,
+            vip,
+            id: 7,
+            maxlen: None,
+            group: None,
+            port: None,
+            ttl: None,
+        }
+    }
+
+    #[test]
+    fn daemon_role_follows_vip_even_after_external_stop() {
+        let master = desired_daemons(&sync(), &["web".into()].into());
+        let backup = desired_daemons(&sync(), &BTreeSet::new());
+        assert_eq!(
+            (master[0].role, backup[0].role),
+            (SyncRole::Master, SyncRole::Backup)
+        );
+        assert_eq!(
+            diff_daemons(&backup, &master),
+            (vec![SyncRole::Backup], master.clone())
+        );
+        assert_eq!(
+            diff_daemons(&[], &master),
+            (Vec::new(), master.clone()),
+            "a stopped backup is not stopped again"
+        );
+        assert_eq!(
+            diff_daemons(&[], &backup),
+            (Vec::new(), backup.clone()),
+            "a stopped backup is restarted"
+        );
+        assert_eq!(
+            desired_daemons(
+                &IpvsSyncConfig {
+                    vip: None,
+                    ..sync()
+                },
+                &BTreeSet::new()
+            ),
+            [master, backup].concat()
+        );
+    }
+
+    #[test]
+    fn daemon_restarts_for_new_interface_but_not_for_kernel_defaults() {
+        let desired = desired_daemons(&sync(), &BTreeSet::new());
+        let filled = SyncDaemon {
+            maxlen: Some(1472),
+            port: Some(8848),
+            ttl: Some(1),
+            ..desired[0].clone()
+        };
+        assert_eq!(diff_daemons(&[filled], &desired), (Vec::new(), Vec::new()));
+        let elsewhere = SyncDaemon {
+            interface: "eth0".to_owned(),
+            ..desired[0].clone()
+        };
+        assert_eq!(
+            diff_daemons(&[elsewhere], &desired),
+            (vec![SyncRole::Backup], desired.clone())
+        );
+    }
+
+    #[test]
+    fn unconfigured_timeouts_are_ignored() {
+        let timeouts = |tcp, udp| {
+            let [tcp, tcp_fin, udp] = [tcp, 120, udp].map(Duration::from_secs);
+            IpvsTimeouts { tcp, tcp_fin, udp }
+        };
+        assert!(!timeouts_differ(timeouts(900, 300), timeouts(900, 0)));
+        assert!(timeouts_differ(timeouts(900, 300), timeouts(901, 0)));
+    }
+}

@@ -1,0 +1,5 @@
+//! Changes to this host other than addresses: the IPVS table, notifications and requests to root.
+
+pub mod lvs;
+pub mod notify;
+pub(crate) mod privsep;

@@ -1,0 +1,132 @@
+//! The daemon's side of notifications. The supervisor delivers them, but returns mail, because SMTP
+//! is network input.
+
+use super::notifier::ServiceChange;
+use crate::host::privsep::{self, Connection, Request};
+use hamesh_config::Config;
+use hamesh_model::event::{Event, EventKind, Subject};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+/// Any number of real servers can fail at once.
+const QUEUE_CAPACITY: usize = 8192;
+/// Longer than the supervisor waits for the queued scripts.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A message that follows [`Request::Notifications`]. The lease thread sends its events as reports
+/// instead.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Notice {
+    /// An instance has changed.
+    Event(Event),
+    /// A service or real server has changed.
+    Service(ServiceChange),
+    /// The last notice. The reply follows when the queued scripts have run.
+    Finish {
+        /// Whether to notify STOP first.
+        is_stopped: bool,
+    },
+}
+
+/// Sends notices to the supervisor.
+#[derive(Clone, Debug)]
+pub struct NotifyClient(mpsc::Sender<QueuedNotice>);
+
+#[derive(Debug)]
+struct QueuedNotice {
+    notice: Notice,
+    /// Set for the last notice, and signalled when the supervisor has replied to it.
+    done: Option<oneshot::Sender<()>>,
+}
+
+impl NotifyClient {
+    /// Makes the supervisor start its notification thread, and starts sending its mail.
+    #[cfg_attr(
+        not(feature = "mail"),
+        expect(unused_variables, reason = "only mail names the node")
+    )]
+    pub async fn connect(node: &str) -> io::Result<Self> {
+        let mut connection = privsep::connect().await?;
+        connection.call::<()>(&Request::Notifications).await?;
+
+        let (sender, notices) = mpsc::channel(QUEUE_CAPACITY);
+        tokio::spawn(forward_notices(notices, connection));
+
+        #[cfg(feature = "mail")]
+        {
+            let node = node.to_owned();
+            hamesh_kernel::thread::spawn("mail", move || super::mail::deliver_all(node))?;
+        }
+
+        Ok(Self(sender))
+    }
+
+    /// Before a restart in place, reports the instances that the `next` configuration no longer
+    /// has.
+    pub async fn send_deleted(&self, current: &Config, next: &Config) {
+        for (name, instance) in &current.instances {
+            if next.local_instance(name).is_none()
+                && let Some(priority) = instance.priority
+            {
+                let event = Event {
+                    subject: Subject::Instance(name.clone()),
+                    kind: EventKind::Deleted,
+                    priority,
+                    token: None,
+                };
+                self.send(Notice::Event(event)).await;
+            }
+        }
+    }
+
+    /// Queues a service change, waiting for space.
+    pub async fn send_service_change(&self, change: ServiceChange) {
+        self.send(Notice::Service(change)).await;
+    }
+
+    /// Waits a few seconds for queued scripts. If `is_stopped` is set, STOP is reported first.
+    pub async fn finish(&self, is_stopped: bool) {
+        let (done, finished) = oneshot::channel();
+        let last = QueuedNotice {
+            notice: Notice::Finish { is_stopped },
+            done: Some(done),
+        };
+        let finish = async {
+            if self.0.send(last).await.is_err() {
+                return false;
+            }
+            finished.await.is_ok()
+        };
+
+        if timeout(FINISH_TIMEOUT, finish).await != Ok(true) {
+            tracing::warn!("the supervisor has not confirmed the last notifications");
+        }
+    }
+
+    async fn send(&self, notice: Notice) {
+        let queued = QueuedNotice { notice, done: None };
+        if self.0.send(queued).await.is_err() {
+            tracing::warn!("notification dropped: notifications have ended");
+        }
+    }
+}
+
+async fn forward_notices(
+    mut notices: mpsc::Receiver<QueuedNotice>,
+    mut connection: Connection,
+) -> io::Result<()> {
+    while let Some(QueuedNotice { notice, done }) = notices.recv().await {
+        if let Some(done) = done {
+            connection.call::<()>(&notice).await?;
+            done.send(()).ok();
+            break;
+        }
+
+        connection.send(&notice).await?;
+    }
+
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! The daemon's side of the requests.
+
+use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
+use super::protocol::Request;
+use hamesh_kernel::process::{self, Completion, Job};
+use hamesh_kernel::{memory, realtime};
+use rustix::net::SendFlags;
+use serde::de::DeserializeOwned;
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long to wait while the supervisor has a few hundred connections that it has not accepted
+/// yet.
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// The supervisor may need this long, beyond a script's own time limits, to report its result.
+const SCRIPT_REPLY_MARGIN: Duration = Duration::from_secs(3);
+const HEARTBEAT_PAUSE: Duration = Duration::from_secs(1);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+
+static SUPERVISOR: OnceLock<OwnedFd> = OnceLock::new();
+static IS_RESPONSIVE: AtomicBool = AtomicBool::new(true);
+
+/// Sends this process's requests to the supervisor that has started it. Fails if there is none.
+pub fn attach() -> io::Result<()> {
+    let socket = io::stdin().as_fd().try_clone_to_owned()?;
+    rustix::net::sockopt::socket_type(&socket)?;
+    SUPERVISOR.get_or_init(|| socket);
+    Ok(())
+}
+
+fn supervisor() -> io::Result<BorrowedFd<'static>> {
+    SUPERVISOR
+        .get()
+        .map(AsFd::as_fd)
+        .ok_or_else(|| io::Error::other("this process has no supervisor"))
+}
+
+fn is_supervised() -> bool {
+    SUPERVISOR.get().is_some()
+}
+
+/// Opens a connection, on which the caller sends a [`Request`].
+pub async fn connect() -> io::Result<Connection> {
+    let (own, other) = UnixStream::pair()?;
+    loop {
+        match send_descriptor(supervisor()?, other.as_fd(), SendFlags::DONTWAIT) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => sleep(BUSY_RETRY_INTERVAL).await,
+            result => return result.and_then(|()| Connection::new(own)),
+        }
+    }
+}
+
+/// Sends a request and waits for its reply, without a time limit.
+pub async fn call<T: DeserializeOwned>(request: &Request) -> io::Result<T> {
+    connect().await?.call(request).await
+}
+
+/// Like [`call`], but blocks. Also returns the connection.
+pub fn call_blocking<T: DeserializeOwned>(request: &Request) -> io::Result<(T, UnixStream)> {
+    let (mut own, other) = UnixStream::pair()?;
+    send_descriptor(supervisor()?, other.as_fd(), SendFlags::empty())?;
+    drop(other);
+
+    own.write_all(&encode(request)?)?;
+    let reply = read_reply(&own)?;
+    Ok((reply, own))
+}
+
+/// Like [`call_blocking`], for a request whose reply is a file descriptor.
+pub fn request_descriptor(request: &Request) -> io::Result<(OwnedFd, UnixStream)> {
+    let ((), connection) = call_blocking(request)?;
+    let descriptor = receive_descriptor(connection.as_fd())?;
+    Ok((descriptor, connection))
+}
+
+/// Shows the supervisor that the current runtime makes progress. The lease thread has its own
+/// heartbeats.
+pub async fn exchange_heartbeats() -> io::Result<()> {
+    let mut connection = connect().await?;
+    connection.send(&Request::Heartbeats).await?;
+
+    loop {
+        let mut reply = pin!(connection.call::<()>(&()));
+        match timeout(HEARTBEAT_TIMEOUT, &mut reply).await {
+            Ok(result) => result?,
+            Err(_) => {
+                IS_RESPONSIVE.store(false, Ordering::Relaxed);
+                reply.await?;
+                IS_RESPONSIVE.store(true, Ordering::Relaxed);
+            }
+        }
+        sleep(HEARTBEAT_PAUSE).await;
+    }
+}
+
+/// False while the reply to a [heartbeat](exchange_heartbeats) is overdue.
+pub fn is_supervisor_responsive() -> bool {
+    IS_RESPONSIVE.load(Ordering::Relaxed)
+}
+
+/// Runs a configured script until it exits or exceeds its time limit. Dropping the future kills the
+/// script.
+pub async fn run_script(job: Job) -> Completion {
+    if !is_supervised() {
+        return process::run(&job).await;
+    }
+
+    // The limit applies once to the lookups of user and path, and once to the process.
+    let reply_limit = job
+        .time_limit
+        .saturating_mul(2)
+        .saturating_add(SCRIPT_REPLY_MARGIN);
+    match timeout(reply_limit, call(&Request::Run(job))).await {
+        Ok(Ok(completion)) => completion,
+        Ok(Err(error)) => Completion::not_started(error),
+        Err(_) => Completion::not_started("the supervisor does not respond"),
+    }
+}
+
+/// Opens a regular file for reading. The supervisor opens a configured file that this process may
+/// not read. Blocks.
+pub fn open_file(path: &Path) -> io::Result<File> {
+    match hamesh_kernel::files::open_regular(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && is_supervised() => {
+            let (descriptor, _) = request_descriptor(&Request::OpenFile(path.to_owned()))?;
+            Ok(descriptor.into())
+        }
+        result => result,
+    }
+}
+
+/// As [`process::list_command_lines`]. The supervisor reads `/proc`, which may hide other users'
+/// processes. Blocks.
+pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
+    if !is_supervised() {
+        return process::list_command_lines(name);
+    }
+
+    let (command_lines, _) = call_blocking(&Request::CommandLines(name.to_owned()))?;
+    Ok(command_lines)
+}
+
+/// Switches the calling thread to `SCHED_FIFO` and locks the process's memory. Failures are only
+/// logged.
+pub fn enable_realtime(priority: i32) {
+    let thread = rustix::thread::gettid().as_raw_nonzero().get();
+    let result = match realtime::schedule(thread, priority) {
+        Err(_) if is_supervised() => {
+            call_blocking::<()>(&Request::Realtime { thread, priority }).map(drop)
+        }
+        result => result,
+    };
+    if let Err(error) = result {
+        tracing::warn!(
+            %error,
+            "cannot enable real-time scheduling; grant CAP_SYS_NICE or raise LimitRTPRIO"
+        );
+    }
+
+    memory::lock();
+}

@@ -1,0 +1,181 @@
+//! Messages and file descriptors on Unix sockets. A message is its length as a 32-bit integer,
+//! followed by bincode.
+
+use hamesh_model::serial_error::SerialError;
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream as BlockingStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+
+/// The supervisor's end of the socket over which connections arrive.
+#[derive(Debug)]
+pub struct Listener(UnixStream);
+
+impl Listener {
+    /// Also returns the other end, which becomes the daemon's standard input.
+    pub fn new() -> io::Result<(Self, OwnedFd)> {
+        let (own, other) = socketpair(
+            AddressFamily::UNIX,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )?;
+        let connection = Connection::new(own.into())?;
+        Ok((Self(connection.0), other))
+    }
+
+    /// Waits for a connection. Fails with `UnexpectedEof` once the daemon has exited. Cancel safe.
+    pub async fn accept(&self) -> io::Result<Connection> {
+        let descriptor = self
+            .0
+            .async_io(Interest::READABLE, || receive_descriptor(self.0.as_fd()))
+            .await?;
+        Connection::new(descriptor.into())
+    }
+}
+
+/// One request, its reply, and any messages that follow them.
+#[derive(Debug)]
+pub struct Connection(UnixStream);
+
+impl Connection {
+    /// Registers one end of a socket pair with the current runtime.
+    pub fn new(stream: BlockingStream) -> io::Result<Self> {
+        stream.set_nonblocking(true)?;
+        UnixStream::from_std(stream).map(Self)
+    }
+
+    /// Sends one message.
+    pub async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        self.0.write_all(&encode(message)?).await
+    }
+
+    /// Waits for one message.
+    pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let length = self.0.read_u32_le().await.map_err(explain_closure)?;
+
+        let mut body = Vec::new();
+        (&mut self.0)
+            .take(length.into())
+            .read_to_end(&mut body)
+            .await?;
+        decode(&body)
+    }
+
+    /// Sends a message and waits for the [reply](Self::reply).
+    pub async fn call<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> io::Result<T> {
+        self.send(message).await?;
+        Ok(self.receive::<Result<T, SerialError>>().await??)
+    }
+
+    /// Answers the last message.
+    pub async fn reply<T: Serialize>(&mut self, result: io::Result<T>) -> io::Result<()> {
+        self.send(&result.map_err(|error| SerialError::from(&error)))
+            .await
+    }
+
+    /// Answers the last message with a file descriptor.
+    pub async fn reply_with_descriptor(&mut self, result: io::Result<OwnedFd>) -> io::Result<()> {
+        match result {
+            Ok(descriptor) => {
+                self.reply(Ok(())).await?;
+                send_descriptor(self.0.as_fd(), descriptor.as_fd(), SendFlags::empty())
+            }
+            Err(error) => self.reply::<()>(Err(error)).await,
+        }
+    }
+
+    /// Returns when the other process closes the connection or sends anything.
+    pub async fn closed(&mut self) {
+        self.0.read_u8().await.ok();
+    }
+
+    /// Returns the socket.
+    pub fn into_stream(self) -> UnixStream {
+        self.0
+    }
+}
+
+pub(super) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let body = bincode::serialize(message).map_err(io::Error::other)?;
+    let length = u32::try_from(body.len()).map_err(io::Error::other)?;
+    Ok([&length.to_le_bytes()[..], &body].concat())
+}
+
+pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
+    bincode::deserialize(body).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+}
+
+/// Reads a [reply](Connection::reply), but not the descriptor that may follow it.
+pub(super) fn read_reply<T: DeserializeOwned>(mut stream: &BlockingStream) -> io::Result<T> {
+    let mut length = [0; 4];
+    stream.read_exact(&mut length).map_err(explain_closure)?;
+
+    let mut body = Vec::new();
+    stream
+        .take(u32::from_le_bytes(length).into())
+        .read_to_end(&mut body)?;
+    Ok(decode::<Result<T, SerialError>>(&body)??)
+}
+
+fn explain_closure(error: io::Error) -> io::Error {
+    if error.kind() == ErrorKind::UnexpectedEof {
+        io::Error::new(
+            error.kind(),
+            "the connection between the daemon and its supervisor was closed",
+        )
+    } else {
+        error
+    }
+}
+
+/// A descriptor travels with one byte of data, so concurrent senders do not interleave.
+pub(super) fn send_descriptor(
+    socket: BorrowedFd<'_>,
+    descriptor: BorrowedFd<'_>,
+    flags: SendFlags,
+) -> io::Result<()> {
+    let descriptors = [descriptor];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+
+    rustix::io::retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, flags))?;
+    Ok(())
+}
+
+pub(super) fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    let mut byte = [0];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+
+    let receive = || {
+        recvmsg(
+            socket,
+            &mut [IoSliceMut::new(&mut byte)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        )
+    };
+    if rustix::io::retry_on_intr(receive)?.bytes == 0 {
+        return Err(explain_closure(ErrorKind::UnexpectedEof.into()));
+    }
+
+    let descriptor = control.drain().find_map(|message| {
+        if let RecvAncillaryMessage::ScmRights(mut descriptors) = message {
+            descriptors.next()
+        } else {
+            None
+        }
+    });
+    // The kernel drops a descriptor that would exceed the receiver's limit.
+    descriptor.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE))
+}

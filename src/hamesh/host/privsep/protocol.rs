@@ -1,0 +1,104 @@
+//! The daemon's requests. The supervisor trusts none of them, and checks each against its own
+//! configuration.
+
+use hamesh_config::ConfigSnapshot;
+use hamesh_kernel::process::Job;
+use hamesh_state::codec::FormatLevel;
+use hamesh_state::command::Role;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+/// The first message on a connection. The reply is an `io::Result` of `()`, unless another type is
+/// given.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Returns [`Startup`].
+    Start,
+    /// Ends the daemon that a restart in place replaces. The connection then carries
+    /// [`Report`](super::Report)s.
+    Reports,
+    /// Starts notifications and initializes the tracked files. The connection then carries notices.
+    Notifications,
+    /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
+    NextMail,
+    /// Has no reply itself. Each `()` that follows shows that Raft and the mesh are making
+    /// progress, and is answered.
+    Heartbeats,
+    /// The node participates in the cluster, or has stopped waiting for a quorum.
+    Ready,
+    /// The daemon has begun to stop.
+    Stopping,
+    /// The daemon is about to exit with this error.
+    Failed(String),
+    /// Reads the configuration and returns a [`ConfigSnapshot`]. [`ReloadStep`]s may follow.
+    LoadConfig {
+        /// Replaces the contents of `cluster.toml`.
+        cluster_text: Option<String>,
+    },
+    /// Returns a file of the configuration in effect that has changed since it was read, as
+    /// `Option<PathBuf>`.
+    FindEditedFile,
+    /// Fails unless `cluster.toml` may be replaced.
+    CheckClusterFile,
+    /// Replaces `cluster.toml`.
+    WriteClusterFile {
+        /// The new contents.
+        text: String,
+        /// Whether to save the previous file beside it.
+        keeps_copy: bool,
+    },
+    /// Runs a configured script, and returns its
+    /// [`Completion`](hamesh_kernel::process::Completion).
+    Run(Job),
+    /// Returns the command lines of the processes with this name, as `Vec<Vec<u8>>`.
+    CommandLines(String),
+    /// Passes a read-only descriptor for a configured file.
+    OpenFile(PathBuf),
+    /// Passes a descriptor for `node.watchdog`, which starts its timer.
+    OpenWatchdog,
+    /// Passes a listener for `admin.socket`. The socket is removed when the connection is closed.
+    BindAdminSocket,
+    /// Gives one of the daemon's threads real-time scheduling.
+    Realtime {
+        /// As returned by `gettid(2)`.
+        thread: i32,
+        /// For `SCHED_FIFO`.
+        priority: i32,
+    },
+    /// Runs `hamesh config check` with the binary on disk, which must support this level. If that
+    /// fails, returns its status and its error output, as `Option<(String, String)>`.
+    CheckUpgrade(FormatLevel),
+    /// Makes the supervisor execute the binary on disk. The daemon then waits to be killed.
+    RestartInPlace,
+}
+
+/// An operation on the configuration that [`Request::LoadConfig`] has read.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ReloadStep {
+    /// Fails unless its `admin.socket` can be bound.
+    CheckAdminSocket,
+    /// Runs these tracking scripts once. The reply has the outcome of each that has finished in
+    /// time, by name.
+    RunTrackScripts(BTreeSet<String>),
+    /// Opens its FIFOs. This is the last step that can fail.
+    Prepare,
+    /// Makes it the configuration in effect.
+    Commit,
+}
+
+/// The reply to [`Request::Start`].
+#[derive(Serialize, Deserialize)]
+pub struct Startup {
+    /// Determines the daemon's capabilities.
+    pub role: Role,
+    /// The value of `node.data_dir`.
+    pub data_dir: OsString,
+    /// The directory of the lease record.
+    pub runtime_dir: OsString,
+    /// After a crash, this is the configuration that was in effect.
+    pub config: ConfigSnapshot,
+    /// Whether the previous daemon of this supervisor ended without its shutdown sequence.
+    pub follows_crash: bool,
+}

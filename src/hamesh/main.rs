@@ -1,0 +1,26 @@
+//! The `hamesh` binary: both the daemon and its client.
+
+use std::panic;
+use std::process::{ExitCode, abort, exit};
+
+fn main() -> ExitCode {
+    // A panic on any thread aborts, so that a partly failed daemon cannot keep a VIP.
+    // `panic = "abort"` is not used, because tests unwind and would need a second build of every
+    // dependency.
+    let default_hook = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        // Exits quietly if the output is piped into a program such as `head`.
+        let message = info
+            .payload()
+            .downcast_ref::<String>()
+            .map_or("", String::as_str);
+        if message.starts_with("failed printing to std") && message.contains("Broken pipe") {
+            exit(1);
+        }
+
+        default_hook(info);
+        abort();
+    }));
+
+    hamesh::commands::cli::main()
+}

@@ -1,0 +1,52 @@
+//! Obtains configurations from the supervisor, because the daemon may not be able to read their
+//! files.
+
+use crate::admin::rollout::Outcome;
+use crate::host::privsep::{self, Connection, ReloadStep, Request};
+use hamesh_config::{Config, ConfigErrors, ConfigSnapshot};
+use hamesh_kernel::main_thread;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+/// A configuration that both processes have loaded, and that is not in effect yet.
+pub struct Candidate {
+    pub config: Arc<Config>,
+    connection: Connection,
+}
+
+impl Candidate {
+    /// Reads the files again. `cluster_text` replaces the contents of `cluster.toml`.
+    pub async fn load(cluster_text: Option<String>) -> io::Result<Result<Self, ConfigErrors>> {
+        let mut connection = privsep::connect().await?;
+        let snapshot: ConfigSnapshot = connection
+            .call(&Request::LoadConfig { cluster_text })
+            .await?;
+        let config = main_thread::run(move || parse_snapshot(&snapshot)).await?;
+        Ok(config.map(|config| Self { config, connection }))
+    }
+
+    /// Makes the supervisor perform `step` with this configuration.
+    pub async fn perform(&mut self, step: ReloadStep) -> io::Result<()> {
+        self.connection.call(&step).await
+    }
+
+    /// Makes the supervisor run these tracking scripts once. A script that takes too long has no
+    /// outcome.
+    pub async fn run_track_scripts(
+        &mut self,
+        names: BTreeSet<String>,
+    ) -> io::Result<BTreeMap<String, Outcome>> {
+        self.connection
+            .call(&ReloadStep::RunTrackScripts(names))
+            .await
+    }
+}
+
+/// Returns the configuration, with a `node.data_dir` that the unprivileged daemon can reach.
+/// Blocks.
+pub fn parse_snapshot(snapshot: &ConfigSnapshot) -> Result<Arc<Config>, ConfigErrors> {
+    let mut config = snapshot.load_unprivileged(privsep::reachable_path)?;
+    config.node.data_dir = privsep::reachable_path(&config.node.data_dir);
+    Ok(Arc::new(config))
+}

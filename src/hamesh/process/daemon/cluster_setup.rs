@@ -1,0 +1,298 @@
+//! Starts the mesh, Raft and gossip, and the background tasks of [`crate::cluster`].
+
+use super::rejoin::{DIAL_WAIT, RefusalHandler};
+use super::{data_dir, restart};
+use crate::cluster::admission::Admission;
+use crate::cluster::certificate::Certificates;
+use crate::cluster::history::HistoryInputs;
+use crate::cluster::log_observer::VoterObserver;
+use crate::cluster::membership::peer_list;
+use crate::cluster::membership::relocation::Relocations;
+use crate::cluster::power_fencing::task::{PowerHandle, VipCheck};
+use crate::cluster::proposer::Proposer;
+use crate::cluster::rpc::{MemberList, RpcClient};
+use crate::cluster::rpc_server::{Delegates, RpcHandlers, RpcServer};
+use crate::cluster::{facts, registration};
+use crate::failover::{ClusterHandles, has_lease_record};
+use crate::host::lvs::Lvs;
+use anyhow::{Context, Result};
+use hamesh_config::{Config, NodeConfig};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::Grantor;
+use hamesh_fencing::voter::Voter;
+use hamesh_gossip::Gossip;
+use hamesh_mesh::pki::identity::{Identity, read_members};
+use hamesh_mesh::pki::incarnation;
+use hamesh_mesh::transport::{ConnectionTiming, Mesh};
+use hamesh_raft::{Raft, Store};
+use hamesh_state::command::NodeId;
+use hamesh_state::state::State;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+/// The components that make this node a member of the cluster.
+pub struct Cluster {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub identity: Arc<Identity>,
+    pub mesh: Mesh,
+    pub raft: Raft,
+    pub gossip: Gossip,
+    pub proposer: Proposer,
+    pub admission: Admission,
+    pub power: PowerHandle,
+    pub relocations: Relocations,
+    pub delegates: Arc<Delegates>,
+    pub rpc: RpcClient,
+    pub(super) refusals: RefusalHandler,
+    voter: Arc<Mutex<Voter>>,
+    grantor: Arc<Mutex<Grantor>>,
+}
+
+impl Cluster {
+    /// `started` is the start of this process. The voter assumes that it made promises until then.
+    pub async fn start(
+        started: LeaseInstant,
+        identity: Arc<Identity>,
+        store: Store,
+        config_updates: watch::Receiver<Arc<Config>>,
+        lvs: Lvs,
+        could_restore_vip: VipCheck,
+    ) -> Result<Self> {
+        let config = config_updates.borrow().clone();
+        let node = identity.record.id;
+        let dir = &config.node.data_dir;
+
+        data_dir::check_log_origin(dir, &store, &identity.record)?;
+        let incarnation = begin_incarnation(&identity, &store)?;
+
+        let server = Arc::new(RpcServer::default());
+        let stored_state = registration::replay_membership(&store);
+        let known =
+            registration::last_known_members(node, &store, &stored_state, read_members(dir)?);
+        let mesh = Mesh::bind(
+            &config.node.address,
+            identity.clone(),
+            incarnation,
+            ConnectionTiming::MESH,
+            server.clone(),
+        )?;
+
+        let delay = registration_delay(&stored_state, &config);
+        let refusals = RefusalHandler {
+            identity: identity.clone(),
+            incarnation,
+            data_dir: dir.clone(),
+            store: store.clone(),
+            mesh: mesh.clone(),
+            registers_at: Instant::now() + delay,
+        };
+        refusals.publish_log(&stored_state, &store.latest_membership(), 0);
+        mesh.set_members(known.members.clone());
+
+        // A restart in place has replaced the process at the previous address.
+        if !restart::is_restarted_in_place() {
+            refusals.check_start(&config.node, &known.members).await?;
+        }
+
+        let rpc = RpcClient { mesh: mesh.clone() };
+        let voter = Arc::new(Mutex::new(Voter::new(node, started)));
+        let grantor = Arc::new(Mutex::new(Grantor::new(started, config.lease.damping)));
+        let observer = Arc::new(VoterObserver(voter.clone()));
+        let raft = Raft::start(
+            node,
+            store,
+            config.lease.raft,
+            Arc::new(rpc.clone()),
+            observer,
+        )
+        .await?;
+
+        let gossip = start_gossip(&identity, incarnation, &config, &mesh, &raft).await?;
+
+        let proposer = Proposer::new(
+            node,
+            incarnation,
+            raft.clone(),
+            rpc.clone(),
+            grantor.clone(),
+        );
+        let certificates =
+            Certificates::new(identity.clone(), dir.clone(), raft.clone(), rpc.clone());
+        let admission = Admission {
+            identity: identity.clone(),
+            config: config_updates.clone(),
+            raft: raft.clone(),
+            mesh: mesh.clone(),
+            proposer: proposer.clone(),
+            certificates: certificates.clone(),
+        };
+        let power = PowerHandle::start(
+            node,
+            config_updates.clone(),
+            raft.clone(),
+            rpc.clone(),
+            could_restore_vip,
+        )?;
+
+        let cluster = Self {
+            node,
+            incarnation,
+            identity,
+            mesh,
+            raft,
+            gossip,
+            proposer,
+            admission,
+            power,
+            relocations: Relocations::default(),
+            delegates: Arc::default(),
+            rpc,
+            refusals,
+            voter,
+            grantor,
+        };
+        server.enable(cluster.rpc_handlers(certificates.clone(), config_updates, lvs));
+        cluster.bootstrap_if_requested(&config.node).await?;
+        cluster.spawn_maintenance_tasks(dir, known, certificates);
+
+        Ok(cluster)
+    }
+
+    fn rpc_handlers(
+        &self,
+        certificates: Certificates,
+        config: watch::Receiver<Arc<Config>>,
+        lvs: Lvs,
+    ) -> RpcHandlers {
+        RpcHandlers {
+            raft: self.raft.clone(),
+            rpc: self.rpc.clone(),
+            gossip: self.gossip.clone(),
+            proposer: self.proposer.clone(),
+            certificates,
+            admission: self.admission.clone(),
+            power: self.power.clone(),
+            relocations: self.relocations.clone(),
+            read_counters: Arc::new(move |service| {
+                let config = config.borrow().clone();
+                lvs.counters(config.services.get(service)?)
+            }),
+            delegates: self.delegates.clone(),
+        }
+    }
+
+    async fn bootstrap_if_requested(&self, config: &NodeConfig) -> Result<()> {
+        if !data_dir::needs_bootstrap(&config.data_dir, self.node) {
+            return Ok(());
+        }
+
+        registration::bootstrap(&self.raft, &self.identity, config)
+            .await
+            .context("cannot bootstrap the cluster")?;
+        data_dir::finish_bootstrap(&config.data_dir)
+    }
+
+    fn spawn_maintenance_tasks(&self, dir: &Path, known: MemberList, certificates: Certificates) {
+        tokio::spawn(peer_list::maintain(
+            self.node,
+            self.raft.clone(),
+            self.rpc.clone(),
+            self.gossip.clone(),
+            dir.to_owned(),
+            self.relocations.clone(),
+            known,
+        ));
+        tokio::spawn(peer_list::reset_backoff_on_reconnect(
+            self.mesh.clone(),
+            self.raft.clone(),
+        ));
+        tokio::spawn(certificates.renew_when_due());
+    }
+
+    /// Returns the handles for the history thread.
+    pub fn connect_history(&self, config: watch::Receiver<Arc<Config>>) -> HistoryInputs {
+        HistoryInputs {
+            node: self.node,
+            name: self.identity.record.name.clone(),
+            incarnation: self.incarnation,
+            config,
+            raft: self.raft.clone(),
+            gossip: self.gossip.clone(),
+            rpc: self.rpc.clone(),
+            delegates: self.delegates.clone(),
+        }
+    }
+
+    /// Starts the task that submits the lease thread's proposals, and returns the handles for that
+    /// thread.
+    pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>) -> ClusterHandles {
+        let (proposals, queue) = mpsc::unbounded_channel();
+        tokio::spawn(self.proposer.clone().serve_queue(queue));
+
+        ClusterHandles {
+            node: self.node,
+            incarnation: self.incarnation,
+            identity: self.identity.clone(),
+            voter: self.voter.clone(),
+            grantor: self.grantor.clone(),
+            raft: self.raft.clone(),
+            mesh: self.mesh.clone(),
+            gossip: self.gossip.clone(),
+            config,
+            proposals,
+        }
+    }
+}
+
+/// Numbers this start of the node, and stores the number.
+fn begin_incarnation(identity: &Identity, store: &Store) -> Result<u64> {
+    let incarnation = incarnation::next(
+        &identity.credentials().key,
+        store.incarnation(),
+        fastrand::u16(..),
+    );
+    store.save_incarnation(incarnation)?;
+    Ok(incarnation)
+}
+
+fn registration_delay(stored_state: &State, config: &Config) -> Duration {
+    // The only member may be a snapshot from before the others joined. It cannot contact them,
+    // so it waits for them.
+    let may_have_unknown_peers = stored_state.members.len() == 1
+        && !restart::is_restarted_in_place()
+        && !has_lease_record(config);
+    if may_have_unknown_peers {
+        DIAL_WAIT
+    } else {
+        Duration::ZERO
+    }
+}
+
+/// Starts gossip, and publishes this node's version and configuration.
+async fn start_gossip(
+    identity: &Identity,
+    incarnation: u64,
+    config: &Config,
+    mesh: &Mesh,
+    raft: &Raft,
+) -> Result<Gossip> {
+    let members = raft.view().borrow().state.members.keys().copied().collect();
+    let cluster_id = identity.record.cluster.to_string();
+    let gossip = Gossip::start(
+        identity.record.id,
+        incarnation,
+        &cluster_id,
+        members,
+        Arc::new(mesh.clone()),
+        hamesh_gossip::INTERVAL,
+    )
+    .await?;
+
+    gossip.set_fact(facts::VERSION_KEY, env!("CARGO_PKG_VERSION"));
+    facts::publish_config(&gossip, config, None);
+    Ok(gossip)
+}

@@ -1,0 +1,75 @@
+//! Refuses an upgrade or a downgrade to a binary that does not support the cluster's format level.
+//!
+//! The daemon passes its level to the new binary's `config check`. A binary that supports this
+//! level reads the node's files, and shares a wire version with every other member.
+
+use hamesh_state::codec::{FormatLevel, LEVELS};
+use std::env;
+
+/// Contains the result of [`hamesh_raft::Raft::stored_format_level`].
+pub const VARIABLE: &str = "HAMESH_FORMAT_VERSION";
+
+/// Begins each refusal. Other versions search for it, so it must not change.
+const REFUSAL_PREFIX: &str = "the cluster uses format level";
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FormatError {
+    #[error(
+        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. A finalized upgrade cannot \
+         be undone; install the newer version again"
+    )]
+    BinaryTooOld(FormatLevel),
+    #[error(
+        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. Upgrade one release at a \
+         time, and run `hamesh upgrade --finalize` after each"
+    )]
+    BinaryTooNew(FormatLevel),
+    #[error("{VARIABLE} is `{0}`, which is not a format level")]
+    Invalid(String),
+}
+
+/// Whether a daemon started this process to validate an upgrade. Fails if this binary cannot
+/// replace that daemon.
+pub fn is_upgrade_check() -> Result<bool, FormatError> {
+    let Ok(text) = env::var(VARIABLE) else {
+        return Ok(false);
+    };
+
+    let level = text.parse().map_err(|_| FormatError::Invalid(text))?;
+    check_level(level)?;
+    Ok(true)
+}
+
+/// Returns the refusal if that is the error output of a failed check. Unlike other errors, it never
+/// quotes a file.
+pub fn refusal_in(stderr: &str) -> Option<&str> {
+    stderr
+        .strip_prefix("hamesh: ")
+        .filter(|message| message.starts_with(REFUSAL_PREFIX))
+}
+
+fn check_level(level: FormatLevel) -> Result<(), FormatError> {
+    if level > LEVELS.newest {
+        Err(FormatError::BinaryTooOld(level))
+    } else if level < LEVELS.oldest {
+        Err(FormatError::BinaryTooNew(level))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_supported_levels_pass() {
+        let (below, above) = (LEVELS.oldest - 1, LEVELS.newest + 1);
+        assert_eq!(check_level(below), Err(FormatError::BinaryTooNew(below)));
+        assert_eq!(
+            [LEVELS.oldest, LEVELS.newest].map(check_level),
+            [Ok(()), Ok(())]
+        );
+        assert_eq!(check_level(above), Err(FormatError::BinaryTooOld(above)));
+    }
+}

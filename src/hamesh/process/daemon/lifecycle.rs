@@ -1,0 +1,787 @@
+//! The startup and shutdown sequences of the daemon.
+
+use super::candidate::{Candidate, parse_snapshot};
+use super::cluster_setup::Cluster;
+use super::error::DaemonError;
+use super::recovery::NewLog;
+use super::rejoin::RestartRequired;
+use super::reload::Reloader;
+use super::restart::{RESTART_EXIT_CODE, Restart};
+use super::signals::{ExitSignals, Signals, ignore_dump_requests};
+use super::{data_dir, logging, readiness, recovery, restart, takeover};
+use crate::admin::api::command_handler::{CommandHandler, RestartRequest};
+use crate::admin::api::server::ApiServer;
+use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
+use crate::admin::status::collector::StatusCollector;
+use crate::admin::status::host_check::Finding;
+use crate::admin::status::{host_check, monitor, survey};
+use crate::checks::bfd::Bfd;
+use crate::checks::health::{HealthChecker, HealthHandles};
+use crate::checks::track::{self, TrackHandle, TrackInputs};
+use crate::cluster::facts::RAFT_ERROR_KEY;
+use crate::cluster::history::{History, HistoryTask};
+use crate::cluster::membership::manager::MembershipManager;
+use crate::cluster::power_fencing::task::VipCheck;
+use crate::cluster::registration::deregister;
+use crate::failover::{self, Failover, FailoverError, StaticNetwork};
+use crate::host::lvs::{IpvsMode, Lvs};
+use crate::host::notify::{self, NotifyClient};
+use crate::host::privsep::{self, Confinement, ReportWriter, Request, Startup};
+use anyhow::{Context, Result, anyhow};
+use hamesh_config::Config;
+use hamesh_director::StartMode;
+use hamesh_gate::lease_now;
+use hamesh_kernel::watchdog::Watchdog;
+use hamesh_kernel::{files, main_thread, memory, thread};
+use hamesh_mesh::pki::identity::{Identity, IdentityError, RECORD_FILE};
+use hamesh_state::command::Role;
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Builder;
+use tokio::signal::unix::Signal;
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// After Raft has failed, the daemon checks this often whether it still serves a VIP.
+const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs the daemon, as a child of the supervisor, until it is stopped or fails. A restart in place
+/// does not return.
+pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
+    let result = run_process(ipvs)
+        .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
+    if let Err(error) = &result {
+        let report = Request::Failed(error.to_string());
+        privsep::call_blocking::<()>(&report).ok();
+    }
+
+    result
+}
+
+fn run_process(ipvs: IpvsMode) -> Result<()> {
+    memory::configure_allocator(memory::Arenas::PerThread);
+    privsep::attach().context("only the supervisor can start the daemon; use `hamesh run`")?;
+    // Executing /proc/self/exe has named the process `exe`.
+    rustix::thread::set_name(c"hamesh-daemon")?;
+
+    let (startup, _) = privsep::call_blocking::<Startup>(&Request::Start)?;
+    let confinement = give_up_privileges(&startup)?;
+    let config = parse_snapshot(&startup.config)?;
+    let follows_crash = startup.follows_crash;
+    drop(startup);
+
+    main_thread::serve("lifecycle", || {
+        run_confined(config, confinement, follows_crash, ipvs)
+    })?
+}
+
+fn run_confined(
+    config: Arc<Config>,
+    confinement: Confinement,
+    follows_crash: bool,
+    ipvs: IpvsMode,
+) -> Result<()> {
+    let log = logging::init();
+    if confinement == Confinement::StillRoot {
+        tracing::warn!(
+            "the daemon keeps user ID 0, because this container or namespace permits no other user"
+        );
+    }
+
+    prepare_data_dir(&config.node.data_dir);
+
+    // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
+    let Signals {
+        mut exit,
+        hangup,
+        dump,
+    } = Signals::install()?;
+
+    // A second worker would be woken for almost every packet.
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    runtime.spawn(ignore_dump_requests(dump));
+    runtime.spawn(privsep::exchange_heartbeats());
+
+    let reports = ReportWriter::connect()?;
+    let result = runtime.block_on(run_node(
+        config,
+        follows_crash,
+        ipvs,
+        reports,
+        &mut exit,
+        hangup,
+    ));
+
+    if result
+        .as_ref()
+        .is_err_and(|error| error.is::<RestartRequired>())
+    {
+        drop(log);
+        std::process::exit(RESTART_EXIT_CODE.into());
+    }
+
+    // The daemon is not dropped, so that it renews its lease until the process ends.
+    if let Ok(Some((restart, _daemon))) = result {
+        drop(log);
+        if let Restart::Daemon = restart {
+            std::process::exit(RESTART_EXIT_CODE.into());
+        }
+        privsep::call_blocking::<()>(&Request::RestartInPlace)?;
+        // The next supervisor kills this process when its own daemon is about to take over.
+        loop {
+            std::thread::park();
+        }
+    }
+
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    result.map(drop)
+}
+
+/// Must precede the first thread, and any parsing.
+fn give_up_privileges(
+    Startup {
+        role,
+        data_dir,
+        runtime_dir,
+        ..
+    }: &Startup,
+) -> Result<Confinement> {
+    let data_dir = Path::new(data_dir);
+    // A mistyped data_dir must not give some other directory to the daemon.
+    if !data_dir.join(RECORD_FILE).try_exists().unwrap_or(true) {
+        return Err(IdentityError::NotAMember(data_dir.to_owned()).into());
+    }
+
+    let confinement = privsep::confine(*role, data_dir, runtime_dir.as_ref());
+    Ok(confinement
+        .context("cannot give up privileges")
+        .map_err(DaemonError::Unusable)?)
+}
+
+/// Another user could otherwise lock the Raft store, and so prevent the next start.
+fn prepare_data_dir(data_dir: &Path) {
+    if let Err(error) = files::make_private(data_dir) {
+        tracing::warn!(%error, "cannot make the data directory private");
+    }
+    if let Err(error) = files::create_spare_files(data_dir) {
+        tracing::warn!(%error, "cannot reserve space in the data directory");
+    }
+}
+
+/// Returns the running daemon if it is to be restarted.
+async fn run_node(
+    config: Arc<Config>,
+    follows_crash: bool,
+    ipvs: IpvsMode,
+    reports: ReportWriter,
+    signals: &mut ExitSignals,
+    hangup: Signal,
+) -> Result<Option<(Restart, Daemon)>> {
+    let new_log = begin_new_log(&config).await?;
+    let identity = Arc::new(data_dir::load_identity(&config.node)?);
+
+    let is_director = config.node.role == Role::Director;
+
+    if is_director && !config.node.guard {
+        failover::check_no_other_master(&config).await?;
+    }
+
+    // A lease that could be resumed would expire during the script.
+    if is_director
+        && !follows_crash
+        && !restart::is_restarted_in_place()
+        && !failover::has_lease_record(&config)
+    {
+        tokio::select! {
+            () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
+            () = signals.stop.recv() => return Ok(None),
+        }
+    }
+
+    let mut daemon = Daemon::start(config, identity, new_log, ipvs, reports, hangup).await?;
+    let request = daemon.wait_for_exit(signals).await;
+    if let Ok(ExitRequest::Restart(restart)) = request {
+        daemon.prepare_restart(restart).await;
+        return Ok(Some((restart, daemon)));
+    }
+
+    if let Ok(ExitRequest::Rejoin) = request {
+        // Another log may have granted the same VIPs, so the gate must not stay open until the
+        // lease ends.
+        daemon.failover.stop_for_restart().await;
+        daemon.prepare_restart(Restart::Daemon).await;
+        return Ok(Some((Restart::Daemon, daemon)));
+    }
+
+    tracing::info!("stopping");
+    if request.is_ok() {
+        tokio::spawn(privsep::call::<()>(&Request::Stopping));
+    }
+    daemon.monitor_task.abort();
+    let error = request.as_ref().err().map(ToString::to_string);
+    daemon.history.history().record_stop(error);
+
+    if request.is_ok() {
+        // The VIPs stay up here while the successor starts.
+        daemon.membership.wait_for_successor().await;
+    }
+    daemon.stop().await;
+    request.map(|_| None)
+}
+
+/// Completes a takeover or a forced recovery that was decided before this process started.
+async fn begin_new_log(config: &Config) -> Result<Option<NewLog>> {
+    let takeover = takeover::complete(config).await?;
+    if !recovery::is_requested(&config.node.data_dir) {
+        return Ok(takeover);
+    }
+
+    // The recovery opens the store again.
+    drop(takeover);
+    recovery::recover(config).await.map(Some)
+}
+
+fn start_mode(new_log: Option<&NewLog>) -> StartMode {
+    if new_log.is_some_and(|log| log.is_takeover) {
+        StartMode::Takeover
+    } else if restart::is_restarted_in_place() {
+        StartMode::InPlace
+    } else {
+        StartMode::Cold
+    }
+}
+
+enum ExitRequest {
+    Stop,
+    Restart(Restart),
+    /// Release the VIPs, and restart the daemon.
+    Rejoin,
+}
+
+impl From<RestartRequired> for ExitRequest {
+    fn from(restart: RestartRequired) -> Self {
+        match restart {
+            RestartRequired::KeepingLeases => Self::Restart(Restart::Daemon),
+            RestartRequired::EndingLeases => Self::Rejoin,
+        }
+    }
+}
+
+/// The components that take part in a shutdown.
+struct Daemon {
+    config: watch::Receiver<Arc<Config>>,
+    cluster: Cluster,
+    membership: MembershipManager,
+    membership_task: JoinHandle<()>,
+    failover: Failover,
+    lease_thread_exit: JoinHandle<FailoverError>,
+    health: Option<HealthChecker>,
+    trackers: TrackHandle,
+    notify: NotifyClient,
+    history: HistoryTask,
+    monitor_task: JoinHandle<()>,
+    reloader: Arc<Reloader>,
+    reload_task: JoinHandle<()>,
+    restart_requests: mpsc::Receiver<RestartRequest>,
+    api: ApiServer,
+}
+
+impl Daemon {
+    async fn start(
+        initial: Arc<Config>,
+        identity: Arc<Identity>,
+        new_log: Option<NewLog>,
+        ipvs: IpvsMode,
+        reports: ReportWriter,
+        hangup: Signal,
+    ) -> Result<Self> {
+        let started = lease_now();
+        let is_director = initial.node.role == Role::Director;
+        let (config_sender, config) = watch::channel(initial.clone());
+        let lvs = Lvs::new(ipvs);
+        if lvs.is_disabled() {
+            tracing::warn!("IPVS disabled by --no-ipvs");
+        }
+
+        // Recovery comes before any slow step, because a killed process may have left addresses and
+        // an open gate.
+        let mode = start_mode(new_log.as_ref());
+        let recovered = failover::recover(initial.clone(), lvs.clone(), reports, mode).await?;
+        let could_restore_vip = vip_check(recovered.handle(), config.clone());
+
+        let store = match &new_log {
+            Some(log) => log.store.clone(),
+            None => data_dir::open_store(&initial.node.data_dir, &identity.record)?,
+        };
+        let cluster = Cluster::start(
+            started,
+            identity,
+            store,
+            config.clone(),
+            lvs.clone(),
+            could_restore_vip,
+        )
+        .await?;
+
+        let notify = NotifyClient::connect(&initial.node.name).await?;
+        let bfd = Bfd::start(&initial.bfd)?;
+        let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
+        let membership = MembershipManager::new(
+            cluster.node,
+            cluster.raft.clone(),
+            &cluster.mesh,
+            failover.lease_peers(),
+        );
+
+        // Reading the stored events takes time, so the lease thread is already running.
+        let history_task = HistoryTask::start(cluster.connect_history(config.clone()));
+        let history_task = history_task
+            .await
+            .context("cannot start the history thread")?;
+        let history = history_task.history().clone();
+        if let Some(log) = new_log {
+            history.record(log.event);
+        }
+
+        let wiring = Wiring {
+            config: &config,
+            cluster: &cluster,
+            failover: &failover,
+            lvs: &lvs,
+            history: &history,
+        };
+        let checks = if is_director {
+            wiring.start_checks(&bfd, &notify)?
+        } else {
+            Checks::none()
+        };
+
+        let (rejected, reload_rejected) = watch::channel(false);
+        let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
+        let collector = wiring.create_collector(&checks, &bfd, reload_rejected, rollout_status);
+        cluster
+            .delegates
+            .report
+            .serve(history_task.runtime(), collector.clone(), survey::respond);
+        let monitor_task = history_task.runtime().spawn(monitor::run(
+            collector.clone(),
+            history_task.follows_crash(),
+        ));
+
+        let static_network = is_director.then(|| StaticNetwork::start(&initial.statics));
+        let reloader = wiring.create_reloader(config_sender, rejected, bfd, static_network);
+        let rollout = wiring
+            .load_rollout(&checks, reloader.clone(), rollout_sender)
+            .await;
+
+        let (reloads, reload_requests) = mpsc::channel(1);
+        let (restarts, restart_requests) = mpsc::channel(1);
+        let commands = Arc::new(CommandHandler {
+            config: config.clone(),
+            raft: cluster.raft.clone(),
+            proposer: cluster.proposer.clone(),
+            admission: cluster.admission.clone(),
+            relocations: cluster.relocations.clone(),
+            collector: collector.clone(),
+            reloads,
+            restarts,
+            rollout: rollout.clone(),
+        });
+
+        let admin_thread =
+            thread::spawn("admin", pending).context("cannot start the admin thread")?;
+        cluster
+            .delegates
+            .rollout
+            .serve(&admin_thread, rollout.clone(), Rollout::respond);
+        let api = ApiServer::start(&admin_thread, collector, commands)?;
+
+        // This must be the last fallible step: exiting with an armed watchdog would reset the
+        // machine.
+        if let Some(device) = &initial.node.watchdog {
+            failover.attach_watchdog(open_watchdog(device)?);
+        }
+
+        let reloads = reloader.clone().run(reload_requests, hangup);
+        let membership_task = tokio::spawn(membership.clone().run());
+        let lease_thread_exit = tokio::spawn(exited);
+        let reload_task =
+            admin_thread.spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 });
+
+        Ok(Self {
+            membership_task,
+            trackers: checks.trackers,
+            lease_thread_exit,
+            reload_task,
+            config,
+            cluster,
+            membership,
+            failover,
+            health: checks.health,
+            notify,
+            history: history_task,
+            monitor_task,
+            reloader,
+            restart_requests,
+            api,
+        })
+    }
+
+    /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
+    async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
+        let Cluster {
+            node,
+            incarnation,
+            ref raft,
+            ref proposer,
+            ref power,
+            ref refusals,
+            ..
+        } = self.cluster;
+        let settings = self.config.borrow().node.clone();
+        let readiness = tokio::spawn(readiness::report_ready(
+            node,
+            incarnation,
+            raft.view(),
+            self.failover.clone(),
+        ));
+
+        let restart_accepted = restart::wait_for_request(
+            &mut signals.restart,
+            &mut self.restart_requests,
+            &self.reloader,
+        );
+        let history = self.history.history();
+        let tie_break = takeover::follow_tie_breaker(
+            &self.cluster,
+            &self.failover,
+            &settings.data_dir,
+            history,
+        );
+        let entry = refusals.enter(raft, proposer, power, &settings, history);
+        let raft_failure = wait_for_raft_failure(&self.cluster, &self.failover);
+
+        let request = tokio::select! {
+            () = signals.stop.recv() => Ok(ExitRequest::Stop),
+            restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
+            () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
+            () = tie_break => Ok(ExitRequest::Restart(Restart::Daemon)),
+            restart = refusals.watch(raft, proposer) => restart.map(ExitRequest::from),
+            restart = entry => restart.map(ExitRequest::from),
+            cause = raft_failure => Err(anyhow!("Raft has stopped: {cause}")),
+            Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
+        };
+
+        readiness.abort();
+        request
+    }
+
+    /// Leaves the lease thread running. The next process resumes its lease as it would after a
+    /// crash.
+    async fn prepare_restart(&mut self, restart: Restart) {
+        tracing::info!("restarting in place");
+        // The restart kills running scripts. Counting that as a failure would release the VIPs.
+        self.trackers.stop();
+        self.monitor_task.abort();
+        self.history.history().record_restart();
+
+        // The next process cannot clean up objects that are no longer in its configuration.
+        if let Some(mut static_network) = self.stop_reloads().await
+            && let Restart::InPlace = restart
+            && let Ok(Ok(next)) = Candidate::load(None).await
+        {
+            let current = self.config.borrow().clone();
+            static_network.update(&next.config.statics).await;
+            self.notify.send_deleted(&current, &next.config).await;
+        }
+        if let Restart::InPlace = restart {
+            self.notify.finish(false).await;
+        }
+
+        self.leave_mesh().await;
+    }
+
+    async fn stop(mut self) {
+        self.failover.stop().await;
+        let static_network = self.stop_reloads().await;
+        if let Some(health) = &self.health {
+            health.shutdown().await;
+        }
+        self.notify.finish(true).await;
+        if let Some(mut static_network) = static_network {
+            static_network.remove().await;
+        }
+
+        self.membership.depart(&self.cluster.proposer).await;
+        self.membership_task.abort();
+        self.leave_cluster_if_requested().await;
+        self.leave_mesh().await;
+        self.cluster.raft.stop().await;
+
+        let config = self.config.borrow().clone();
+        if config.node.role == Role::Director {
+            notify::run_lifecycle_script("shutdown", config.notify.shutdown.as_ref()).await;
+        }
+    }
+
+    /// Removes this node from the cluster, as part of `hamesh migrate --rollback`.
+    async fn leave_cluster_if_requested(&mut self) {
+        let directory = self.config.borrow().node.data_dir.clone();
+        if !data_dir::is_leaving(&directory) {
+            return;
+        }
+
+        self.membership.resign().await;
+        let Cluster {
+            node,
+            ref raft,
+            ref proposer,
+            ref mesh,
+            ..
+        } = self.cluster;
+        match deregister(raft, proposer, mesh, node).await {
+            Ok(()) => {
+                tracing::info!("left the cluster");
+                data_dir::clear_leave_marker(&directory);
+            }
+            Err(error) => tracing::warn!(%error, "cannot leave the cluster"),
+        }
+    }
+
+    /// Waits for a reload that is being applied, and takes the static network over from the
+    /// reloader.
+    async fn stop_reloads(&self) -> Option<StaticNetwork> {
+        let mut static_network = self.reloader.static_network.lock().await;
+        self.reload_task.abort();
+        static_network.take()
+    }
+
+    /// Resigns and disconnects, so that the peers need not wait for an election or a connection
+    /// timeout.
+    async fn leave_mesh(&mut self) {
+        self.history.flush().await;
+        self.membership.resign().await;
+        self.api.shut_down().await;
+        self.cluster.mesh.close().await;
+    }
+}
+
+/// The checks that run on a director.
+struct Checks {
+    health: Option<HealthChecker>,
+    trackers: TrackHandle,
+    host_findings: watch::Receiver<BTreeSet<Finding>>,
+}
+
+impl Checks {
+    /// The placeholders for a witness.
+    fn none() -> Self {
+        let (_, host_findings) = watch::channel(BTreeSet::new());
+        Self {
+            health: None,
+            trackers: TrackHandle::default(),
+            host_findings,
+        }
+    }
+}
+
+/// The running components that the later steps of [`Daemon::start`] depend on.
+struct Wiring<'a> {
+    config: &'a watch::Receiver<Arc<Config>>,
+    cluster: &'a Cluster,
+    failover: &'a Failover,
+    lvs: &'a Lvs,
+    history: &'a History,
+}
+
+impl Wiring<'_> {
+    fn start_checks(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<Checks> {
+        let health = self.start_health_checker(bfd, notify)?;
+        let trackers = self.start_trackers(bfd)?;
+
+        let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
+        host_check::start(self.config.clone(), findings_sender)
+            .context("cannot start the host-check thread")?;
+
+        Ok(Checks {
+            health: Some(health),
+            trackers,
+            host_findings,
+        })
+    }
+
+    fn start_health_checker(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<HealthChecker> {
+        let director = self.failover.clone();
+        let anycast_director = self.failover.clone();
+        let handles = HealthHandles {
+            node: self.cluster.node,
+            config: self.config.clone(),
+            view: self.cluster.raft.view(),
+            gossip: self.cluster.gossip.clone(),
+            bfd: bfd.status(),
+            lvs: self.lvs.clone(),
+            notifications: notify.clone(),
+            history: self.history.clone(),
+            on_path_degraded: Box::new(move |instance, degraded| {
+                director.set_path_degraded(instance, degraded);
+            }),
+            on_services_ready: Box::new(move |instance| {
+                anycast_director.set_services_ready(instance);
+            }),
+        };
+
+        Ok(HealthChecker::start(handles)?)
+    }
+
+    fn start_trackers(&self, bfd: &Bfd) -> Result<TrackHandle> {
+        let director = self.failover.clone();
+        let inputs = TrackInputs {
+            config: self.config.clone(),
+            interfaces: self.failover.interface_states(),
+            bfd: bfd.status(),
+            report: Box::new(move |instance, effect| director.set_track_effect(instance, effect)),
+        };
+
+        Ok(track::start(inputs)?)
+    }
+
+    fn create_collector(
+        &self,
+        checks: &Checks,
+        bfd: &Bfd,
+        reload_rejected: watch::Receiver<bool>,
+        rollout: watch::Receiver<LocalStatus>,
+    ) -> Arc<StatusCollector> {
+        let cluster = self.cluster;
+        Arc::new(StatusCollector {
+            incarnation: cluster.incarnation,
+            identity: cluster.identity.clone(),
+            config: self.config.clone(),
+            raft: cluster.raft.clone(),
+            mesh: cluster.mesh.clone(),
+            rpc: cluster.rpc.clone(),
+            gossip: cluster.gossip.clone(),
+            failover: self.failover.clone(),
+            lvs: self.lvs.clone(),
+            health: checks.health.clone(),
+            trackers: checks.trackers.clone(),
+            bfd: bfd.status(),
+            host_findings: checks.host_findings.clone(),
+            reload_rejected,
+            rollout,
+            power: cluster.power.clone(),
+            history: self.history.clone(),
+        })
+    }
+
+    fn create_reloader(
+        &self,
+        config: watch::Sender<Arc<Config>>,
+        rejected: watch::Sender<bool>,
+        bfd: Bfd,
+        static_network: Option<StaticNetwork>,
+    ) -> Arc<Reloader> {
+        Arc::new(Reloader {
+            config,
+            rejected,
+            node: self.cluster.node,
+            raft: self.cluster.raft.clone(),
+            gossip: self.cluster.gossip.clone(),
+            failover: self.failover.clone(),
+            lvs: self.lvs.clone(),
+            bfd,
+            history: self.history.clone(),
+            exclusive: Mutex::new(()),
+            static_network: Mutex::new(static_network),
+        })
+    }
+
+    async fn load_rollout(
+        &self,
+        checks: &Checks,
+        reloader: Arc<Reloader>,
+        status: watch::Sender<LocalStatus>,
+    ) -> Arc<Rollout> {
+        let cluster = self.cluster;
+        let inputs = RolloutInputs {
+            node: cluster.node,
+            incarnation: cluster.incarnation,
+            config: self.config.clone(),
+            raft: cluster.raft.clone(),
+            rpc: cluster.rpc.clone(),
+            proposer: cluster.proposer.clone(),
+            gossip: cluster.gossip.clone(),
+            failover: self.failover.clone(),
+            trackers: checks.trackers.clone(),
+            health: checks.health.clone(),
+            history: self.history.clone(),
+            reload: reloader,
+            status,
+        };
+
+        Arc::new(Rollout::load(inputs).await)
+    }
+}
+
+fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipCheck {
+    Arc::new(move || {
+        let failover = failover.clone();
+        let config = config.borrow().clone();
+        Box::pin(async move {
+            let status = failover.current_status().await;
+            status.is_some_and(|status| status.director.could_restore_vip(lease_now(), &config))
+        })
+    })
+}
+
+/// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the
+/// store retries.
+async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String {
+    let mut status = cluster.raft.status();
+    let cause = status
+        .wait_for(|status| status.fatal.is_some())
+        .await
+        .ok()
+        .and_then(|status| status.fatal.clone());
+    let cause = cause.unwrap_or_else(|| "its task exited".to_owned());
+
+    cluster.gossip.set_fact(RAFT_ERROR_KEY, cause.clone());
+    tracing::error!(
+        %cause,
+        "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it"
+    );
+
+    while failover
+        .status()
+        .await
+        .director
+        .instances
+        .values()
+        .any(|instance| instance.gate_open)
+    {
+        sleep(HELD_VIP_POLL_INTERVAL).await;
+    }
+
+    cause
+}
+
+fn open_watchdog(device: &Path) -> Result<Watchdog> {
+    let (descriptor, _) =
+        privsep::request_descriptor(&Request::OpenWatchdog).with_context(|| {
+            format!(
+                "cannot open the watchdog {} (its driver must be loaded and the device unused)",
+                device.display()
+            )
+        })?;
+
+    tracing::info!(device = %device.display(), "watchdog armed");
+    Ok(Watchdog::new(descriptor.into()))
+}

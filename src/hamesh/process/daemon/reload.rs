@@ -1,0 +1,322 @@
+//! Applies a changed configuration to the running daemon.
+//!
+//! All steps that can fail come first, so a rejected reload leaves the running configuration in
+//! effect.
+
+use super::candidate::Candidate;
+use crate::admin::api::command_handler::ReloadRequest;
+use crate::admin::rollout::{Checked, Reload, new_scripts};
+use crate::checks::bfd::{Bfd, BfdError};
+use crate::cluster::facts::publish_config;
+use crate::cluster::history::{EventKind, History, NewEvent, Severity};
+use crate::failover::{self, Failover, FailoverError, StaticNetwork};
+use crate::host::lvs::{Lvs, LvsError, find_taken_service};
+use crate::host::privsep::ReloadStep;
+use futures_util::future::BoxFuture;
+use hamesh_config::diff::{self, DisruptiveChange};
+use hamesh_config::{Config, ConfigErrors, Diagnostic};
+use hamesh_gossip::Gossip;
+use hamesh_mesh::transport::HandlerError;
+use hamesh_raft::Raft;
+use hamesh_state::command::{GroupName, NodeId, Role};
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::signal::unix::Signal;
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::{JoinError, spawn_blocking};
+
+#[derive(Debug, thiserror::Error)]
+enum ReloadError {
+    #[error("{}", .0.summary())]
+    Invalid(#[from] ConfigErrors),
+    #[error(transparent)]
+    Disruptive(#[from] DisruptiveChange),
+    #[error("the new configuration has no VIP group; to give up all VIPs, drain or stop this node")]
+    NoGroups,
+    #[error(
+        "the new configuration has no VIP group and no service; to remove all services, stop \
+         this node"
+    )]
+    NoServices,
+    #[error(
+        "{0} is empty or missing and may be truncated; put a comment line in it if this is \
+         intended"
+    )]
+    EmptiedFile(PathBuf),
+    #[error("the new text is empty")]
+    EmptyText,
+    #[error("the file may be truncated; correct this problem and reload again:\n{}", .0.summary())]
+    Truncated(Box<Diagnostic>),
+    #[error(
+        "the sync group of vip.{0} cannot change while this node holds it; restart hamesh to \
+         apply the change"
+    )]
+    HeldSyncGroup(GroupName),
+    #[error(transparent)]
+    Supervisor(#[from] io::Error),
+    #[error(transparent)]
+    Bfd(#[from] BfdError),
+    #[error(transparent)]
+    Lvs(#[from] LvsError),
+    #[error(transparent)]
+    Failover(#[from] FailoverError),
+    #[error("the daemon is stopping")]
+    Cancelled(#[from] JoinError),
+}
+
+pub struct Reloader {
+    /// Publishes the configuration in effect.
+    pub config: watch::Sender<Arc<Config>>,
+    /// Publishes whether the last reload failed.
+    pub rejected: watch::Sender<bool>,
+    pub node: NodeId,
+    pub raft: Raft,
+    pub gossip: Gossip,
+    pub failover: Failover,
+    pub lvs: Lvs,
+    pub bfd: Bfd,
+    pub history: History,
+    /// Orders the reloads of the operator and those of a rollout.
+    pub exclusive: Mutex<()>,
+    /// `None` on a witness. Locked while a reload is applied, so that a shutdown can wait for it.
+    pub static_network: Mutex<Option<StaticNetwork>>,
+}
+
+impl Reloader {
+    /// Handles `hamesh reload` and SIGHUP, one at a time.
+    pub async fn run(
+        self: Arc<Self>,
+        mut requests: mpsc::Receiver<ReloadRequest>,
+        mut hangup: Signal,
+    ) {
+        loop {
+            let client = tokio::select! {
+                Some(client) = requests.recv() => Some(client),
+                Some(()) = hangup.recv() => None,
+                else => return,
+            };
+
+            let result = self.reload().await;
+            self.rejected.send_replace(result.is_err());
+            match &result {
+                Ok(changes) => {
+                    tracing::info!(changes, "configuration reloaded");
+                    self.record(
+                        "config_reloaded",
+                        Severity::Info,
+                        format!("reloaded its configuration: {changes}"),
+                    );
+                }
+                Err(error) => {
+                    tracing::error!(
+                        %error,
+                        "reload rejected; the running configuration stays in effect"
+                    );
+                    self.record(
+                        "reload_rejected",
+                        Severity::Warning,
+                        format!("rejected a reload: {error}"),
+                    );
+                }
+            }
+
+            if let Some(client) = client {
+                client.send(result.map_err(Into::into)).ok();
+            }
+        }
+    }
+
+    /// Adds an event about this node's configuration to the history.
+    pub fn record(&self, code: &str, severity: Severity, message: String) {
+        self.history.record(NewEvent::new(
+            EventKind::Config,
+            code,
+            severity,
+            self.history.node_name(),
+            message,
+        ));
+    }
+
+    /// Returns a summary of the changes.
+    async fn reload(&self) -> Result<String, ReloadError> {
+        let _exclusive = self.exclusive.lock().await;
+        let (old, candidate) = self.load(None).await?;
+        check_complete(&old, &candidate.config)?;
+        self.activate(old, candidate).await
+    }
+
+    /// Returns the running configuration, and a valid new one. `cluster_text` replaces the contents
+    /// of `cluster.toml`.
+    async fn load(
+        &self,
+        cluster_text: Option<String>,
+    ) -> Result<(Arc<Config>, Candidate), ReloadError> {
+        let candidate = Candidate::load(cluster_text).await??;
+        let old = self.config.borrow().clone();
+        self.validate(&old, &candidate.config).await?;
+        Ok((old, candidate))
+    }
+
+    async fn activate(
+        &self,
+        old: Arc<Config>,
+        mut candidate: Candidate,
+    ) -> Result<String, ReloadError> {
+        let new = candidate.config.clone();
+        candidate.perform(ReloadStep::Prepare).await?;
+        let bfd_setup = self.bfd.prepare(&new.bfd)?;
+
+        let mut static_network = self.static_network.lock().await;
+        if new.node.role == Role::Director {
+            // Starts IPVS if this is the first configuration that needs it.
+            let lvs = self.lvs.clone();
+            let config = new.clone();
+            spawn_blocking(move || lvs.start(&config, BTreeSet::new())).await??;
+
+            let result = self.failover.reload(new.clone()).await;
+            self.lvs.configure(if result.is_ok() { &new } else { &old });
+            result?;
+        }
+
+        if let Some(static_network) = static_network.as_mut() {
+            static_network.update(&new.statics).await;
+        }
+        self.bfd.apply(bfd_setup);
+
+        // This follows the director's reload, so that removed instances still run their old notify
+        // scripts.
+        if let Err(error) = candidate.perform(ReloadStep::Commit).await {
+            tracing::error!(
+                %error,
+                "the supervisor has not applied the configuration; restart hamesh"
+            );
+        }
+
+        publish_config(&self.gossip, &new, Some(&old));
+        self.config.send_replace(new.clone());
+        Ok(diff::summary(&old, &new))
+    }
+
+    async fn validate(&self, old: &Arc<Config>, new: &Arc<Config>) -> Result<(), ReloadError> {
+        if let Some(change) = diff::disruptive_change(old, new) {
+            return Err(change.into());
+        }
+        self.check_nothing_is_taken(old, new).await?;
+
+        // The instance would need a new lease, which would interrupt its traffic.
+        for name in self.held_instances(old).await {
+            if diff::sync_group_changed(old, new, &name) {
+                return Err(ReloadError::HeldSyncGroup(name));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Fails if `new` adds an address, a device or an IPVS service that exists and that hamesh did
+    /// not create.
+    pub async fn check_nothing_is_taken(
+        &self,
+        old: &Arc<Config>,
+        new: &Arc<Config>,
+    ) -> Result<(), FailoverError> {
+        failover::check_nothing_is_taken(old, new).await?;
+        if new.node.role != Role::Director || self.lvs.is_disabled() {
+            return Ok(());
+        }
+
+        let old = old.clone();
+        let new = new.clone();
+        let taken = spawn_blocking(move || find_taken_service(&old, &new))
+            .await
+            .unwrap_or_default();
+        match taken {
+            Some(key) => Err(LvsError::ServiceTaken(key).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// The instances that this node serves, or that it has been granted and is about to serve.
+    pub async fn held_instances(&self, config: &Config) -> Vec<GroupName> {
+        let status = self.failover.status().await;
+        let state = self.raft.view().borrow().state.clone();
+        let is_served = |name: &str| {
+            status
+                .director
+                .instances
+                .get(name)
+                .is_some_and(|instance| instance.gate_open)
+        };
+        let is_granted = |name: &str| state.holder_node(config.group_of(name)) == Some(self.node);
+
+        config
+            .instances
+            .keys()
+            .filter(|name| is_served(name) || is_granted(name))
+            .cloned()
+            .collect()
+    }
+}
+
+impl Reload for Reloader {
+    fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>> {
+        Box::pin(async move {
+            if text.trim().is_empty() {
+                return Err(ReloadError::EmptyText.into());
+            }
+
+            let (old, mut candidate) = self.load(Some(text)).await?;
+            check_complete(&old, &candidate.config)?;
+            let scripts = candidate
+                .run_track_scripts(new_scripts(&old, &candidate.config))
+                .await?;
+            Ok(Checked {
+                config: candidate.config,
+                scripts,
+            })
+        })
+    }
+
+    fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>> {
+        Box::pin(async move {
+            let _exclusive = self.exclusive.lock().await;
+
+            // A rollback may have to remove the only VIP, so only the files on disk are checked for
+            // completeness.
+            let running = self
+                .config
+                .borrow()
+                .cluster_text()
+                .unwrap_or_default()
+                .to_owned();
+            if let Ok((old, reread)) = self.load(Some(running)).await {
+                check_complete(&old, &reread.config)?;
+            }
+
+            let (old, candidate) = self.load(Some(text)).await?;
+            let changes = self.activate(old, candidate).await?;
+            self.rejected.send_replace(false);
+            Ok(changes)
+        })
+    }
+}
+
+/// Rejects a configuration that appears to come from partly written files.
+fn check_complete(old: &Config, new: &Config) -> Result<(), ReloadError> {
+    if let Some(path) = diff::emptied_file(old, new) {
+        return Err(ReloadError::EmptiedFile(path.to_owned()));
+    }
+    if let Some(warning) = diff::truncation(old, new) {
+        return Err(ReloadError::Truncated(Box::new(warning.clone())));
+    }
+    if new.instances.is_empty() && !old.instances.is_empty() {
+        return Err(ReloadError::NoGroups);
+    }
+    if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
+        return Err(ReloadError::NoServices);
+    }
+
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! Restart in place (`hamesh upgrade`, SIGUSR2): the node switches to the binary on disk and keeps
+//! its VIPs.
+//!
+//! The gate, the lease record and the addresses stay as they are, and the new process resumes them
+//! through crash recovery. This module decides whether a restart can proceed, and the supervisor
+//! performs it.
+
+use super::candidate::Candidate;
+use super::reload::Reloader;
+use super::{format_check, recovery};
+use crate::admin::api::command_handler::RestartRequest;
+use crate::admin::api::server::{ListenError, check_tcp_listener};
+use crate::checks::bfd::BfdError;
+use crate::cluster::history::Severity;
+use crate::failover::FailoverError;
+use crate::host::privsep::{self, ReloadStep, Request};
+use hamesh_config::diff::{self, DisruptiveChange};
+use hamesh_config::{Config, ConfigErrors};
+use hamesh_director::{InstanceChange, lease_definition};
+use hamesh_mesh::transport::{bind_links, lease_address};
+use hamesh_state::command::GroupName;
+use std::net::IpAddr;
+use std::{env, io};
+use tokio::sync::mpsc;
+
+/// Set for the new supervisor and its first daemon. The value is the process ID of the old daemon.
+pub const RESTARTED_VARIABLE: &str = "HAMESH_RESTARTED_IN_PLACE";
+/// Makes the supervisor start the daemon again. `EX_TEMPFAIL` of sysexits.h.
+pub const RESTART_EXIT_CODE: u8 = 75;
+/// The writes between the last renewal of the old process and the first of the new one.
+const WRITES_PER_RESTART: u32 = 4;
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestartError {
+    #[error("`hamesh config check` failed ({status}): {stderr}")]
+    CheckFailed { status: String, stderr: String },
+    #[error("{}", .0.summary())]
+    Invalid(#[from] ConfigErrors),
+    #[error(transparent)]
+    Disruptive(#[from] DisruptiveChange),
+    #[error("cannot bind node.listen {0}: {1}")]
+    Bind(IpAddr, io::Error),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error(transparent)]
+    Bfd(#[from] BfdError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Taken(#[from] FailoverError),
+    #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
+    LeaseTtlChanged,
+    #[error(
+        "vip.{0} has changed while this node holds it; reload first, or use \
+         `systemctl restart hamesh`"
+    )]
+    HeldInstanceChanged(GroupName),
+    #[error("vip.{0} is waiting for an address that another group still holds; retry later")]
+    AddressPending(GroupName),
+    #[error(
+        "this node cannot write its Raft log, so it might not start again. Repair the disk first"
+    )]
+    DiskFailed,
+    #[error("the disk is too slow to restart before the leases end. Run `hamesh node drain` first")]
+    DiskSlow,
+}
+
+impl RestartError {
+    /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a
+    /// password.
+    fn summary(&self) -> String {
+        if let Self::CheckFailed { status, stderr } = self {
+            let hidden =
+                || format!("`hamesh config check` failed ({status}); run it to see the errors");
+            return format_check::refusal_in(stderr).map_or_else(hidden, str::to_owned);
+        }
+        self.to_string()
+    }
+}
+
+/// How much of the node starts again.
+#[derive(Clone, Copy)]
+pub(super) enum Restart {
+    /// Both processes, with the binary and the configuration on disk.
+    InPlace,
+    /// Only the daemon, with the running binary and configuration, so that no file can prevent a
+    /// change of epoch.
+    Daemon,
+}
+
+/// Returns once a restart has been requested, by `signal` or over the API, and can proceed.
+pub(super) async fn wait_for_request(
+    signal: &mut tokio::signal::unix::Signal,
+    requests: &mut mpsc::Receiver<RestartRequest>,
+    reloader: &Reloader,
+) -> Restart {
+    loop {
+        let request = tokio::select! {
+            Some(request) = requests.recv() => Some(request),
+            _ = signal.recv() => None,
+        };
+
+        let recover_without = request
+            .as_ref()
+            .and_then(|request| request.recover_without.as_ref());
+        let result = match recover_without {
+            Some(excluded) => recovery::request(&reloader.config.borrow().node.data_dir, excluded)
+                .map(|()| Restart::Daemon)
+                .map_err(Into::into),
+            None => validate(reloader).await.map(|()| Restart::InPlace),
+        };
+
+        if let Err(error) = &result {
+            tracing::error!(%error, "restart rejected; the daemon keeps running");
+            reloader.record(
+                "restart_rejected",
+                Severity::Warning,
+                format!("rejected a restart: {}", error.summary()),
+            );
+        }
+        if let Some(request) = request {
+            let reply = result.as_ref().map(drop).map_err(RestartError::summary);
+            request.reply.send(reply).ok();
+        }
+
+        if let Ok(restart) = result {
+            return restart;
+        }
+    }
+}
+
+/// Checks that the binary and the configuration on disk would start and resume this node's leases.
+async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
+    let check = Request::CheckUpgrade(reloader.raft.stored_format_level());
+    if let Some((status, stderr)) = privsep::call(&check).await? {
+        return Err(RestartError::CheckFailed { status, stderr });
+    }
+
+    let mut candidate = Candidate::load(None).await??;
+    let new = candidate.config.clone();
+    let old = reloader.config.borrow().clone();
+    match diff::disruptive_change(&old, &new) {
+        None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
+        Some(change) => return Err(change.into()),
+    }
+
+    check_mesh_addresses(&old, &new)?;
+    let socket_check = candidate.perform(ReloadStep::CheckAdminSocket).await;
+    socket_check.map_err(|error| ListenError::Admin(new.admin.socket.clone(), error))?;
+    check_tcp_listener(&old.admin, &new.admin)?;
+    reloader.bfd.prepare(&new.bfd)?;
+    reloader.check_nothing_is_taken(&old, &new).await?;
+
+    check_leases_can_resume(reloader, &old, &new).await
+}
+
+/// Checks that the next process could bind the mesh port and the lease port.
+fn check_mesh_addresses(old: &Config, new: &Config) -> Result<(), RestartError> {
+    let current_ports: Vec<_> = old
+        .node
+        .address
+        .listen()
+        .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()])
+        .collect();
+
+    for endpoint in [|mesh| mesh, lease_address] {
+        let mut addresses: Vec<_> = new.node.address.listen().map(endpoint).collect();
+        for address in &mut addresses {
+            // This process has these ports, so only the IP address can be tested.
+            if current_ports.contains(&address.port()) {
+                address.set_port(0);
+            }
+        }
+        bind_links(&addresses)
+            .map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
+    }
+
+    Ok(())
+}
+
+async fn check_leases_can_resume(
+    reloader: &Reloader,
+    old: &Config,
+    new: &Config,
+) -> Result<(), RestartError> {
+    let disk = reloader.raft.disk_health();
+    if disk.fault.is_some() {
+        return Err(RestartError::DiskFailed);
+    }
+    let is_too_slow = disk.is_slow() && disk.write_time * WRITES_PER_RESTART >= old.lease.ttl / 2;
+
+    // A session is resumed as a whole, so one changed instance would end all of its leases.
+    let state = reloader.raft.view().borrow().state.clone();
+    for name in reloader.held_instances(old).await {
+        if old.lease.ttl != new.lease.ttl {
+            return Err(RestartError::LeaseTtlChanged);
+        }
+        if is_too_slow {
+            return Err(RestartError::DiskSlow);
+        }
+
+        let change = new
+            .local_instance(&name)
+            .map(|instance| InstanceChange::between(&old.instances[&name], instance));
+        let is_resumable = matches!(
+            change,
+            Some(InstanceChange::Unchanged | InstanceChange::InPlace)
+        );
+        if !is_resumable || diff::sync_group_changed(old, new, &name) {
+            return Err(RestartError::HeldInstanceChanged(name));
+        }
+
+        let group = new.group_of(&name);
+        if state
+            .holder(group)
+            .is_some_and(|grant| Some(&grant.definition) != lease_definition(new, group).as_ref())
+        {
+            return Err(RestartError::AddressPending(name));
+        }
+    }
+
+    Ok(())
+}
+
+/// Whether this process replaces another one in a restart in place.
+pub fn is_restarted_in_place() -> bool {
+    env::var_os(RESTARTED_VARIABLE).is_some()
+}

@@ -1,0 +1,197 @@
+//! Lets a director of a pair continue without its peer, on the evidence of a fence agent or of the
+//! tie-breaker.
+//!
+//! As in a [forced recovery](super::recovery), the running daemon writes a marker, and the next
+//! process begins the new log.
+
+use super::cluster_setup::Cluster;
+use super::data_dir;
+use super::recovery::{NewLog, read_last_state, remove_marker};
+use crate::cluster::history::{EventKind, History, NewEvent, Severity};
+use crate::cluster::power_fencing::record as power_record;
+use crate::failover::{Failover, has_lease_record};
+use anyhow::{Context, Result};
+use hamesh_config::Config;
+use hamesh_fencing::power::{Record, Stage, takeover_epoch};
+use hamesh_kernel::files::write_atomically;
+use hamesh_mesh::pki::identity::{Identity, NodeRecord, write_record};
+use hamesh_mesh::wall_now;
+use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NodeId};
+use hamesh_state::state::State;
+use std::future::pending;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+/// Exists from a decision of the tie-breaker until the new log is complete.
+const MARKER: &str = "takeover";
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Carries out each takeover that the tie-breaker allows. Returns when one needs a new log, which
+/// the next process begins.
+///
+/// The only voter keeps its log, and just moves it to the new epoch.
+pub(super) async fn follow_tie_breaker(
+    cluster: &Cluster,
+    failover: &Failover,
+    data_dir: &Path,
+    history: &History,
+) {
+    let mut takeover = failover.takeover();
+    loop {
+        let Ok(Some(epoch)) = takeover.wait_for(Option::is_some).await.map(|epoch| *epoch) else {
+            return pending().await;
+        };
+
+        let view = cluster.raft.view().borrow().clone();
+        if view.effective.is_quorum(&[cluster.node].into()) && cluster.mesh.log().fault.is_none() {
+            let command = Command::AdvanceEpoch {
+                epoch,
+                foreign_token: FencingToken(epoch.first_token - 1),
+            };
+            match cluster.proposer.propose(command, PROPOSAL_TIMEOUT).await {
+                Ok(_) => history.record(takeover_event(
+                    &view.state,
+                    cluster.node,
+                    Evidence::TieBreaker,
+                    epoch,
+                )),
+                Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
+            }
+        } else {
+            let marker = data_dir.join(MARKER);
+            let write = spawn_blocking(move || write_atomically(&marker, b"", 0o600));
+            match write.await.map_err(io::Error::from).flatten() {
+                Ok(()) => return,
+                Err(error) => {
+                    tracing::error!(%error, "cannot store the decision to take over; retrying");
+                }
+            }
+        }
+
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Why a director may continue without its peer.
+#[derive(Clone, Copy)]
+enum Evidence {
+    /// The record of power fencing is the marker.
+    PowerOff(Record),
+    /// The new log grants no lease without a mandate, so an outdated marker is safe.
+    TieBreaker,
+}
+
+/// Completes a takeover that the previous process has decided on. Returns `None` if there is none,
+/// or it is outdated.
+pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
+    let data_dir = &config.node.data_dir;
+    let evidence = match power_record::load(data_dir)? {
+        Some(stored) if stored.record.stage == Stage::PeerOff => {
+            Evidence::PowerOff(stored.current()?)
+        }
+        _ if data_dir.join(MARKER).exists() => Evidence::TieBreaker,
+        _ => return Ok(None),
+    };
+
+    let identity = Identity::load(data_dir)?;
+    let store = data_dir::open_store(data_dir, &identity.record)?;
+    let last = read_last_state(config, &identity, &store)?;
+    let record = identity.record;
+    let state = &last.state;
+
+    // The peer's gate is closed. Without a lease record, this process closes the local one.
+    if has_lease_record(config) {
+        sleep(config.longest_promise(state)).await;
+    }
+
+    if let Evidence::PowerOff(power) = evidence
+        && power.stage != Stage::PeerOff
+    {
+        // The peer may have taken over while this machine was off. The log may already have been
+        // replaced.
+        if let Some(cluster) = &state.cluster {
+            let record = NodeRecord {
+                log_origin: cluster.log_origin,
+                epoch: cluster.epoch,
+                ..record
+            };
+            write_record(data_dir, &record)?;
+        }
+        return power_record::store(data_dir, Some(power)).map(|()| None);
+    }
+
+    // A log that was lost meanwhile has no tie-breaker, and its successor would serve without a
+    // mandate.
+    if matches!(evidence, Evidence::TieBreaker) && state.active_tie_breaker().is_none() {
+        return remove_marker(data_dir, MARKER).map(|()| None);
+    }
+
+    let peer = state.peer_of(record.id).unwrap_or(record.id);
+    let epoch = takeover_epoch(
+        record.current_epoch(state),
+        last.last_token(),
+        wall_now(),
+        record.id,
+        peer,
+    );
+    let continued = state
+        .continued(epoch)
+        .context("the state names no cluster")?;
+
+    store.replace(continued, epoch.first_token, record.id)?;
+    write_record(data_dir, &record.in_new_log(epoch))?;
+    match evidence {
+        Evidence::PowerOff(power) => {
+            let cleared = Record {
+                stage: Stage::Cleared,
+                ..power
+            };
+            power_record::store(data_dir, Some(cleared))?;
+        }
+        Evidence::TieBreaker => remove_marker(data_dir, MARKER)?,
+    }
+
+    let event = takeover_event(state, record.id, evidence, epoch);
+    Ok(Some(NewLog {
+        store,
+        is_takeover: true,
+        event,
+    }))
+}
+
+/// Logs a takeover by `node`, and returns its event.
+fn takeover_event(
+    state: &State,
+    node: NodeId,
+    evidence: Evidence,
+    epoch: ClusterEpoch,
+) -> NewEvent {
+    let peer = state.node_name(state.peer_of(node).unwrap_or(node));
+    let (code, reason) = match evidence {
+        Evidence::PowerOff(_) => ("peer_fenced", "the fence agent reports as off"),
+        Evidence::TieBreaker => ("peer_silent", "was silent while the tie-breaker answered"),
+    };
+
+    tracing::warn!(
+        peer,
+        epoch = epoch.counter,
+        cause = code,
+        "took over from the peer"
+    );
+
+    let message = format!(
+        "took over from {peer}, which {reason} (epoch {})",
+        epoch.counter
+    );
+    NewEvent::new(
+        EventKind::Node,
+        code,
+        Severity::Warning,
+        &state.node_name(node),
+        message,
+    )
+}

@@ -1,0 +1,192 @@
+//! The files that the supervisor creates or replaces for the daemon. All functions block.
+
+use crate::admin::api::access::READER_GROUP;
+use hamesh_config::{Config, FileInit};
+use hamesh_kernel::files::write_atomically;
+use hamesh_model::digest::digest_of;
+use hamesh_state::command::Role;
+use nix::unistd::Group;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+
+/// Removes a socket when it is dropped.
+pub struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        fs::remove_file(&self.0).ok();
+    }
+}
+
+pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)> {
+    if let Some(directory) = socket.parent() {
+        fs::create_dir_all(directory)?;
+    }
+
+    // An existing socket is stale: a running daemon would have kept this node from binding the mesh
+    // port.
+    fs::remove_file(socket).ok();
+    let listener = UnixListener::bind(socket)?;
+    let file = SocketFile(socket.to_owned());
+
+    let mode = if assign_to_readers(socket) {
+        0o660
+    } else {
+        0o600
+    };
+    fs::set_permissions(socket, Permissions::from_mode(mode))?;
+
+    Ok((listener, file))
+}
+
+/// Returns false if the group does not exist, or if this process may not give files to it.
+fn assign_to_readers(socket: &Path) -> bool {
+    let Ok(Some(group)) = Group::from_name(READER_GROUP) else {
+        return false;
+    };
+
+    if let Err(error) = chown(socket, None, Some(group.gid.as_raw())) {
+        tracing::info!(group = READER_GROUP, %error, "no group access to the admin socket");
+        return false;
+    }
+
+    true
+}
+
+/// Returns the file behind a director's `node.cluster` if it may be replaced. A symbolic link stays
+/// in place.
+///
+/// The file's own write permission counts even for root, so that an operator can refuse replicated
+/// configuration.
+pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
+    if config.node.role != Role::Director {
+        return Err(ErrorKind::NotFound.into());
+    }
+
+    let file = config.cluster_file.as_ref().ok_or(ErrorKind::NotFound)?;
+    let target = fs::canonicalize(&file.path)?;
+
+    let directory = target.parent().unwrap_or(&target);
+    accessat(CWD, directory, Access::WRITE_OK, AtFlags::EACCESS)?;
+    if target.metadata()?.permissions().readonly() {
+        return Err(io::Error::other("the file is read-only"));
+    }
+
+    Ok(target)
+}
+
+pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io::Result<()> {
+    let target = find_writable_cluster_file(config)?;
+    let metadata = target.metadata()?;
+
+    if keeps_copy {
+        let digest = digest_of(&String::from_utf8_lossy(&fs::read(&target)?));
+        let copy = target.with_added_extension(format!("replaced-{}", digest.abbreviated()));
+        fs::copy(&target, &copy)?;
+        tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
+    }
+
+    write_atomically(&target, text.as_bytes(), metadata.mode() & 0o777)?;
+    // The file is complete even if its owner cannot be restored.
+    chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
+    Ok(())
+}
+
+/// The daemon owns its data directory, so it could replace any configuration file in there.
+pub fn warn_of_exposed_config(node_file: &Path, config: &Config) {
+    let Ok(data_dir) = config.node.data_dir.canonicalize() else {
+        return;
+    };
+
+    let files = config
+        .cluster_file
+        .iter()
+        .map(|file| file.path.as_path())
+        .chain([node_file]);
+    for file in files {
+        if file
+            .canonicalize()
+            .is_ok_and(|file| file.starts_with(&data_dir))
+        {
+            tracing::warn!(
+                file = %file.display(),
+                "the unprivileged daemon can change this file; move it out of data_dir"
+            );
+        }
+    }
+}
+
+/// Writes the initial values of the tracked files that `config` has and `previous` lacks.
+pub fn initialize_tracked_files(config: &Config, previous: Option<&Config>) {
+    for (path, init) in &config.statics.files {
+        if previous.is_none_or(|previous| previous.statics.files.get(path) != Some(init)) {
+            initialize_file(path, *init);
+        }
+    }
+}
+
+fn initialize_file(path: &Path, init: FileInit) {
+    let mut options = OpenOptions::new();
+    // Another user may have put a symbolic link or a FIFO at the path.
+    options
+        .write(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+    options
+        .create(true)
+        .truncate(true)
+        .create_new(!init.overwrite);
+
+    let result = options
+        .open(path)
+        .and_then(|mut file| writeln!(file, "{}", init.initial_value));
+    if let Err(error) = result
+        && error.kind() != ErrorKind::AlreadyExists
+    {
+        tracing::error!(path = %path.display(), %error, "cannot initialize a tracked file");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tracked_file_is_overwritten_only_on_request_and_never_through_a_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        fs::write(path("kept"), "9\n").unwrap();
+        fs::write(path("replaced"), "-77777\n").unwrap();
+        std::os::unix::fs::symlink(path("kept"), path("link")).unwrap();
+        for (name, initial_value, overwrite) in [
+            ("new", 0, false),
+            ("kept", 5, false),
+            ("replaced", -5, true),
+            ("link", 1, true),
+        ] {
+            initialize_file(
+                &path(name),
+                FileInit {
+                    initial_value,
+                    overwrite,
+                },
+            );
+        }
+        let contents =
+            ["new", "kept", "replaced"].map(|name| fs::read_to_string(path(name)).unwrap());
+        assert_eq!(contents, ["0\n", "9\n", "-5\n"]);
+    }
+
+    #[test]
+    fn admin_socket_gets_its_directory_and_is_removed_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("run/hamesh.sock");
+        let bound = bind_admin_socket(&socket).unwrap();
+        assert!(bind_admin_socket(&socket.join("below-a-socket")).is_err());
+        drop(bound);
+        assert!(!socket.exists());
+    }
+}

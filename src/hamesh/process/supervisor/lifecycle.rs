@@ -1,0 +1,345 @@
+//! The supervisor's main loop, which performs the actions of the [`Monitor`].
+
+use super::monitor::{Action, Ending, Monitor};
+use super::requests::Server;
+use super::state::{LoadedConfig, State};
+use super::upgrade::{self, Predecessor};
+use super::{files, systemd};
+use crate::failover::{self, FailoverError, fault_injection};
+use crate::host::lvs::IpvsMode;
+use crate::host::notify::open_fifos;
+use crate::host::privsep::Listener;
+use crate::process::daemon::restart::{
+    RESTART_EXIT_CODE, RESTARTED_VARIABLE, is_restarted_in_place,
+};
+use crate::process::daemon::signals::{Signals, with_signals_blocked};
+use crate::process::daemon::{DaemonError, logging};
+use anyhow::{Context, Result};
+use futures_util::FutureExt;
+use hamesh_config::ConfigSnapshot;
+use hamesh_config::diff::{DisruptiveChange, disruptive_change};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gate::GateError;
+use hamesh_gate::lease_now;
+use hamesh_kernel::thread::lock;
+use hamesh_kernel::{memory, netns};
+use hamesh_model::event::Event;
+use rustix::process::{Pid, Signal, kill_process};
+use std::future::pending;
+use std::io;
+use std::path::Path;
+use std::process::{ExitCode, ExitStatus};
+use std::sync::Arc;
+use tokio::process::{Child, Command};
+use tokio::runtime::Builder;
+use tokio::sync::Notify;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::sleep;
+
+/// The daemon's exit code after an error that another start may resolve.
+const TRANSIENT_FAILURE: u8 = 1;
+
+/// Runs the daemon until it is stopped or fails permanently, and returns its exit code.
+pub fn run(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode, DaemonError> {
+    let result = run_process(node_file, ipvs).map_err(DaemonError::from);
+    if let Err(error) = &result {
+        // The error is also printed to stderr.
+        systemd::report_failure(&error.to_string()).ok();
+    }
+    result
+}
+
+fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
+    memory::configure_allocator(memory::Arenas::Shared);
+    let _log = logging::init();
+
+    let loaded = LoadedConfig::load(ConfigSnapshot::new(node_file, None))?;
+    // Only the log thread exists yet, and it uses no network.
+    netns::enter(loaded.config.net_namespace.as_deref())?;
+    files::warn_of_exposed_config(node_file, &loaded.config);
+
+    let signals = Signals::install()?;
+    let monitor = Monitor::new(lease_now(), is_restarted_in_place());
+    let state = Arc::new(State::new(node_file, loaded, monitor));
+
+    // The daemon is killed when the thread that started it exits, so this must be the main thread.
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let code = runtime.block_on(async {
+        tokio::spawn(systemd::feed_watchdog());
+        let predecessor = Arc::new(Predecessor::find());
+        let supervisor = Supervisor {
+            state,
+            ipvs,
+            signals,
+            predecessor,
+            daemon: None,
+            last_exit: None,
+        };
+        supervisor.run().await
+    });
+
+    runtime.shutdown_background();
+    Ok(code)
+}
+
+struct Supervisor {
+    state: Arc<State>,
+    ipvs: IpvsMode,
+    signals: Signals,
+    predecessor: Arc<Predecessor>,
+    daemon: Option<Daemon>,
+    /// The exit code for the way in which the previous daemon ended.
+    last_exit: Option<u8>,
+}
+
+struct Daemon {
+    process: Child,
+    server: Arc<Server>,
+    server_task: JoinHandle<()>,
+}
+
+impl Daemon {
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.process.id()?.try_into().ok()?)
+    }
+}
+
+enum DaemonEvent {
+    Exited(io::Result<ExitStatus>),
+    RestartRequested,
+}
+
+impl Supervisor {
+    async fn run(mut self) -> ExitCode {
+        loop {
+            self.state.process_reports();
+            let now = lease_now();
+            let action = lock(&self.state.monitor).poll(now);
+
+            match action {
+                None => self.wait(now).await,
+                Some(Action::Start { rereads_config }) => self.start_daemon(rereads_config).await,
+                Some(Action::Kill(threads)) => {
+                    tracing::error!(threads, "the daemon is hung; killing it");
+                    self.signal_daemon(Signal::KILL);
+                    self.state.inbox.disconnect();
+                }
+                Some(Action::CleanUp) => self.clean_up().await,
+                Some(Action::Demote(events)) => self.demote(events).await,
+                Some(Action::Exit) => {
+                    self.state.finish_notifier(true).await;
+                    return match self.last_exit {
+                        None | Some(RESTART_EXIT_CODE) => ExitCode::SUCCESS,
+                        Some(code) => code.into(),
+                    };
+                }
+            }
+        }
+    }
+
+    /// Handles one signal or event, or returns when the monitor is due.
+    async fn wait(&mut self, now: LeaseInstant) {
+        let timeout = lock(&self.state.monitor).timeout(now);
+        let has_daemon = self.daemon.is_some();
+        let Signals { exit, hangup, dump } = &mut self.signals;
+
+        tokio::select! {
+            () = exit.stop.recv() => {
+                lock(&self.state.monitor).on_stop_request();
+                self.signal_daemon(Signal::TERM);
+            }
+            // Without a daemon, these signals stay pending for the next one.
+            _ = hangup.recv(), if has_daemon => self.signal_daemon(Signal::HUP),
+            _ = dump.recv(), if has_daemon => self.signal_daemon(Signal::USR1),
+            _ = exit.restart.recv(), if has_daemon => self.signal_daemon(Signal::USR2),
+            event = wait_for_daemon(self.daemon.as_mut()) => match event {
+                DaemonEvent::Exited(status) => self.on_exit(status).await,
+                DaemonEvent::RestartRequested => self.restart_in_place(),
+            },
+            () = self.state.inbox.wait() => {}
+            () = sleep(timeout) => {}
+        }
+    }
+
+    async fn demote(&self, events: Vec<Event>) {
+        tracing::warn!(
+            subjects = events.len(),
+            "the previous daemon's lease has ended; notifying BACKUP"
+        );
+        self.clean_up().await;
+
+        if let Err(error) = self.state.start_notifier().await {
+            tracing::error!(%error, "cannot start the notification thread");
+        }
+        for event in events {
+            self.state.notify(event);
+        }
+    }
+
+    async fn clean_up(&self) {
+        match failover::remove_claims(&self.state.config()).await {
+            Ok(()) => {
+                tracing::warn!("removed the addresses, routes and rules of the previous daemon");
+            }
+            // A daemon that has the lock removes them itself. If it exits instead, this is
+            // repeated.
+            Err(FailoverError::Gate(GateError::Locked | GateError::Owned(_))) => {}
+            Err(error) => tracing::error!(%error, "cannot clean up after the previous daemon"),
+        }
+    }
+
+    async fn start_daemon(&mut self, rereads_config: bool) {
+        if rereads_config {
+            self.reread_config().await;
+        }
+
+        match self.spawn_daemon() {
+            Ok(daemon) => self.daemon = Some(daemon),
+            Err(error) => {
+                let error = io::Error::other(format!("{error:#}"));
+                self.on_exit(Err(error)).await;
+            }
+        }
+    }
+
+    fn spawn_daemon(&self) -> Result<Daemon> {
+        let (listener, input) = Listener::new().context("cannot create a socket")?;
+
+        // This is the running binary even if an upgrade has replaced the file.
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0(upgrade::binary())
+            .args(["daemon", "--config"])
+            .arg(&self.state.node_file);
+        if self.ipvs == IpvsMode::Disabled {
+            command.arg("--no-ipvs");
+        }
+        command.stdin(input).env_remove("NOTIFY_SOCKET");
+        match self.last_exit {
+            None => &mut command,
+            Some(RESTART_EXIT_CODE) => command.env(RESTARTED_VARIABLE, ""),
+            Some(_) => command.env_remove(RESTARTED_VARIABLE),
+        };
+
+        let process =
+            with_signals_blocked(|| command.spawn()).context("cannot execute /proc/self/exe")?;
+
+        let server = Arc::new(Server {
+            state: self.state.clone(),
+            daemon_id: process.id().unwrap_or_default(),
+            predecessor: self.predecessor.clone(),
+            restart_requested: Notify::new(),
+        });
+        Ok(Daemon {
+            process,
+            server_task: tokio::spawn(server.clone().run(listener)),
+            server,
+        })
+    }
+
+    /// Lets the operator correct a configuration with which the daemon fails.
+    async fn reread_config(&self) {
+        let snapshot = ConfigSnapshot::new(&self.state.node_file, None);
+        let running = self.state.config();
+        let load = move || {
+            let loaded = LoadedConfig::load(snapshot).ok()?;
+            let change = disruptive_change(&running, &loaded.config);
+            if let Some(DisruptiveChange::Rejoin(_) | DisruptiveChange::Stop(_)) = change {
+                return None;
+            }
+
+            let fifos = open_fifos(&loaded.config).ok()?;
+            Some((loaded, fifos))
+        };
+
+        match spawn_blocking(load).await {
+            Ok(Some((loaded, fifos))) => self.state.activate(loaded, fifos).await,
+            Ok(None) | Err(_) => {
+                tracing::warn!("cannot apply the configuration files; keeping the one in effect");
+            }
+        }
+    }
+
+    async fn on_exit(&mut self, status: io::Result<ExitStatus>) {
+        let daemon = self.daemon.take();
+        self.predecessor.end(&self.state).await;
+        self.state.inbox.disconnect();
+        self.state.process_reports();
+
+        if let Some(Daemon { server_task, .. }) = daemon {
+            server_task.abort();
+            server_task.await.ok();
+            // The cancelled requests remove the admin socket and kill their scripts.
+            tokio::task::yield_now().await;
+        }
+
+        let code = status
+            .as_ref()
+            .ok()
+            .and_then(ExitStatus::code)
+            .and_then(|code| u8::try_from(code).ok());
+        let ending = match (status, code) {
+            (Err(error), _) => {
+                tracing::error!(%error, "cannot run the daemon");
+                Ending::Failed
+            }
+            (Ok(status), None) => {
+                tracing::error!(%status, "the daemon has died");
+                fault_injection::follow_kill_point();
+                Ending::Interrupted
+            }
+            (Ok(_), Some(TRANSIENT_FAILURE)) => Ending::Failed,
+            (Ok(_), Some(RESTART_EXIT_CODE)) => Ending::Interrupted,
+            (Ok(_), Some(_)) => Ending::Final,
+        };
+
+        self.last_exit = Some(code.unwrap_or(TRANSIENT_FAILURE));
+        lock(&self.state.monitor).on_exit(lease_now(), ending);
+    }
+
+    fn signal_daemon(&self, signal: Signal) {
+        let Some(id) = self.daemon.as_ref().and_then(Daemon::pid) else {
+            return;
+        };
+
+        if let Err(error) = kill_process(id, signal) {
+            tracing::error!(%error, "cannot signal the daemon");
+        }
+    }
+
+    /// Returns only on failure. The daemon has left the mesh by now, so it is then restarted from
+    /// the old binary.
+    fn restart_in_place(&mut self) {
+        let Some(daemon_id) = self.daemon.as_ref().map(|daemon| daemon.server.daemon_id) else {
+            return;
+        };
+
+        let error = with_signals_blocked(|| {
+            // The daemon no longer handles a stop request, so it is left pending for the next
+            // supervisor.
+            let has_stop_signal = self.signals.exit.stop.recv().now_or_never().is_some();
+            if has_stop_signal || lock(&self.state.monitor).is_stop_requested() {
+                nix::sys::signal::raise(nix::sys::signal::SIGTERM).ok();
+            }
+            upgrade::exec(daemon_id)
+        });
+
+        tracing::error!(
+            %error,
+            "cannot execute the binary on disk; restarting the running version"
+        );
+        self.signal_daemon(Signal::KILL);
+    }
+}
+
+/// Cancel safe. Never returns without a daemon.
+async fn wait_for_daemon(daemon: Option<&mut Daemon>) -> DaemonEvent {
+    let Some(daemon) = daemon else {
+        return pending().await;
+    };
+
+    tokio::select! {
+        status = daemon.process.wait() => DaemonEvent::Exited(status),
+        () = daemon.server.restart_requested.notified() => DaemonEvent::RestartRequested,
+    }
+}

@@ -1,0 +1,17 @@
+//! The supervisor: the root process of `hamesh run`, whose child is the daemon.
+//!
+//! It restarts a daemon that dies or hangs. If the lease ends meanwhile, it removes the addresses,
+//! routes and rules, and runs the BACKUP notifications. It also performs the daemon's [privileged
+//! operations](crate::host::privsep), which include starting all scripts. It opens no network socket.
+
+mod files;
+mod inbox;
+mod lifecycle;
+mod monitor;
+mod policy;
+mod requests;
+mod state;
+mod systemd;
+mod upgrade;
+
+pub use lifecycle::run;

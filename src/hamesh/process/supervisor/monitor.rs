@@ -1,0 +1,544 @@
+//! Decides when to kill and start the daemon, and when to demote this node in its place. Performs
+//! no I/O.
+
+use crate::host::privsep::HEARTBEAT_INTERVAL;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::event::{Event, EventKind, Subject};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::time::Duration;
+
+/// A MASTER whose lease has ended is hung if its lease thread has missed three heartbeats.
+const HOLDER_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
+/// In any other case, a daemon is hung after this time without a heartbeat.
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+/// Before its first heartbeat, the daemon parses the configuration, which can be large.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// A longer time between two polls shows that the supervisor was paused too, for example with its
+/// virtual machine.
+const MAX_POLL_GAP: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
+/// The first restart is immediate, so that the daemon can resume its lease. The delay then doubles
+/// within these limits.
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(100);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
+/// A daemon that has run for this long resets the delay.
+const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
+
+/// How the daemon has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// It has stopped, or has found a problem that needs an operator.
+    Final,
+    /// It has reported an error that another start may resolve.
+    Failed,
+    /// A signal has ended it, or it has asked to be started again.
+    Interrupted,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Start the daemon. If `rereads_config` is set, the previous daemon could not start with the
+    /// one in effect.
+    Start { rereads_config: bool },
+    /// Kill the daemon, because the named threads are hung.
+    Kill(&'static str),
+    /// Remove the addresses, routes and rules of all VIPs, unless a daemon holds the gate's lock.
+    CleanUp,
+    /// Do the same, and then deliver these BACKUP notifications.
+    Demote(Vec<Event>),
+    /// Exit as the daemon did.
+    Exit,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Waiting {
+        until: LeaseInstant,
+        rereads_config: bool,
+    },
+    Running {
+        started: LeaseInstant,
+        runtime_heard: Option<LeaseInstant>,
+        lease_thread_heard: Option<LeaseInstant>,
+    },
+    Killed {
+        started: LeaseInstant,
+    },
+    Exiting,
+}
+
+#[derive(Debug)]
+pub struct Monitor {
+    phase: Phase,
+    last_poll: LeaseInstant,
+    restart_delay: Duration,
+    /// Errors end the supervisor until a daemon has been ready once, so that `hamesh run` reports
+    /// them.
+    has_been_ready: bool,
+    is_stop_requested: bool,
+    /// The subjects that the running daemon reports as MASTER, and the end of its lease.
+    masters: BTreeMap<Subject, Event>,
+    lease_end: LeaseInstant,
+    /// The same for a daemon that is gone. A subject leaves this set when the next daemon reports
+    /// its state.
+    orphans: BTreeMap<Subject, Event>,
+    orphans_end: LeaseInstant,
+    /// Whether the addresses and routes of the orphans may still be in the kernel.
+    needs_cleanup: bool,
+    /// The subjects for which the next daemon's first BACKUP would repeat a notification.
+    demoted: BTreeSet<Subject>,
+}
+
+impl Monitor {
+    pub fn new(now: LeaseInstant, is_restarted_in_place: bool) -> Self {
+        Self {
+            phase: Phase::Waiting {
+                until: now,
+                rereads_config: false,
+            },
+            last_poll: now,
+            restart_delay: Duration::ZERO,
+            has_been_ready: is_restarted_in_place,
+            is_stop_requested: false,
+            masters: BTreeMap::new(),
+            lease_end: now,
+            orphans: BTreeMap::new(),
+            orphans_end: now,
+            needs_cleanup: false,
+            demoted: BTreeSet::new(),
+        }
+    }
+
+    /// Takes responsibility for the MASTER events of a daemon that has ended, and whose lease ends
+    /// at `lease_end`.
+    pub fn adopt(&mut self, masters: impl IntoIterator<Item = Event>, lease_end: LeaseInstant) {
+        for event in masters {
+            self.orphans.insert(event.subject.clone(), event);
+            self.orphans_end = lease_end;
+            self.needs_cleanup = true;
+        }
+    }
+
+    pub fn on_runtime_heartbeat(&mut self, now: LeaseInstant) {
+        if let Phase::Running { runtime_heard, .. } = &mut self.phase {
+            *runtime_heard = Some(now);
+        }
+    }
+
+    pub fn on_lease_heartbeat(&mut self, now: LeaseInstant) {
+        if let Phase::Running {
+            lease_thread_heard, ..
+        } = &mut self.phase
+        {
+            *lease_thread_heard = Some(now);
+            // By now, the daemon has removed everything that it does not resume.
+            self.needs_cleanup &= !self.orphans.is_empty();
+        }
+    }
+
+    pub fn on_renewal(&mut self, lease_end: LeaseInstant) {
+        self.lease_end = lease_end;
+    }
+
+    /// Returns whether the event is to be notified.
+    pub fn on_event(&mut self, event: &Event) -> bool {
+        if !event.kind.is_transition() {
+            return true;
+        }
+
+        self.orphans.remove(&event.subject);
+        if event.kind == EventKind::Master {
+            self.masters.insert(event.subject.clone(), event.clone());
+        } else {
+            self.masters.remove(&event.subject);
+        }
+
+        let was_demoted = self.demoted.remove(&event.subject);
+        !(was_demoted && event.kind == EventKind::Backup)
+    }
+
+    pub fn on_ready(&mut self) {
+        self.has_been_ready = true;
+    }
+
+    /// The daemon has released its VIPs, and STOP has been notified.
+    pub fn on_released(&mut self) {
+        self.masters.clear();
+        self.orphans.clear();
+        self.demoted.clear();
+    }
+
+    pub fn on_stop_request(&mut self) {
+        self.is_stop_requested = true;
+        if matches!(self.phase, Phase::Waiting { .. }) {
+            self.phase = Phase::Exiting;
+        }
+    }
+
+    pub fn is_stop_requested(&self) -> bool {
+        self.is_stop_requested
+    }
+
+    pub fn on_exit(&mut self, now: LeaseInstant, ending: Ending) {
+        let (started, has_run) = match self.phase {
+            Phase::Running {
+                started,
+                lease_thread_heard,
+                ..
+            } => (started, lease_thread_heard.is_some()),
+            Phase::Killed { started } => (started, true),
+            Phase::Waiting { .. } | Phase::Exiting => return,
+        };
+
+        self.orphan_masters();
+        if self.is_stop_requested
+            || ending == Ending::Final
+            || (ending == Ending::Failed && !self.has_been_ready)
+        {
+            self.phase = Phase::Exiting;
+            return;
+        }
+
+        if now.since(started) >= STABLE_RUN_TIME {
+            self.restart_delay = Duration::ZERO;
+        }
+        let rereads_config = ending == Ending::Failed || !has_run;
+        self.phase = Phase::Waiting {
+            until: now + self.restart_delay,
+            rereads_config,
+        };
+        self.restart_delay = (self.restart_delay * 2).clamp(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+    }
+
+    /// Returns the next action. Call it until it returns `None`, and again after an input or
+    /// [`Self::timeout`].
+    pub fn poll(&mut self, now: LeaseInstant) -> Option<Action> {
+        if now.since(self.last_poll) > MAX_POLL_GAP {
+            self.restart_timeouts(now);
+        }
+        self.last_poll = now;
+
+        // If the supervisor exits, no daemon will resume the lease.
+        let has_lease_ended = now.reached(self.orphans_end) || matches!(self.phase, Phase::Exiting);
+        let has_daemon = matches!(self.phase, Phase::Running { .. } | Phase::Killed { .. });
+        if has_lease_ended && !self.orphans.is_empty() {
+            let events = self.demote_orphans();
+            self.needs_cleanup &= has_daemon;
+            return Some(Action::Demote(events));
+        }
+
+        let is_cleanup_due = has_lease_ended && self.needs_cleanup;
+        if is_cleanup_due && !has_daemon {
+            self.needs_cleanup = false;
+            return Some(Action::CleanUp);
+        }
+
+        match self.phase {
+            Phase::Waiting {
+                until,
+                rereads_config,
+            } if now.reached(until) => {
+                self.phase = Phase::Running {
+                    started: now,
+                    runtime_heard: None,
+                    lease_thread_heard: None,
+                };
+                Some(Action::Start { rereads_config })
+            }
+            Phase::Running { started, .. } => {
+                let threads = self.find_hung_threads(now, is_cleanup_due)?;
+                self.phase = Phase::Killed { started };
+                // The process may be stuck in the kernel, so the notifications do not wait for its
+                // exit.
+                self.orphan_masters();
+                Some(Action::Kill(threads))
+            }
+            Phase::Exiting => Some(Action::Exit),
+            Phase::Waiting { .. } | Phase::Killed { .. } => None,
+        }
+    }
+
+    /// Keeps a pause of the supervisor from counting against the daemon.
+    fn restart_timeouts(&mut self, now: LeaseInstant) {
+        let Phase::Running {
+            started,
+            runtime_heard,
+            lease_thread_heard,
+        } = &mut self.phase
+        else {
+            return;
+        };
+
+        *started = now;
+        if let Some(heard) = runtime_heard {
+            *heard = now;
+        }
+        if let Some(heard) = lease_thread_heard {
+            *heard = now;
+        }
+    }
+
+    /// Returns a BACKUP event for each orphan.
+    fn demote_orphans(&mut self) -> Vec<Event> {
+        let mut events = Vec::new();
+        for mut event in take(&mut self.orphans).into_values() {
+            event.kind = EventKind::Backup;
+            self.demoted.insert(event.subject.clone());
+            events.push(event);
+        }
+        events
+    }
+
+    /// Names the threads of a running daemon whose heartbeat has timed out.
+    fn find_hung_threads(&self, now: LeaseInstant, is_cleanup_due: bool) -> Option<&'static str> {
+        let Phase::Running {
+            started,
+            runtime_heard,
+            lease_thread_heard,
+        } = self.phase
+        else {
+            return None;
+        };
+
+        let is_overdue = !self.masters.is_empty() && now.reached(self.lease_end);
+        let lease_thread_timeout = if is_overdue {
+            HOLDER_TIMEOUT
+        } else {
+            HANG_TIMEOUT
+        };
+
+        let threads = match (lease_thread_heard, runtime_heard) {
+            (Some(heard), _) if now.since(heard) >= lease_thread_timeout => "the lease thread",
+            (_, Some(heard)) if now.since(heard) >= HANG_TIMEOUT => "the worker threads",
+            (None, _) if is_cleanup_due && now.since(started) >= HANG_TIMEOUT => "the main thread",
+            (_, None) if now.since(started) >= START_TIMEOUT => "the main thread",
+            _ => return None,
+        };
+        Some(threads)
+    }
+
+    /// The longest time until the next call of [`Self::poll`].
+    pub fn timeout(&self, now: LeaseInstant) -> Duration {
+        let restart = if let Phase::Waiting { until, .. } = self.phase {
+            Some(until)
+        } else {
+            None
+        };
+        let deadlines = [self.lease_end, self.orphans_end]
+            .into_iter()
+            .chain(restart);
+        let pending = deadlines
+            .map(|deadline| now.until(deadline))
+            .filter(|remaining| !remaining.is_zero());
+
+        // Normally the next heartbeat comes first.
+        pending.fold(HEARTBEAT_INTERVAL * 5 / 4, Ord::min)
+    }
+
+    fn orphan_masters(&mut self) {
+        let masters = take(&mut self.masters);
+        self.adopt(masters.into_values(), self.lease_end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: Action = Action::Start {
+        rereads_config: false,
+    };
+
+    fn event(kind: EventKind) -> Event {
+        Event {
+            subject: Subject::Instance("web".to_owned()),
+            kind,
+            priority: 100,
+            token: Some(7),
+        }
+    }
+
+    fn demotion() -> Action {
+        Action::Demote(vec![event(EventKind::Backup)])
+    }
+
+    fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(millis)
+    }
+
+    /// A ready daemon that has sent its last heartbeats at time 0.
+    fn standby() -> Monitor {
+        let mut monitor = Monitor::new(at(0), false);
+        assert_eq!(monitor.poll(at(0)), Some(START));
+        monitor.on_runtime_heartbeat(at(0));
+        monitor.on_lease_heartbeat(at(0));
+        monitor.on_ready();
+        monitor
+    }
+
+    /// The same as MASTER, with a lease until 1000 ms.
+    fn holder() -> Monitor {
+        let mut monitor = standby();
+        monitor.on_renewal(at(1000));
+        assert!(monitor.on_event(&event(EventKind::Master)));
+        monitor
+    }
+
+    /// Polls as the supervisor does. Returns the first action up to `end`, and its time.
+    fn next_action(monitor: &mut Monitor, end: u64) -> Option<(u128, Action)> {
+        let mut now = monitor.last_poll;
+        while at(end).reached(now) {
+            if let Some(action) = monitor.poll(now) {
+                return Some((now.since(at(0)).as_millis(), action));
+            }
+            now = now + monitor.timeout(now);
+        }
+        None
+    }
+
+    #[test]
+    fn hung_holder_is_killed_and_demoted_when_its_lease_ends() {
+        let mut monitor = holder();
+        assert_eq!(
+            next_action(&mut monitor, 5000),
+            Some((1000, Action::Kill("the lease thread")))
+        );
+        assert_eq!(monitor.poll(at(1000)), Some(demotion()));
+        assert_eq!(
+            monitor.poll(at(1000)),
+            None,
+            "the daemon may still hold the gate's lock"
+        );
+        monitor.on_exit(at(1001), Ending::Interrupted);
+        assert_eq!(
+            [(); 3].map(|()| monitor.poll(at(1001))),
+            [Some(Action::CleanUp), Some(START), None]
+        );
+        assert!(
+            !monitor.on_event(&event(EventKind::Backup)),
+            "the demotion is notified twice"
+        );
+        assert!(monitor.on_event(&event(EventKind::Backup)));
+    }
+
+    #[test]
+    fn responsive_daemon_handles_the_end_of_its_lease_itself() {
+        let mut monitor = holder();
+        for time in (0..9000).step_by(250) {
+            monitor.on_lease_heartbeat(at(time));
+            assert_eq!(monitor.poll(at(time + 249)), None);
+        }
+    }
+
+    #[test]
+    fn each_kind_of_hang_is_detected() {
+        let kill = |monitor: &mut Monitor| {
+            next_action(monitor, 99_000).map(|(time, action)| (time / 1000, action))
+        };
+        assert_eq!(
+            kill(&mut standby()),
+            Some((10, Action::Kill("the lease thread")))
+        );
+        let mut monitor = Monitor::new(at(0), false);
+        monitor.poll(at(0));
+        assert_eq!(
+            kill(&mut monitor),
+            Some((60, Action::Kill("the main thread")))
+        );
+        let mut monitor = Monitor::new(at(0), false);
+        monitor.poll(at(0));
+        monitor.on_runtime_heartbeat(at(0));
+        assert_eq!(
+            kill(&mut monitor),
+            Some((10, Action::Kill("the worker threads")))
+        );
+    }
+
+    #[test]
+    fn pause_of_both_processes_is_not_a_hang() {
+        let mut monitor = holder();
+        assert_eq!(monitor.poll(at(30_000)), None);
+        assert_eq!(next_action(&mut monitor, 30_700), None);
+    }
+
+    #[test]
+    fn resumed_lease_causes_no_demotion() {
+        let mut monitor = holder();
+        monitor.on_exit(at(100), Ending::Interrupted);
+        assert_eq!(monitor.poll(at(100)), Some(START));
+        monitor.on_renewal(at(3000));
+        assert!(monitor.on_event(&event(EventKind::Master)));
+        assert_eq!(next_action(&mut monitor, 2900), None);
+    }
+
+    #[test]
+    fn holder_that_cannot_restart_is_demoted_and_cleaned_up() {
+        let mut monitor = holder();
+        monitor.on_exit(at(0), Ending::Interrupted);
+        assert_eq!(monitor.poll(at(0)), Some(START));
+        // A new session says nothing about the old one.
+        monitor.on_renewal(at(3000));
+        assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
+        monitor.on_exit(at(1000), Ending::Failed);
+        assert_eq!(monitor.poll(at(1000)), Some(Action::CleanUp));
+        assert_eq!(
+            next_action(&mut monitor, 5000),
+            Some((
+                1100,
+                Action::Start {
+                    rereads_config: true
+                }
+            ))
+        );
+    }
+
+    #[test]
+    fn stuck_start_is_killed_if_it_may_block_the_cleanup() {
+        let mut monitor = holder();
+        monitor.on_exit(at(0), Ending::Interrupted);
+        assert_eq!(monitor.poll(at(0)), Some(START));
+        assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
+        assert_eq!(
+            next_action(&mut monitor, 11_000).unwrap().1,
+            Action::Kill("the main thread")
+        );
+        monitor.on_exit(at(11_000), Ending::Interrupted);
+        assert_eq!(monitor.poll(at(11_000)), Some(Action::CleanUp));
+    }
+
+    #[test]
+    fn restart_delay_grows_and_is_reset_by_a_stable_run() {
+        let (mut monitor, mut now, mut delays) = (standby(), 0, Vec::new());
+        for run_time in [0, 0, 0, 0, 0, 0, 0, 0, 0, 10_000] {
+            now += run_time;
+            monitor.last_poll = at(now);
+            monitor.on_exit(at(now), Ending::Interrupted);
+            let started = u64::try_from(next_action(&mut monitor, 99_000).unwrap().0).unwrap();
+            delays.push(started - std::mem::replace(&mut now, started));
+        }
+        assert_eq!(delays, [0, 100, 200, 400, 800, 1600, 3200, 5000, 5000, 0]);
+    }
+
+    #[test]
+    fn supervisor_demotes_before_it_exits() {
+        for (is_stop_requested, ending) in [(false, Ending::Final), (true, Ending::Interrupted)] {
+            let mut monitor = holder();
+            if is_stop_requested {
+                monitor.on_stop_request();
+            }
+            monitor.on_exit(at(0), ending);
+            assert_eq!(
+                [(); 2].map(|()| monitor.poll(at(0)).unwrap()),
+                [demotion(), Action::Exit]
+            );
+        }
+    }
+
+    #[test]
+    fn error_of_the_first_start_ends_the_supervisor_and_changes_nothing() {
+        let mut monitor = Monitor::new(at(0), false);
+        monitor.poll(at(0));
+        monitor.on_exit(at(10), Ending::Failed);
+        assert_eq!(monitor.poll(at(10)), Some(Action::Exit));
+    }
+}

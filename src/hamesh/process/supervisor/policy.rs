@@ -1,0 +1,127 @@
+//! Limits the daemon to the scripts and files that its configuration names.
+
+use crate::admin::status::host_check::FIREWALL_FILES;
+use hamesh_config::{Config, Probe, ScriptCommand, ServiceConfig, TrackTarget};
+use hamesh_state::command::Role;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, Default)]
+pub struct Policy {
+    /// A command must match with all its arguments, its user and its input.
+    commands: BTreeSet<ScriptCommand>,
+    files: BTreeSet<PathBuf>,
+}
+
+impl Policy {
+    pub fn new(config: &Config) -> Self {
+        let mut policy = Self::default();
+        if let Some(file) = &config.cluster_file {
+            policy.files.insert(file.path.clone());
+        }
+        if config.node.role == Role::Witness {
+            return policy;
+        }
+
+        policy.permit_node_scripts(config);
+        for service in config.services.values() {
+            policy.permit_service(service);
+        }
+        policy.permit_node_files(config);
+        policy
+    }
+
+    fn permit_node_scripts(&mut self, config: &Config) {
+        for script in config.scripts.values() {
+            self.commands.insert(script.command.clone());
+        }
+
+        if let Some(fencing) = &config.power_fencing {
+            self.commands.insert(fencing.off.command.clone());
+            self.commands.insert(fencing.status.command.clone());
+        }
+
+        for script in config.notify.startup.iter().chain(&config.notify.shutdown) {
+            self.commands.insert(script.command.clone());
+        }
+    }
+
+    fn permit_node_files(&mut self, config: &Config) {
+        for instance in config.instances.values() {
+            for track in &instance.track {
+                if let TrackTarget::File(path) = &track.target {
+                    self.files.insert(path.clone());
+                }
+            }
+        }
+
+        if let Some(mail) = &config.notify.mail
+            && let Some(login) = &mail.login
+        {
+            self.files.insert(login.password_file.clone());
+        }
+
+        self.files.extend(FIREWALL_FILES.map(PathBuf::from));
+    }
+
+    fn permit_service(&mut self, service: &ServiceConfig) {
+        let quorum_scripts = service.quorum_up.iter().chain(&service.quorum_down);
+        self.commands.extend(quorum_scripts.cloned());
+
+        for server in &service.servers {
+            self.commands.extend(server.notify_scripts().cloned());
+            for check in server.checks.iter() {
+                self.permit_probe(&check.probe);
+            }
+        }
+    }
+
+    fn permit_probe(&mut self, probe: &Probe) {
+        if let Probe::Script { command, .. } = probe {
+            self.commands.insert(command.clone());
+        } else if let Probe::File { path, .. } = probe {
+            self.files.insert(path.clone());
+        }
+    }
+
+    /// The notify scripts of VIPs are not included: the supervisor selects those itself.
+    pub fn permits_command(&self, command: &ScriptCommand) -> bool {
+        self.commands.contains(command)
+    }
+
+    pub fn permits_file(&self, path: &Path) -> bool {
+        self.files.contains(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::resolve_config;
+
+    #[test]
+    fn only_exact_copies_of_configured_commands_are_permitted() {
+        let mut config = Config::clone(&resolve_config(
+            "[notify]\nstartup = { command = ['/bin/echo', 'up'], user = 'nobody' }\n\
+             [vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['203.0.113.10/24']\n",
+        ));
+        let (policy, command) = (
+            Policy::new(&config),
+            config.notify.startup.clone().unwrap().command,
+        );
+        assert!(policy.permits_command(&command));
+        let changes: [fn(&mut ScriptCommand); 3] = [
+            |command| command.user = None,
+            |command| command.argv.push("x".into()),
+            |command| command.input.push('x'),
+        ];
+        for change in changes {
+            let mut changed = command.clone();
+            change(&mut changed);
+            assert!(!policy.permits_command(&changed), "{changed:?}");
+        }
+        assert!(!policy.permits_file(Path::new("/etc/shadow")));
+        config.node.role = Role::Witness;
+        assert!(!Policy::new(&config).permits_command(&command));
+    }
+}

@@ -1,0 +1,446 @@
+//! Adds, removes and lists interface addresses.
+//!
+//! Each VIP has a lifetime, so the kernel removes it after a crash. This is cleanup, not fencing:
+//! an idle kernel may remove an expired address arbitrarily late.
+
+use super::error::KernelError;
+use super::netlink::{address_family, io_error, request};
+use super::ownership::{Origin, STATIC_PROTOCOL, VIP_PROTOCOL};
+use super::thread::lock;
+use futures_util::TryStreamExt;
+use futures_util::future::join_all;
+use hamesh_model::address::{AddressAttributes, Interface, Vip};
+use hamesh_state::command::Family;
+use ipnet::IpNet;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
+    AddressScope, CacheInfo,
+};
+use nix::ifaddrs::getifaddrs;
+use rtnetlink::Handle;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// An address as reported by the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AssignedAddress {
+    /// The address. Of its attributes, only `peer` is filled in.
+    pub vip: Vip,
+    /// Its creator.
+    pub origin: Origin,
+    /// False if IPv6 duplicate address detection is running or has failed.
+    pub usable: bool,
+    /// The remaining valid lifetime in whole seconds, or `None` for a permanent address.
+    pub lifetime: Option<Duration>,
+}
+
+/// A netlink client for addresses. On one interface, a failure for one address does not stop the
+/// others.
+///
+/// It never changes or removes an address that hamesh did not add, unless the caller has
+/// [adopted](Self::adopt) it.
+#[derive(Clone, Debug)]
+pub struct Addresses {
+    handle: Handle,
+    /// The VIPs that are known to be hamesh's. Without this cache, each refresh and removal would
+    /// need a dump.
+    own: Arc<Mutex<BTreeSet<AddressKey>>>,
+}
+
+/// An interface index and a [`Vip::identity`].
+type AddressKey = (u32, (IpNet, Option<IpAddr>));
+
+impl Addresses {
+    pub(super) fn new(handle: Handle) -> Self {
+        Self {
+            handle,
+            own: Arc::default(),
+        }
+    }
+
+    /// Adds or refreshes `vips`. Their lifetime is `ttl` rounded up to whole seconds, plus one
+    /// second.
+    ///
+    /// Returns the addresses that the kernel rejects on this interface. One that another program
+    /// has added is left as it is, and counts as present.
+    ///
+    /// # Errors
+    /// Any failure that is not specific to an address, such as a missing interface.
+    pub async fn set(
+        &self,
+        interface: &Interface,
+        vips: &[Vip],
+        ttl: Duration,
+    ) -> Result<Vec<(IpAddr, KernelError)>, KernelError> {
+        let failures = self.put(interface, vips, ttl).await;
+        let (existing, mut failures): (Vec<_>, Vec<_>) = failures
+            .into_iter()
+            .partition(|(_, error)| error.errno() == Some(libc::EEXIST));
+
+        // These are foreign, or a previous process has added them.
+        if !existing.is_empty() {
+            let assigned = self.list(interface).await?;
+            let own = assigned.iter().filter(|found| found.origin.is_own_vip());
+            self.adopt(interface, own.map(|found| found.vip));
+
+            let is_foreign = |vip: &Vip| {
+                assigned
+                    .iter()
+                    .any(|found| found.origin == Origin::Foreign && found.vip.is_same_address(vip))
+            };
+            let retried: Vec<_> = existing
+                .into_iter()
+                .map(|(vip, _)| vip)
+                .filter(|vip| !is_foreign(vip))
+                .collect();
+            self.adopt(interface, retried.iter().copied());
+            failures.extend(self.put(interface, &retried, ttl).await);
+        }
+
+        let mut rejected = Vec::new();
+        for (vip, error) in failures {
+            if !is_rejection(&error) {
+                return Err(error);
+            }
+            rejected.push((vip.address, error));
+        }
+
+        Ok(rejected)
+    }
+
+    /// Replaces the addresses that are known to be hamesh's, and creates the others. Returns the
+    /// failures.
+    async fn put(
+        &self,
+        interface: &Interface,
+        vips: &[Vip],
+        ttl: Duration,
+    ) -> Vec<(Vip, KernelError)> {
+        let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1)
+            .unwrap_or(u32::MAX - 1);
+        let send = async |vip: &Vip| {
+            // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's
+            // oldest address.
+            let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) {
+                seconds
+            } else {
+                0
+            };
+            let lifetimes = lifetimes(seconds, preferred);
+            let message = add_message(interface.index, *vip, VIP_PROTOCOL, Some(lifetimes));
+            let is_own = lock(&self.own).contains(&(interface.index, vip.identity()));
+            let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
+
+            let operation = format!("add {vip} to {}", interface.name);
+            let result = request(&self.handle, message, flags, operation).await;
+            if result.is_ok() && !is_own {
+                self.adopt(interface, [*vip]);
+            }
+            result.err().map(|error| (*vip, error))
+        };
+
+        let failures = join_all(vips.iter().map(send)).await;
+        failures.into_iter().flatten().collect()
+    }
+
+    /// Makes this client treat `vips` as its own, whoever has added them.
+    pub fn adopt(&self, interface: &Interface, vips: impl IntoIterator<Item = Vip>) {
+        lock(&self.own).extend(
+            vips.into_iter()
+                .map(|vip| (interface.index, vip.identity())),
+        );
+    }
+
+    /// Removes those `vips` that belong to hamesh. A missing address or interface is not an error.
+    pub async fn remove(&self, interface: &Interface, vips: &[Vip]) -> Result<(), KernelError> {
+        let mut known = Vec::new();
+        let mut unknown = Vec::new();
+        for vip in vips {
+            let is_own = lock(&self.own).remove(&(interface.index, vip.identity()));
+            if is_own {
+                known.push(*vip);
+            } else {
+                unknown.push(*vip);
+            }
+        }
+
+        // An IPv6 address that was replaced keeps its original prefix length, and deleting it
+        // requires that length.
+        let missing = self.delete(interface, &known).await;
+        if let Ok(missing) = &missing {
+            unknown.extend(missing.iter().filter(|vip| vip.address.is_ipv6()));
+        }
+
+        let removed = self.remove_marked(interface, &unknown).await;
+        missing.and(removed)
+    }
+
+    /// Removes those `vips` that the kernel lists with hamesh's mark.
+    async fn remove_marked(&self, interface: &Interface, vips: &[Vip]) -> Result<(), KernelError> {
+        if vips.is_empty() {
+            return Ok(());
+        }
+
+        let assigned = match self.list(interface).await {
+            Err(error) if is_gone(&error) => return Ok(()),
+            assigned => assigned?,
+        };
+
+        let wanted: BTreeSet<_> = vips.iter().map(Vip::identity).collect();
+        let own: Vec<_> = assigned
+            .iter()
+            .filter(|found| found.origin.is_own_vip() && wanted.contains(&found.vip.identity()))
+            .map(|found| found.vip)
+            .collect();
+        self.delete(interface, &own).await.map(drop)
+    }
+
+    /// Returns the addresses that the kernel did not find.
+    async fn delete(&self, interface: &Interface, vips: &[Vip]) -> Result<Vec<Vip>, KernelError> {
+        let send = async |vip: &Vip| {
+            let message = RouteNetlinkMessage::DelAddress(message(interface.index, *vip));
+            let operation = format!("remove {vip} from {}", interface.name);
+            match request(&self.handle, message, 0, operation).await {
+                Ok(()) => Ok(None),
+                Err(error) if is_gone(&error) => Ok(Some(*vip)),
+                Err(error) => Err(error),
+            }
+        };
+
+        let results: Result<Vec<_>, _> =
+            join_all(vips.iter().map(send)).await.into_iter().collect();
+        Ok(results?.into_iter().flatten().collect())
+    }
+
+    /// Removes `addresses` from all interfaces, where hamesh has added them as VIPs.
+    pub async fn remove_everywhere(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
+        for (index, found) in self.find_everywhere(addresses).await? {
+            if found.origin.is_own_vip() {
+                let interface = Interface {
+                    index,
+                    name: format!("interface {index}"),
+                };
+                self.delete(&interface, &[found.vip]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds `addresses` on any interface. Returns each with its interface index.
+    pub async fn find_everywhere(
+        &self,
+        addresses: &[IpAddr],
+    ) -> Result<Vec<(u32, AssignedAddress)>, KernelError> {
+        let addresses: BTreeSet<_> = addresses.iter().collect();
+        let assigned = self.all().await?;
+        Ok(assigned
+            .filter(|(_, found)| addresses.contains(&found.vip.address))
+            .collect())
+    }
+
+    /// Lists the VIPs on any interface that carry hamesh's protocol number. Empty before Linux
+    /// 5.18.
+    pub async fn added_by_hamesh(&self) -> Result<Vec<IpAddr>, KernelError> {
+        let marked = self
+            .all()
+            .await?
+            .filter(|(_, found)| found.origin == Origin::Vip);
+        Ok(marked.map(|(_, found)| found.vip.address).collect())
+    }
+
+    async fn all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
+        let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
+        let messages =
+            replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))?;
+        Ok(messages
+            .into_iter()
+            .filter_map(|message| Some((message.header.index, parse_address(&message)?))))
+    }
+
+    /// Adds the missing `addresses` with an unlimited lifetime.
+    pub async fn add_static(
+        &self,
+        interface: &Interface,
+        addresses: &[Vip],
+    ) -> Result<(), KernelError> {
+        let assigned = self.list(interface).await?;
+        let mut result = Ok(());
+        for vip in addresses {
+            if assigned.iter().any(|other| other.vip.is_same_address(vip)) {
+                continue;
+            }
+
+            let deprecated =
+                (vip.attributes.preferred == Some(false)).then(|| lifetimes(u32::MAX, 0));
+            let message = add_message(interface.index, *vip, STATIC_PROTOCOL, deprecated);
+            let operation = format!("add {vip} to {}", interface.name);
+            let added = request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await;
+            result = result.and(added);
+        }
+
+        result
+    }
+
+    /// Removes those `addresses` that [`Self::add_static`] added. Before Linux 5.18 they are
+    /// unmarked, and stay.
+    pub async fn remove_static(
+        &self,
+        interface: &Interface,
+        addresses: &[Vip],
+    ) -> Result<(), KernelError> {
+        let assigned = self.list(interface).await?;
+        let vips: Vec<_> = assigned
+            .into_iter()
+            .filter(|found| found.origin == Origin::Static)
+            .map(|found| found.vip)
+            .filter(|vip| addresses.iter().any(|other| other.is_same_address(vip)))
+            .collect();
+        self.delete(interface, &vips).await.map(drop)
+    }
+
+    /// Lists the addresses of `interface`, in the kernel's order.
+    pub async fn list(&self, interface: &Interface) -> Result<Vec<AssignedAddress>, KernelError> {
+        let messages = self.dump(interface).await?;
+        Ok(messages.iter().filter_map(parse_address).collect())
+    }
+
+    async fn dump(&self, interface: &Interface) -> Result<Vec<AddressMessage>, KernelError> {
+        let failed = |error| {
+            KernelError::new(
+                format!("list the addresses of {}", interface.name),
+                io_error(error),
+            )
+        };
+        self.handle
+            .address()
+            .get()
+            .set_link_index_filter(interface.index)
+            .execute()
+            .try_collect()
+            .await
+            .map_err(failed)
+    }
+}
+
+/// Whether the address or its interface does not exist.
+fn is_gone(error: &KernelError) -> bool {
+    matches!(error.errno(), Some(libc::EADDRNOTAVAIL | libc::ENODEV))
+}
+
+/// Whether the kernel will keep refusing the address, for example because IPv6 is disabled on the
+/// interface.
+fn is_rejection(error: &KernelError) -> bool {
+    use libc::{EACCES, EADDRNOTAVAIL, EAFNOSUPPORT, EINVAL, ENOBUFS, EOPNOTSUPP};
+    matches!(
+        error.errno(),
+        Some(EACCES | EADDRNOTAVAIL | EAFNOSUPPORT | EINVAL | ENOBUFS | EOPNOTSUPP)
+    )
+}
+
+fn message(index: u32, vip: Vip) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = address_family(Family::of(vip.address));
+    message.header.prefix_len = vip.prefix_len;
+    message.header.scope = AddressScope::from(vip.attributes.scope);
+    message.header.index = index;
+    // Behind a closed gate, duplicate address detection would take a second and receive nothing.
+    message.header.flags = AddressHeaderFlags::Nodad;
+
+    let peer = vip.attributes.peer.unwrap_or(vip.address);
+    message.attributes = vec![
+        AddressAttribute::Local(vip.address),
+        AddressAttribute::Address(peer),
+    ];
+    message
+}
+
+/// Adds the options to [`message`]. A deletion omits them, because it would fail if the label
+/// differed.
+fn add_message(
+    index: u32,
+    vip: Vip,
+    protocol: u8,
+    lifetimes: Option<CacheInfo>,
+) -> RouteNetlinkMessage {
+    let AddressAttributes {
+        label,
+        broadcast,
+        flags,
+        ..
+    } = vip.attributes;
+    let flags = AddressFlags::Nodad | AddressFlags::from_bits_retain(flags);
+
+    let mut message = message(index, vip);
+    let attributes = &mut message.attributes;
+    attributes.extend(lifetimes.map(AddressAttribute::CacheInfo));
+    attributes.push(AddressAttribute::Flags(flags));
+    attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(protocol)));
+    attributes.extend(label.map(|label| AddressAttribute::Label(label.to_string())));
+    attributes.extend(broadcast.map(AddressAttribute::Broadcast));
+
+    RouteNetlinkMessage::NewAddress(message)
+}
+
+fn lifetimes(valid_seconds: u32, preferred_seconds: u32) -> CacheInfo {
+    let mut info = CacheInfo::default();
+    info.ifa_valid = valid_seconds;
+    info.ifa_preferred = preferred_seconds;
+    info
+}
+
+fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
+    let mut local = None;
+    let mut address = None;
+    let mut lifetime = None;
+    for attribute in &message.attributes {
+        if let AddressAttribute::Local(value) = attribute {
+            local = Some(*value);
+        } else if let AddressAttribute::Address(value) = attribute {
+            address = Some(*value);
+        } else if let AddressAttribute::CacheInfo(cache_info) = attribute {
+            lifetime = (cache_info.ifa_valid != u32::MAX)
+                .then(|| Duration::from_secs(cache_info.ifa_valid.into()));
+        }
+    }
+
+    // IFA_ADDRESS holds the peer if there is one. IPv6 omits IFA_LOCAL otherwise.
+    let own = local.or(address)?;
+    let peer = address.filter(|address| *address != own);
+    let attributes = AddressAttributes {
+        peer,
+        ..AddressAttributes::default()
+    };
+    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
+
+    Some(AssignedAddress {
+        vip: Vip {
+            address: own,
+            prefix_len: message.header.prefix_len,
+            attributes,
+        },
+        origin: Origin::of(message, lifetime),
+        usable: !message.header.flags.intersects(unusable),
+        lifetime,
+    })
+}
+
+/// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the
+/// host.
+pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> std::io::Result<Vec<IpAddr>> {
+    let assigned: BTreeSet<_> = getifaddrs()?
+        .filter_map(|entry| {
+            let address = entry.address?;
+            let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
+            v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+        })
+        .collect();
+
+    // The whole loopback prefix is local.
+    Ok(addresses
+        .filter(|address| !address.is_loopback() && !assigned.contains(address))
+        .collect())
+}

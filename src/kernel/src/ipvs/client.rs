@@ -1,0 +1,268 @@
+//! The IPVS commands.
+
+use super::attribute::{Attributes, Writer};
+use super::codec::{self, attribute as attributes, command};
+use super::genetlink::{self, GenlSocket};
+use super::sync_daemon::{SyncDaemon, SyncRole};
+use crate::error::KernelError;
+use crate::sysctl;
+use hamesh_config::IpvsTimeouts;
+use hamesh_model::ipvs::{
+    Change, Connections, Endpoint, Forwarding, MAGLEV, MaglevLayout, RealServer, Scope, Service,
+    ServiceKey, ServiceStats, Settings, Table, Traffic,
+};
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+/// The number of changes per system call. This amortises the call, and still completes within
+/// milliseconds.
+pub const BATCH_SIZE: usize = 256;
+
+/// A client for the IPVS table of the network namespace in which it was opened.
+///
+/// All methods block. They fail if the kernel rejects a request or its reply cannot be decoded.
+#[derive(Debug)]
+pub struct Ipvs(GenlSocket);
+
+impl Ipvs {
+    /// Opens the netlink socket. Fails with `NotFound` if the kernel has no IPVS.
+    pub fn open() -> Result<Self, KernelError> {
+        GenlSocket::open("IPVS", 1)
+            .map(Self)
+            .map_err(|error| KernelError::new("open IPVS", error))
+    }
+
+    /// Lists all services, without their servers.
+    pub fn services(&mut self) -> Result<Vec<(ServiceKey, Settings, Traffic)>, KernelError> {
+        let services = self.0.dump(
+            command::GET_SERVICE,
+            Writer::default(),
+            codec::decode_service,
+        );
+        services.map_err(|error| KernelError::new("list IPVS services", error))
+    }
+
+    /// Lists the servers of a service, the most recently added first. The list is empty if the
+    /// service does not exist.
+    pub fn servers(
+        &mut self,
+        key: &ServiceKey,
+    ) -> Result<Vec<(Endpoint, RealServer, Connections, Traffic)>, KernelError> {
+        let decode = |bytes: &[u8]| codec::decode_server(bytes, key.family());
+        let servers = self
+            .0
+            .dump(command::GET_DEST, codec::encode_server_query(key), decode);
+        servers.map_err(|error| {
+            KernelError::new(format!("list the servers of IPVS service {key}"), error)
+        })
+    }
+
+    /// Reads the services in `scope`, with their servers.
+    pub fn table(&mut self, scope: &Scope) -> Result<Table, KernelError> {
+        let mut table = Table::new();
+        self.visit_services(scope, |key, service, _| {
+            table.insert(key, service);
+            true
+        })?;
+        Ok(table)
+    }
+
+    /// Reads the services in `scope` one at a time, for as long as `visit` returns true. Returns
+    /// whether it always did.
+    pub fn visit_services(
+        &mut self,
+        scope: &Scope,
+        mut visit: impl FnMut(ServiceKey, Service, ServiceStats) -> bool,
+    ) -> Result<bool, KernelError> {
+        for (key, settings, traffic) in self.services()? {
+            if !scope.contains(&key) {
+                continue;
+            }
+
+            let servers = self.servers(&key)?;
+            let weights = servers
+                .iter()
+                .rev()
+                .map(|(endpoint, server, ..)| (*endpoint, server.weight));
+            let layout = (settings.scheduler == MAGLEV).then(|| MaglevLayout(weights.collect()));
+
+            let stats = servers
+                .iter()
+                .map(|(endpoint, _, connections, traffic)| (*endpoint, *connections, *traffic));
+            let stats = ServiceStats::new(traffic, stats.collect());
+
+            let servers = servers
+                .iter()
+                .map(|(endpoint, server, ..)| (*endpoint, *server))
+                .collect();
+            let service = Service {
+                layout,
+                ..Service::new(settings, servers)
+            };
+            if !visit(key, service, stats) {
+                return Ok(false);
+            }
+        }
+
+        Ok(true)
+    }
+
+    /// Applies `changes` in order and returns the errors. A failed change does not stop later ones.
+    pub fn apply(&mut self, changes: &[Change]) -> Vec<KernelError> {
+        let mut failures = Vec::new();
+        for batch in changes.chunks(BATCH_SIZE) {
+            let requests = batch.iter().map(codec::encode_change).collect();
+            match self.0.execute_batch(requests) {
+                Ok(errors) => {
+                    for (index, error) in errors {
+                        failures.push(match batch.get(index) {
+                            Some(change) => KernelError::new(change, error),
+                            None => KernelError::new("change IPVS", error),
+                        });
+                    }
+                }
+                Err(error) => failures.push(KernelError::new("change IPVS", error)),
+            }
+        }
+
+        failures
+    }
+
+    /// Loads a scheduler's kernel module by adding and removing a service with an unused firewall
+    /// mark.
+    pub fn load_scheduler(&mut self, scheduler: &str) -> Result<(), KernelError> {
+        let placeholder = ServiceKey::Mark(NonZeroU32::MAX, hamesh_state::command::Family::V4);
+        for change in [
+            Change::AddService(placeholder, Settings::new(scheduler)),
+            Change::RemoveService(placeholder),
+        ] {
+            if let Some(error) = self.apply(&[change]).into_iter().next() {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the kernel expire the connections and UDP flows of all servers that have been removed,
+    /// in the background.
+    ///
+    /// Linux 5.9 and later start that work when a server is removed while `expire_nodest_conn` is
+    /// set. The sysctl must not stay set: connections would then no longer survive a short removal
+    /// of their server or service. This sets it only for the removal of a placeholder. `scheduler`
+    /// is any loaded scheduler.
+    pub fn expire_connections_of_removed_servers(
+        &mut self,
+        scheduler: &str,
+    ) -> Result<(), KernelError> {
+        const SYSCTL: &str = "expire_nodest_conn";
+        let key = ServiceKey::Mark(NonZeroU32::MAX, hamesh_state::command::Family::V4);
+        let server = Endpoint {
+            ip: [192, 0, 2, 1].into(),
+            port: 0,
+        };
+
+        self.apply_one(Change::AddService(key, Settings::new(scheduler)))?;
+        let added = self.apply_one(Change::AddServer(
+            key,
+            server,
+            RealServer::new(Forwarding::Direct, 0),
+        ));
+
+        let was_set = sysctl::replace_ipvs_flag(SYSCTL, true);
+        let removed = self.apply_one(Change::RemoveService(key));
+        sysctl::replace_ipvs_flag(SYSCTL, was_set?)?;
+        added.and(removed)
+    }
+
+    fn apply_one(&mut self, change: Change) -> Result<(), KernelError> {
+        self.apply(&[change]).pop().map_or(Ok(()), Err)
+    }
+
+    /// Removes all services, including those of other programs.
+    pub fn flush(&mut self) -> Result<(), KernelError> {
+        self.execute(command::FLUSH, Writer::default(), "flush IPVS")
+    }
+
+    /// Reads the connection timeouts.
+    pub fn timeouts(&mut self) -> Result<IpvsTimeouts, KernelError> {
+        let read = |message: genetlink::Message| {
+            let attributes = Attributes::parse(&message.attributes)?;
+            let seconds =
+                |kind| Ok::<_, std::io::Error>(Duration::from_secs(attributes.u32(kind)?.into()));
+            Ok(IpvsTimeouts {
+                tcp: seconds(attributes::TIMEOUT_TCP)?,
+                tcp_fin: seconds(attributes::TIMEOUT_TCP_FIN)?,
+                udp: seconds(attributes::TIMEOUT_UDP)?,
+            })
+        };
+
+        let reply = self
+            .0
+            .query(command::GET_CONFIG, Writer::default())
+            .and_then(read);
+        reply.map_err(|error| KernelError::new("read IPVS timeouts", error))
+    }
+
+    /// Sets the connection timeouts. A value of zero leaves that timeout unchanged.
+    pub fn set_timeouts(&mut self, timeouts: IpvsTimeouts) -> Result<(), KernelError> {
+        let mut writer = Writer::default();
+        let seconds = |timeout: Duration| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX);
+        writer.u32(attributes::TIMEOUT_TCP, seconds(timeouts.tcp));
+        writer.u32(attributes::TIMEOUT_TCP_FIN, seconds(timeouts.tcp_fin));
+        writer.u32(attributes::TIMEOUT_UDP, seconds(timeouts.udp));
+
+        self.execute(command::SET_CONFIG, writer, "set IPVS timeouts")
+    }
+
+    /// Lists the running sync daemons.
+    pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, KernelError> {
+        let daemons = self.0.dump(
+            command::GET_DAEMON,
+            Writer::default(),
+            codec::decode_sync_daemon,
+        );
+        daemons.map_err(|error| KernelError::new("list IPVS sync daemons", error))
+    }
+
+    /// Starts a sync daemon. Fails with `AlreadyExists` if one with the same role is running.
+    pub fn start_sync(&mut self, daemon: &SyncDaemon) -> Result<(), KernelError> {
+        let operation = format!(
+            "start the IPVS sync daemon ({}) on {}",
+            daemon.role, daemon.interface
+        );
+        self.execute(
+            command::NEW_DAEMON,
+            codec::encode_sync_daemon(daemon),
+            &operation,
+        )
+    }
+
+    /// Stops the sync daemon with this role, if it is running.
+    pub fn stop_sync(&mut self, role: SyncRole) -> Result<(), KernelError> {
+        let operation = format!("stop the IPVS sync daemon ({role})");
+        let result = self.execute(
+            command::DEL_DAEMON,
+            codec::encode_sync_role(role),
+            &operation,
+        );
+        result.or_else(|error| error.ignore(&[libc::ESRCH]))
+    }
+
+    fn execute(
+        &mut self,
+        command: u8,
+        attributes: Writer,
+        operation: &str,
+    ) -> Result<(), KernelError> {
+        let failed = |error| KernelError::new(operation, error);
+        let mut failures = self
+            .0
+            .execute_batch(vec![(command, attributes)])
+            .map_err(failed)?;
+
+        match failures.pop() {
+            Some((_, error)) => Err(failed(error)),
+            None => Ok(()),
+        }
+    }
+}

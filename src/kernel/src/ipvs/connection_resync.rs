@@ -1,0 +1,475 @@
+//! Replays entries of the kernel's connection table as messages of the sync protocol, version 1
+//! (`ip_vs_sync.c`).
+//!
+//! The kernel's own synchronisation has two gaps:
+//!
+//! - It binds a connection when its sync message arrives, but only if the server is in the table,
+//!   and a standby has an empty table. Unbound tunnel connections break, and unbound persistent
+//!   clients move to other servers. [`resync_connections`] binds them after a failover.
+//! - It sends a connection only when packets pass, so a director that starts later never learns of
+//!   an idle one. [`send_connections`] sends them all.
+
+use super::sync_daemon::SyncDaemon;
+use crate::error::KernelError;
+use hamesh_model::ipvs::{Endpoint, Forwarding, Protocol, Service, ServiceKey, Table};
+use socket2::{Domain, Socket, Type};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::thread::sleep;
+use std::time::Duration;
+
+const HEADER_LEN: usize = 8;
+/// Keeps each message within the minimum IPv6 MTU.
+const MAX_MESSAGE_LEN: usize = 1200;
+/// The number of messages between pauses that let the backup daemon catch up. This limits the rate
+/// to 150 Mbit/s.
+const BURST_SIZE: usize = 16;
+const BURST_PAUSE: Duration = Duration::from_millis(1);
+/// The time that the local backup daemon gets to process the last messages before it is stopped.
+const LOCAL_DRAIN_DELAY: Duration = Duration::from_millis(100);
+/// The time that other directors get. It is short, because connections that open meanwhile are not
+/// replayed.
+const REMOTE_DRAIN_DELAY: Duration = Duration::from_millis(10);
+
+// The `IP_VS_CONN_F_*` flags. The value 0 selects NAT.
+const TUNNEL: u32 = 0x2;
+const DIRECT_ROUTING: u32 = 0x3;
+/// Replies bypass the director.
+const NO_OUTPUT: u32 = 0x80;
+const INACTIVE: u32 = 0x100;
+/// The entry records a persistent client's server instead of a connection.
+const TEMPLATE: u32 = 0x1000;
+
+/// The server port of a template that the kernel has invalidated.
+const INVALID_TEMPLATE_PORT: u16 = 0xffff;
+
+/// Replays all synchronised connections and persistence templates to `backup`, and returns their
+/// number. Blocks.
+///
+/// The real servers must already be in the table. `persistence` holds the timeout of each
+/// persistent service.
+pub fn resync_connections(
+    backup: &SyncDaemon,
+    persistence: &BTreeMap<Endpoint, Duration>,
+) -> Result<usize, KernelError> {
+    // A TTL of 0 keeps the messages on this host.
+    let count = replay(backup, 0, |entry| entry.for_local_backup(persistence))
+        .map_err(|error| KernelError::new("replay synchronised IPVS connections", error))?;
+    sleep(LOCAL_DRAIN_DELAY);
+    Ok(count)
+}
+
+/// Sends the connections and persistence templates of `services` to the backup daemons of the other
+/// directors, with the settings of `master`. Returns their number. Blocks.
+pub fn send_connections(master: &SyncDaemon, services: &Table) -> Result<usize, KernelError> {
+    let ttl = master.ttl.unwrap_or(1).max(1);
+    let count =
+        replay(master, ttl, |entry| entry.for_other_directors(services)).map_err(|error| {
+            KernelError::new("send the IPVS connections to the other directors", error)
+        })?;
+    sleep(REMOTE_DRAIN_DELAY);
+    Ok(count)
+}
+
+/// Sends the entries that `select` returns, and counts them.
+fn replay(
+    daemon: &SyncDaemon,
+    ttl: u8,
+    select: impl Fn(Entry) -> Option<Entry>,
+) -> io::Result<usize> {
+    let table = BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn_sync")?);
+    let mut sender = MessageSender::open(daemon, ttl)?;
+
+    let mut count = 0;
+    for line in table.lines() {
+        let entry = Entry::parse(&line?).and_then(&select);
+        if let Some(bytes) = entry.and_then(|entry| entry.encode()) {
+            sender.push(bytes)?;
+            count += 1;
+        }
+    }
+
+    sender.flush()?;
+    Ok(count)
+}
+
+/// Packs encoded entries into messages, and paces them.
+struct MessageSender {
+    socket: Socket,
+    destination: SocketAddr,
+    sync_id: u8,
+    max_len: usize,
+    entries: Vec<Vec<u8>>,
+    sent: usize,
+}
+
+impl MessageSender {
+    fn open(daemon: &SyncDaemon, ttl: u8) -> io::Result<Self> {
+        let group = daemon.group.unwrap_or(Ipv4Addr::new(224, 0, 0, 81).into());
+        let port = daemon.port.filter(|port| *port != 0).unwrap_or(8848);
+        let destination = SocketAddr::new(group, port);
+
+        let socket = Socket::new(Domain::for_address(destination), Type::DGRAM, None)?;
+        socket.bind_device(Some(daemon.interface.as_bytes()))?;
+        if destination.is_ipv4() {
+            socket.set_multicast_ttl_v4(ttl.into())?;
+            socket.set_multicast_loop_v4(ttl == 0)?;
+        } else {
+            socket.set_multicast_hops_v6(ttl.into())?;
+            socket.set_multicast_loop_v6(ttl == 0)?;
+        }
+
+        // A backup daemon discards a message that exceeds its `maxlen`.
+        let max_len = daemon
+            .maxlen
+            .map_or(MAX_MESSAGE_LEN, usize::from)
+            .min(MAX_MESSAGE_LEN);
+        Ok(Self {
+            socket,
+            destination,
+            sync_id: daemon.id,
+            max_len,
+            entries: Vec::new(),
+            sent: 0,
+        })
+    }
+
+    fn push(&mut self, entry: Vec<u8>) -> io::Result<()> {
+        let queued: usize = self.entries.iter().map(Vec::len).sum();
+        if HEADER_LEN + queued + entry.len() > self.max_len {
+            self.flush()?;
+        }
+
+        self.entries.push(entry);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.entries.is_empty() {
+            return Ok(());
+        }
+
+        let message = encode_message(self.sync_id, &self.entries);
+        self.socket.send_to(&message, &self.destination.into())?;
+        self.entries.clear();
+
+        self.sent += 1;
+        if self.sent.is_multiple_of(BURST_SIZE) {
+            sleep(BURST_PAUSE);
+        }
+        Ok(())
+    }
+}
+
+fn encode_message(id: u8, connections: &[Vec<u8>]) -> Vec<u8> {
+    let payload = connections.concat();
+    let size = u16::try_from(HEADER_LEN + payload.len())
+        .unwrap_or(u16::MAX)
+        .to_be_bytes();
+    let count = u8::try_from(connections.len()).unwrap_or(u8::MAX);
+    [&[0, id, size[0], size[1], count, 1, 0, 0], &payload[..]].concat()
+}
+
+/// An established connection, a UDP flow or a persistence template.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Entry {
+    protocol: Protocol,
+    client: Endpoint,
+    service: Endpoint,
+    server: Endpoint,
+    /// The kernel's number for the protocol state.
+    state: u16,
+    flags: u32,
+    mark: u32,
+    /// In seconds. 0 selects the default for the protocol and state.
+    timeout: u32,
+    /// Whether the entry came from another director.
+    is_synchronised: bool,
+}
+
+/// The service of an [`Entry`], and the forwarding method of the entry's server.
+struct ServiceMatch<'a> {
+    key: ServiceKey,
+    service: &'a Service,
+    forwarding: Forwarding,
+}
+
+impl Entry {
+    /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening or closing, and the
+    /// templates of firewall-mark services.
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [
+            protocol,
+            client,
+            client_port,
+            service,
+            service_port,
+            server,
+            server_port,
+            state,
+            origin,
+            remaining,
+        ] = fields[..]
+        else {
+            return None;
+        };
+
+        let protocol = match protocol {
+            "TCP" => Protocol::Tcp,
+            "UDP" => Protocol::Udp,
+            "SCTP" => Protocol::Sctp,
+            _ => return None,
+        };
+        let client = parse_endpoint(client, client_port)?;
+        let server = parse_endpoint(server, server_port)?;
+        let remaining = remaining.parse::<u32>().ok()?.max(1);
+
+        let is_template = client.port == 0 && server.port != INVALID_TEMPLATE_PORT;
+        let (flags, state) = match (protocol, state) {
+            (_, "NONE") if is_template => (TEMPLATE, 0),
+            (_, "ASSURED") if is_template => (TEMPLATE, 1),
+            (Protocol::Tcp, "ESTABLISHED") => (0, 1),
+            (Protocol::Sctp, "ESTABLISHED") => (0, 8),
+            (Protocol::Udp, "UDP") => (INACTIVE, 0),
+            _ => return None,
+        };
+        let timeout = if flags == TEMPLATE { remaining } else { 0 };
+
+        let service = parse_endpoint(service, service_port)?;
+        Some(Self {
+            protocol,
+            client,
+            service,
+            server,
+            state,
+            flags,
+            mark: 0,
+            timeout,
+            is_synchronised: origin == "SYNC",
+        })
+    }
+
+    fn is_template(&self) -> bool {
+        self.flags & TEMPLATE != 0
+    }
+
+    /// The kernel reuses a template's timeout whenever it renews the template, so it must be the
+    /// configured one.
+    fn extend_template(&mut self, persistence: Duration) {
+        if self.is_template() {
+            let seconds = u32::try_from(persistence.as_secs()).unwrap_or(u32::MAX);
+            self.timeout = self.timeout.max(seconds);
+        }
+    }
+
+    /// The existing entry keeps its forwarding method and its firewall mark, so they are left out.
+    fn for_local_backup(mut self, persistence: &BTreeMap<Endpoint, Duration>) -> Option<Self> {
+        if let Some(timeout) = persistence.get(&self.service) {
+            self.extend_template(*timeout);
+        }
+        self.is_synchronised.then_some(self)
+    }
+
+    /// Adds the fields that the connection table does not show. Returns `None` if the entry is not
+    /// one of `services`.
+    fn for_other_directors(mut self, services: &Table) -> Option<Self> {
+        let ServiceMatch {
+            key,
+            service,
+            forwarding,
+        } = self.find_service(services)?;
+
+        if let ServiceKey::Mark(mark, _) = key {
+            self.mark = mark.get();
+        }
+        self.flags |= match forwarding {
+            Forwarding::Nat => 0,
+            Forwarding::Direct => DIRECT_ROUTING | NO_OUTPUT,
+            Forwarding::Tunnel(_) => TUNNEL | NO_OUTPUT,
+            Forwarding::Other(_) => return None,
+        };
+        // A backup keeps its own entry if an inactive one names another server. The flow may have
+        // left a failed server.
+        self.flags &= !INACTIVE;
+
+        if let Some(persistence) = &service.settings.persistence {
+            // The table does not show the key of a persistence engine either.
+            if self.is_template() && persistence.engine.is_some() {
+                return None;
+            }
+            self.extend_template(persistence.timeout);
+        }
+
+        Some(self)
+    }
+
+    /// Finds the service by its address, or else a firewall-mark service that has the entry's
+    /// server.
+    fn find_service<'a>(&self, services: &'a Table) -> Option<ServiceMatch<'a>> {
+        let any_port = |endpoint| Endpoint {
+            port: 0,
+            ..endpoint
+        };
+        let keys = [self.service, any_port(self.service)]
+            .map(|address| ServiceKey::Address(self.protocol, address));
+        let by_address = keys.iter().filter_map(|key| services.get_key_value(key));
+        // Marks sort after addresses.
+        let by_mark = services
+            .iter()
+            .rev()
+            .take_while(|(key, _)| matches!(key, ServiceKey::Mark(..)));
+
+        by_address.chain(by_mark).find_map(|(key, service)| {
+            let server = service
+                .servers
+                .get(&self.server)
+                .or_else(|| service.servers.get(&any_port(self.server)))?;
+            Some(ServiceMatch {
+                key: *key,
+                service,
+                forwarding: server.forwarding,
+            })
+        })
+    }
+
+    /// Returns `None` if the addresses are of different families, which the protocol cannot
+    /// express.
+    fn encode(&self) -> Option<Vec<u8>> {
+        let is_ipv6 = self.client.ip.is_ipv6();
+        let size: u16 = if is_ipv6 { 72 } else { 36 };
+        let endpoints = [self.client, self.service, self.server];
+
+        let mut bytes = vec![u8::from(is_ipv6), self.protocol as u8];
+        bytes.extend(size.to_be_bytes());
+        bytes.extend(self.flags.to_be_bytes());
+        bytes.extend(self.state.to_be_bytes());
+        for endpoint in endpoints {
+            bytes.extend(endpoint.port.to_be_bytes());
+        }
+        bytes.extend(self.mark.to_be_bytes());
+        bytes.extend(self.timeout.to_be_bytes());
+        for endpoint in endpoints {
+            match endpoint.ip {
+                IpAddr::V4(address) => bytes.extend(address.octets()),
+                IpAddr::V6(address) => bytes.extend(address.octets()),
+            }
+        }
+
+        (bytes.len() == usize::from(size)).then_some(bytes)
+    }
+}
+
+fn parse_endpoint(address: &str, port: &str) -> Option<Endpoint> {
+    let ip = if address.contains(':') {
+        address.parse().ok()?
+    } else {
+        Ipv4Addr::from(u32::from_str_radix(address, 16).ok()?).into()
+    };
+    Some(Endpoint {
+        ip,
+        port: u16::from_str_radix(port, 16).ok()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_model::ipvs::{RealServer, Settings};
+    use hamesh_state::command::Family;
+    use std::num::NonZeroU32;
+
+    fn encode_entry(line: &str, persistence: &BTreeMap<Endpoint, Duration>) -> Option<Vec<u8>> {
+        Entry::parse(line)?.for_local_backup(persistence)?.encode()
+    }
+
+    #[test]
+    fn other_directors_receive_the_forwarding_method_and_the_mark() {
+        let endpoint = |host, port| Endpoint {
+            ip: [10, 5, 0, host].into(),
+            port,
+        };
+        let service = |server, forwarding| {
+            Service::new(
+                Settings::new("rr"),
+                [(server, RealServer::new(forwarding, 1))].into(),
+            )
+        };
+        let services = Table::from([
+            (
+                ServiceKey::Address(Protocol::Tcp, endpoint(100, 80)),
+                service(endpoint(13, 80), Forwarding::Direct),
+            ),
+            (
+                ServiceKey::Mark(NonZeroU32::new(7).unwrap(), Family::V4),
+                service(endpoint(14, 0), Forwarding::Nat),
+            ),
+        ]);
+        let flags_and_mark = |line| {
+            let entry = Entry::parse(line).unwrap().for_other_directors(&services)?;
+            Some((entry.flags, entry.mark))
+        };
+
+        assert_eq!(
+            flags_and_mark("TCP 0A060002 A99C 0A050064 0050 0A05000D 0050 ESTABLISHED LOCAL 892"),
+            Some((0x83, 0))
+        );
+        assert_eq!(
+            flags_and_mark("TCP 0A060002 A99C 0A050064 0050 0A05000D 0050 ESTABLISHED SYNC 892"),
+            Some((0x83, 0))
+        );
+        assert_eq!(
+            flags_and_mark("UDP 0A060002 A99C 0A050065 0035 0A05000E 0035 UDP LOCAL 200"),
+            Some((0, 7))
+        );
+        assert_eq!(
+            flags_and_mark("TCP 0A060002 A99C 0A050063 0050 0A05000D 0050 ESTABLISHED LOCAL 892"),
+            None
+        );
+    }
+
+    #[test]
+    fn only_active_synchronised_entries_are_encoded() {
+        let ipv4 = "TCP 0A060002 A99C 0A050064 0050 0A05000D 0050 ESTABLISHED SYNC       892";
+        let expected = [
+            0, 6, 0, 36, 0, 0, 0, 0, 0, 1, 0xa9, 0x9c, 0, 80, 0, 80, 0, 0, 0, 0, 0, 0, 0, 0, 10, 6,
+            0, 2, 10, 5, 0, 100, 10, 5, 0, 13,
+        ];
+        let none = BTreeMap::new();
+        assert_eq!(encode_entry(ipv4, &none).unwrap(), expected);
+        let ipv6 = "TCP fd06:0000:0000:0000:0000:0000:0000:0002 0000 fd05:0000:0000:0000:0000:0000:0000:0100 0050 \
+                   fd05:0000:0000:0000:0000:0000:0000:0013 0050 ASSURED     SYNC       119";
+        let service = Endpoint {
+            ip: "fd05::100".parse().unwrap(),
+            port: 80,
+        };
+        for (persistence, timeout) in [
+            (none.clone(), 119),
+            (BTreeMap::from([(service, Duration::from_secs(200))]), 200),
+        ] {
+            let client = encode_entry(ipv6, &persistence).unwrap();
+            assert_eq!(client.len(), 72);
+            assert_eq!(
+                client[..24],
+                [
+                    1, 6, 0, 72, 0, 0, 0x10, 0, 0, 1, 0, 0, 0, 80, 0, 80, 0, 0, 0, 0, 0, 0, 0,
+                    timeout
+                ]
+            );
+        }
+        for skipped in [
+            "Pro FromIP   FPrt ToIP     TPrt DestIP   DPrt State       Origin Expires",
+            &ipv4.replace("SYNC", "LOCAL"),
+            &ipv4.replace("ESTABLISHED", "FIN_WAIT"),
+        ] {
+            assert_eq!(encode_entry(skipped, &none), None, "{skipped}");
+        }
+        let both = encode_message(51, &[expected.to_vec(), expected.to_vec()]);
+        assert_eq!(
+            (both.len(), &both[..8]),
+            (80, &[0, 51, 0, 80, 2, 1, 0, 0][..])
+        );
+    }
+}

@@ -1,0 +1,26 @@
+//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child
+//! processes, scheduling, memory and the watchdog.
+
+pub mod address;
+mod error;
+pub mod files;
+pub mod ipvs;
+pub mod link;
+pub mod main_thread;
+pub mod memory;
+pub mod neighbour;
+mod netlink;
+pub mod netns;
+pub mod ownership;
+pub mod process;
+pub mod realtime;
+mod route_message;
+pub mod routing;
+pub mod socket;
+pub mod sysctl;
+#[cfg(test)]
+mod tests;
+pub mod thread;
+pub mod watchdog;
+
+pub use error::KernelError;

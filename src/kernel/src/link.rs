@@ -1,0 +1,443 @@
+//! Queries and monitors network interfaces, and manages the macvlan interfaces for virtual MAC
+//! addresses.
+
+use super::address::Addresses;
+use super::error::KernelError;
+use super::netlink::{ROUTE_PROTOCOL, io_error};
+use super::ownership::{self, Origin, VIP_PROTOCOL};
+use super::sysctl;
+use futures_util::{StreamExt, TryStreamExt};
+use hamesh_model::address::{Interface, Mac};
+use hamesh_model::link::Link;
+use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
+use netlink_packet_route::link::{
+    InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode,
+    XdpAttached,
+};
+use netlink_packet_route::rule::RuleAttribute;
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use netlink_sys::AsyncSocket;
+use rtnetlink::{
+    Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection,
+};
+use socket2::{SockFilter, SockRef};
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+
+/// A netlink client for interfaces.
+#[derive(Clone, Debug)]
+pub struct Links(Handle);
+
+/// Opens a route netlink connection, driven by a task on the current tokio runtime.
+pub fn connect() -> io::Result<(Links, Addresses)> {
+    let (connection, handle, _) = new_connection()?;
+    tokio::spawn(connection);
+    Ok((Links(handle.clone()), Addresses::new(handle)))
+}
+
+impl Links {
+    /// Creates or reuses the macvlan `name` on `parent`. A new interface is down until
+    /// [`Self::set_up`] is called.
+    ///
+    /// hamesh's own macvlan is replaced if its parent or MAC address differs. Another program's is
+    /// taken over only if it has this parent and MAC address, because it then is the same virtual
+    /// router. keepalived leaves one in private mode, which hides the MASTER's advertisements from
+    /// the parent, so that one is replaced too.
+    ///
+    /// # Errors
+    /// An unrelated interface has this name, or a netlink or sysctl operation fails.
+    pub async fn ensure_macvlan(
+        &self,
+        name: &str,
+        parent: &Interface,
+        mac: Mac,
+    ) -> Result<Interface, KernelError> {
+        let failed = |source: io::Error| {
+            KernelError::new(
+                format_args!("create the virtual MAC interface {name} on {}", parent.name),
+                source,
+            )
+        };
+
+        let message = self
+            .ensure_device(name, parent, mac)
+            .await
+            .map_err(failed)?;
+
+        sysctl::prepare_virtual_mac(&parent.name, name)?;
+        sysctl::copy_forwarding(&parent.name, name)?;
+        sysctl::restrict_arp_replies(&parent.name)?;
+        // Replies leave through the parent, whose ARP requests would otherwise map the VIP to its
+        // own MAC address.
+        sysctl::restrict_arp_source(&parent.name)?;
+
+        Ok(Interface {
+            index: message.header.index,
+            name: name.to_owned(),
+        })
+    }
+
+    /// The netlink part of [`Self::ensure_macvlan`].
+    async fn ensure_device(
+        &self,
+        name: &str,
+        parent: &Interface,
+        mac: Mac,
+    ) -> io::Result<LinkMessage> {
+        let needs_replacement = |link: &LinkMessage| {
+            if is_virtual_router(link, parent.index, mac) {
+                macvlan_mode(link) != Some(MacVlanMode::Bridge)
+            } else {
+                ownership::is_own_device(link)
+            }
+        };
+        let mut existing = self.find(name).await?;
+        if let Some(link) = &existing
+            && needs_replacement(link)
+        {
+            self.delete(link).await?;
+            existing = None;
+        }
+
+        // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports
+        // cannot have macvlans.
+        let parent_link = self.find(&parent.name).await?;
+        let is_controller =
+            |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
+        let vrf = parent_link.and_then(|link| link.attributes.into_iter().find(is_controller));
+
+        if existing.is_none() {
+            let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge)
+                .address(mac.to_vec())
+                .build();
+            self.0.link().add(link).execute().await.map_err(io_error)?;
+            existing = self.find(name).await?;
+        }
+        let message = existing.ok_or(io::ErrorKind::NotFound)?;
+        if !is_virtual_router(&message, parent.index, mac) {
+            return Err(io::Error::other(
+                "another interface has this name; configure a different one",
+            ));
+        }
+
+        // The kernel ignores an alias in the request that creates a device.
+        if !ownership::is_own_device(&message) {
+            self.set_attribute(message.header.index, ownership::device_mark())
+                .await?;
+        }
+        if let Some(vrf) = vrf
+            && !message.attributes.contains(&vrf)
+        {
+            self.set_attribute(message.header.index, vrf).await?;
+        }
+
+        Ok(message)
+    }
+
+    async fn set_attribute(&self, index: u32, attribute: LinkAttribute) -> io::Result<()> {
+        let message = LinkUnspec::new_with_index(index)
+            .append_extra_attribute(attribute)
+            .build();
+        let result = self.0.link().change(message).execute().await;
+        result.map_err(io_error)
+    }
+
+    /// Brings an interface up.
+    pub async fn set_up(&self, interface: &Interface) -> Result<(), KernelError> {
+        let up = LinkUnspec::new_with_index(interface.index).up().build();
+        let failed =
+            |error| KernelError::new(format_args!("bring {} up", interface.name), io_error(error));
+        self.0.link().change(up).execute().await.map_err(failed)
+    }
+
+    /// Whether [`Self::ensure_macvlan`] would refuse `name`, because an unrelated interface has it.
+    pub async fn is_name_taken(
+        &self,
+        name: &str,
+        parent: &str,
+        mac: Mac,
+    ) -> Result<bool, KernelError> {
+        let failed = |error| KernelError::new(format_args!("look up interface {name}"), error);
+        let Some(link) = self.find(name).await.map_err(failed)? else {
+            return Ok(false);
+        };
+
+        let parent = self.find(parent).await.map_err(failed)?;
+        let is_same_router =
+            parent.is_some_and(|parent| is_virtual_router(&link, parent.header.index, mac));
+        Ok(!is_same_router && !ownership::is_own_device(&link))
+    }
+
+    /// Deletes the interface `name` with its addresses and routes, if it exists and hamesh has
+    /// created it.
+    pub async fn remove(&self, name: &str) -> Result<(), KernelError> {
+        let failed = |error| KernelError::new(format_args!("remove the interface {name}"), error);
+        match self.find(name).await.map_err(failed)? {
+            Some(link) if ownership::is_own_device(&link) => {
+                self.delete(&link).await.map_err(failed)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    async fn delete(&self, link: &LinkMessage) -> io::Result<()> {
+        let result = self.0.link().del(link.header.index).execute().await;
+        match result.map_err(io_error) {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Whether an XDP program or a tc filter processes the interface's packets before netfilter
+    /// does.
+    ///
+    /// # Errors
+    /// The interface cannot be read. A missing interface is not an error.
+    pub async fn has_ingress_program(&self, name: &str) -> Result<bool, KernelError> {
+        let failed =
+            |error| KernelError::new(format_args!("list the ingress programs of {name}"), error);
+        let Some(link) = self.find(name).await.map_err(failed)? else {
+            return Ok(false);
+        };
+
+        let detached = LinkXdp::Attached(XdpAttached::None);
+        let is_xdp = |nla: &_| matches!(nla, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached));
+        if link.attributes.iter().any(is_xdp) {
+            return Ok(true);
+        }
+
+        let filters = self
+            .0
+            .traffic_filter(link.header.index.cast_signed())
+            .get()
+            .ingress()
+            .execute();
+        match filters.try_collect::<Vec<_>>().await.map_err(io_error) {
+            // The kernel has no tc.
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
+            filters => Ok(!filters.map_err(failed)?.is_empty()),
+        }
+    }
+
+    pub(super) fn handle(&self) -> &Handle {
+        &self.0
+    }
+
+    pub(super) async fn find(&self, name: &str) -> io::Result<Option<LinkMessage>> {
+        let mut found = self.0.link().get().match_name(name.to_owned()).execute();
+        match found.try_next().await.map_err(io_error) {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Returns the state of an interface, or `None` if it does not exist. `vips` do not count as
+    /// its own addresses.
+    pub async fn get(&self, name: &str, vips: &[IpAddr]) -> Result<Option<Link>, KernelError> {
+        let failed =
+            |source: io::Error| KernelError::new(format_args!("look up interface {name}"), source);
+        let Some(message) = self.find(name).await.map_err(failed)? else {
+            return Ok(None);
+        };
+
+        let mac = message.attributes.iter().find_map(|attribute| {
+            if let LinkAttribute::Address(mac) = attribute {
+                mac[..].try_into().ok()
+            } else {
+                None
+            }
+        });
+        let up = message
+            .header
+            .flags
+            .contains(LinkFlags::Up | LinkFlags::LowerUp);
+        let interface = Interface {
+            index: message.header.index,
+            name: name.to_owned(),
+        };
+
+        let assigned = match Addresses::new(self.0.clone()).list(&interface).await {
+            // The interface was deleted between the two requests.
+            Err(error) if error.errno() == Some(libc::ENODEV) => return Ok(None),
+            assigned => assigned?,
+        };
+
+        let mut link = Link {
+            interface,
+            mac,
+            up,
+            forwards_ipv6: forwards_ipv6(name),
+            ..Link::default()
+        };
+        let fixed = assigned
+            .iter()
+            .filter(|own| own.origin != Origin::Vip && !vips.contains(&own.vip.address));
+        for own in fixed.filter(|own| own.usable) {
+            link.own_addresses.push(own.vip.address);
+            link.networks.push(own.vip.network());
+            match own.vip.address {
+                IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
+                IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+                    link.link_local_v6 = link.link_local_v6.or(Some(ip));
+                }
+                IpAddr::V6(_) => {}
+            }
+        }
+
+        Ok(Some(link))
+    }
+}
+
+/// Whether `link` is a macvlan with the address `mac` on the interface with the index `parent`.
+fn is_virtual_router(link: &LinkMessage, parent: u32, mac: Mac) -> bool {
+    let expected = [
+        LinkAttribute::Link(parent),
+        LinkAttribute::Address(mac.to_vec()),
+    ];
+    macvlan_mode(link).is_some()
+        && expected
+            .iter()
+            .all(|attribute| link.attributes.contains(attribute))
+}
+
+/// Returns `None` if `link` is not a macvlan.
+fn macvlan_mode(link: &LinkMessage) -> Option<MacVlanMode> {
+    let infos = link.attributes.iter().find_map(|nla| {
+        if let LinkAttribute::LinkInfo(infos) = nla {
+            Some(infos)
+        } else {
+            None
+        }
+    })?;
+    let data = infos.iter().find_map(|nla| {
+        if let LinkInfo::Data(InfoData::MacVlan(data)) = nla {
+            Some(data)
+        } else {
+            None
+        }
+    })?;
+    data.iter().find_map(|nla| {
+        if let InfoMacVlan::Mode(mode) = nla {
+            Some(*mode)
+        } else {
+            None
+        }
+    })
+}
+
+fn forwards_ipv6(interface: &str) -> bool {
+    let setting = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{interface}/forwarding"));
+    setting.is_ok_and(|text| text.trim() != "0")
+}
+
+/// A change notification. It carries no state, so the receiver must query the kernel again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkChange {
+    /// The interface with this index was created or modified.
+    Link(u32),
+    /// The interface with this index was deleted. The index may be reused.
+    Removed(u32),
+    /// The interface with this index gained or lost an address. Since Linux 5.18, adding a VIP is
+    /// not reported.
+    Address(u32),
+    /// A route or rule added by hamesh was deleted.
+    RoutingRemoved,
+    /// The socket buffer overflowed, so anything may have changed.
+    Overrun,
+}
+
+/// A subscription to netlink notifications about interfaces, addresses, routes and rules.
+pub struct LinkMonitor {
+    messages: futures_util::stream::BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>,
+}
+
+impl LinkMonitor {
+    /// Subscribes, using a task on the current tokio runtime.
+    pub fn start() -> io::Result<Self> {
+        use MulticastGroup::{
+            Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Ipv6Rule, Link,
+        };
+        let groups = [
+            Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule,
+        ];
+
+        let (mut connection, _, messages) = new_multicast_connection(&groups)?;
+        SockRef::from(connection.socket_mut().socket_ref()).attach_filter(&notification_filter())?;
+        tokio::spawn(connection);
+
+        Ok(Self {
+            messages: messages.map(|(message, _)| message).boxed(),
+        })
+    }
+
+    /// Waits for the next change. Returns `None` if the connection has closed.
+    pub async fn next(&mut self) -> Option<LinkChange> {
+        loop {
+            let change = match self.messages.next().await?.payload {
+                NetlinkPayload::InnerMessage(message) => parse_change(&message),
+                NetlinkPayload::Overrun(_) => Some(LinkChange::Overrun),
+                NetlinkPayload::Done(_) | NetlinkPayload::Error(_) | NetlinkPayload::Noop | _ => {
+                    None
+                }
+            };
+            if change.is_some() {
+                return change;
+            }
+        }
+    }
+}
+
+/// Drops the notifications of new routes and rules, and of deleted routes that hamesh did not add.
+///
+/// A routing daemon can change a million routes at once. Their notifications would occupy the
+/// real-time netlink thread and overflow the socket.
+fn notification_filter() -> [SockFilter; 8] {
+    // Classic BPF opcodes. Loads are big-endian, but the netlink header is in host byte order.
+    const LOAD_U16: u16 = 0x28;
+    const LOAD_U8: u16 = 0x30;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    /// The offset of `nlmsg_type`.
+    const MESSAGE_TYPE: u32 = 4;
+    /// The offset of `rtm_protocol`.
+    const PROTOCOL: u32 = 21;
+
+    [
+        SockFilter::new(LOAD_U16, 0, 0, MESSAGE_TYPE),
+        SockFilter::new(JUMP_IF_EQUAL, 5, 0, libc::RTM_NEWROUTE.to_be().into()),
+        SockFilter::new(JUMP_IF_EQUAL, 4, 0, libc::RTM_NEWRULE.to_be().into()),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 2, libc::RTM_DELROUTE.to_be().into()),
+        SockFilter::new(LOAD_U8, 0, 0, PROTOCOL),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, u8::from(ROUTE_PROTOCOL).into()),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+        SockFilter::new(RETURN, 0, 0, 0),
+    ]
+}
+
+fn parse_change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
+    if let RouteNetlinkMessage::NewLink(link) = message {
+        Some(LinkChange::Link(link.header.index))
+    } else if let RouteNetlinkMessage::DelLink(link) = message {
+        // A port that leaves a bridge is reported as deleted in AF_BRIDGE, but still exists.
+        let gone = link.header.interface_family == AddressFamily::Unspec;
+        Some(if gone {
+            LinkChange::Removed(link.header.index)
+        } else {
+            LinkChange::Link(link.header.index)
+        })
+    } else if let RouteNetlinkMessage::NewAddress(address) = message {
+        (!ownership::has_protocol(address, VIP_PROTOCOL))
+            .then_some(LinkChange::Address(address.header.index))
+    } else if let RouteNetlinkMessage::DelAddress(address) = message {
+        Some(LinkChange::Address(address.header.index))
+    } else if let RouteNetlinkMessage::DelRoute(route) = message {
+        (route.header.protocol == ROUTE_PROTOCOL).then_some(LinkChange::RoutingRemoved)
+    } else if let RouteNetlinkMessage::DelRule(rule) = message {
+        rule.attributes
+            .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
+            .then_some(LinkChange::RoutingRemoved)
+    } else {
+        None
+    }
+}

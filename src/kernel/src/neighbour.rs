@@ -1,0 +1,243 @@
+//! Reads the kernel's tables of other hosts: neighbours, bridge forwarding entries and gateways.
+
+use super::error::KernelError;
+use super::link::Links;
+use super::netlink::io_error;
+use futures_util::TryStreamExt;
+use hamesh_state::command::Family;
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, Ipv6Addr};
+
+/// Bounds the work on a router with a full BGP table.
+const MAX_ROUTES: usize = 2048;
+
+/// A network device.
+#[derive(Clone, Debug, Default)]
+pub struct Device {
+    /// Its name.
+    pub name: String,
+    /// Its Ethernet address.
+    pub mac: Option<[u8; 6]>,
+    /// Whether it resolves addresses with ARP and NDP.
+    pub uses_arp: bool,
+    /// The index of the device below a VLAN or macvlan.
+    pub parent: Option<u32>,
+    /// Whether it is a macvlan, and so on the same LAN as its parent.
+    pub is_macvlan: bool,
+    /// The index of the bridge that it is a port of.
+    pub bridge: Option<u32>,
+    /// Whether it is a veth or tap device, as containers and virtual machines use.
+    pub is_virtual_port: bool,
+}
+
+/// A resolved entry of `ip neighbour`, or an entry of `bridge fdb`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NeighbourEntry {
+    /// The index of the device or bridge port.
+    pub device: u32,
+    /// The host's Ethernet address.
+    pub mac: [u8; 6],
+    /// The host's IP address. A bridge entry has none.
+    pub address: Option<IpAddr>,
+    /// Whether its state is REACHABLE.
+    pub reachable: bool,
+    /// Clock ticks since the kernel last confirmed it.
+    pub age: u32,
+}
+
+/// A snapshot of the devices and the hosts behind them.
+#[derive(Clone, Debug, Default)]
+pub struct NeighbourTables {
+    /// All devices, by index.
+    pub devices: BTreeMap<u32, Device>,
+    /// The ARP and NDP caches.
+    pub neighbours: Vec<NeighbourEntry>,
+    /// The forwarding databases of all bridges.
+    pub forwarding: Vec<NeighbourEntry>,
+    /// The next hops of routes, with their device names.
+    pub gateways: Vec<(String, IpAddr)>,
+}
+
+impl NeighbourTables {
+    /// Reads the tables.
+    pub async fn read(links: &Links) -> Result<Self, KernelError> {
+        let devices = links
+            .handle()
+            .link()
+            .get()
+            .execute()
+            .map_ok(|link| (link.header.index, parse_device(&link)));
+        let devices: BTreeMap<u32, Device> = devices
+            .try_collect()
+            .await
+            .map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
+        let neighbours = read_entries(links, AddressFamily::Unspec).await?;
+
+        let has_guests = devices
+            .values()
+            .any(|device| device.is_virtual_port && device.bridge.is_some());
+        let forwarding = if has_guests {
+            read_entries(links, AddressFamily::Bridge).await?
+        } else {
+            Vec::new()
+        };
+
+        let gateways = tokio::task::spawn_blocking(read_gateways)
+            .await
+            .unwrap_or_default();
+
+        Ok(Self {
+            devices,
+            neighbours,
+            forwarding,
+            gateways,
+        })
+    }
+}
+
+async fn read_entries(
+    links: &Links,
+    family: AddressFamily,
+) -> Result<Vec<NeighbourEntry>, KernelError> {
+    let messages = links
+        .handle()
+        .neighbours()
+        .get()
+        .set_address_family(family)
+        .execute();
+    let entries = messages.try_filter_map(|message| std::future::ready(Ok(parse_entry(&message))));
+    entries
+        .try_collect()
+        .await
+        .map_err(|error| KernelError::new("list neighbours", io_error(error)))
+}
+
+fn parse_device(link: &LinkMessage) -> Device {
+    let is_kind = |kind| {
+        let kind = LinkInfo::Kind(kind);
+        link.attributes.iter().any(
+            |attribute| matches!(attribute, LinkAttribute::LinkInfo(info) if info.contains(&kind)),
+        )
+    };
+    let other_namespace = link
+        .attributes
+        .iter()
+        .any(|attribute| matches!(attribute, LinkAttribute::LinkNetNsId(_)));
+    let has_parent = (is_kind(InfoKind::Vlan) || is_kind(InfoKind::MacVlan)) && !other_namespace;
+
+    let mut device = Device {
+        uses_arp: !link.header.flags.contains(LinkFlags::Noarp),
+        is_macvlan: is_kind(InfoKind::MacVlan),
+        is_virtual_port: is_kind(InfoKind::Veth) || is_kind(InfoKind::Tun),
+        ..Device::default()
+    };
+
+    for attribute in &link.attributes {
+        if let LinkAttribute::IfName(name) = attribute {
+            device.name.clone_from(name);
+        } else if let LinkAttribute::Address(mac) = attribute {
+            device.mac = mac[..].try_into().ok();
+        } else if let LinkAttribute::Link(index) = attribute {
+            device.parent = has_parent.then_some(*index);
+        } else if let LinkAttribute::Controller(index) = attribute {
+            device.bridge = Some(*index);
+        }
+    }
+
+    device
+}
+
+fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
+    let mut mac = None;
+    let mut address = None;
+    let mut age = 0;
+    for attribute in &message.attributes {
+        if let NeighbourAttribute::LinkLayerAddress(bytes) = attribute {
+            mac = <[u8; 6]>::try_from(&bytes[..]).ok();
+        } else if let NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) = attribute {
+            address = Some(IpAddr::V4(*ip));
+        } else if let NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) = attribute {
+            address = Some(IpAddr::V6(*ip));
+        } else if let NeighbourAttribute::CacheInfo(info) = attribute {
+            age = info.confirmed;
+        }
+    }
+
+    let unicast = mac.filter(|mac| mac[0] & 1 == 0)?;
+    let reachable = message.header.state == NeighbourState::Reachable;
+    Some(NeighbourEntry {
+        device: message.header.ifindex,
+        mac: unicast,
+        address,
+        reachable,
+        age,
+    })
+}
+
+/// Uses procfs, because an rtnetlink dump cannot be cut short. The second file is missing if IPv6
+/// is disabled.
+fn read_gateways() -> Vec<(String, IpAddr)> {
+    let mut gateways = Vec::new();
+    for (family, path) in [
+        (Family::V4, "/proc/net/route"),
+        (Family::V6, "/proc/net/ipv6_route"),
+    ] {
+        let Ok(file) = File::open(path) else { continue };
+        let lines = BufReader::new(file)
+            .lines()
+            .map_while(Result::ok)
+            .take(MAX_ROUTES);
+        gateways.extend(lines.filter_map(|line| parse_gateway(family, &line)));
+    }
+    gateways
+}
+
+fn parse_gateway(family: Family, line: &str) -> Option<(String, IpAddr)> {
+    let field = |index| line.split_whitespace().nth(index);
+    let (device, gateway) = match family {
+        Family::V4 => {
+            let bits = u32::from_str_radix(field(2)?, 16).ok()?;
+            (field(0)?, IpAddr::from(bits.to_ne_bytes()))
+        }
+        Family::V6 => {
+            let bits = u128::from_str_radix(field(4)?, 16).ok()?;
+            (field(9)?, Ipv6Addr::from_bits(bits).into())
+        }
+    };
+
+    (!gateway.is_unspecified()).then(|| (device.to_owned(), gateway))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_routes_with_next_hop_yield_gateway() {
+        let on_eth0 = |address: &str| Some(("eth0".to_owned(), address.parse().unwrap()));
+        let ipv4 = |hop| {
+            parse_gateway(
+                Family::V4,
+                &format!("eth0\t00000000\t{:08X}\t0003", u32::from_ne_bytes(hop)),
+            )
+        };
+        assert_eq!(ipv4([10, 0, 0, 1]), on_eth0("10.0.0.1"));
+        assert_eq!(ipv4([0; 4]), None);
+        assert_eq!(
+            parse_gateway(Family::V4, "Iface\tDestination\tGateway\tFlags"),
+            None
+        );
+        let ipv6 = format!(
+            "{0:032} 00 {0:032} 00 fe80{1:028} 00000400 00000001 00000000 00000003     eth0",
+            0, 1
+        );
+        assert_eq!(parse_gateway(Family::V6, &ipv6), on_eth0("fe80::1"));
+    }
+}

@@ -1,0 +1,322 @@
+//! Encodes routes and rules as netlink messages, and matches them against the kernel's dumps.
+
+use super::error::KernelError;
+use super::link::Links;
+use super::netlink::{ROUTE_PROTOCOL, address_family};
+use hamesh_model::route::{METRICS, Realms, Route, RouteAction, Rule};
+use hamesh_state::command::Family;
+use netlink_packet_core::{DefaultNla, Nla};
+use netlink_packet_route::IpProtocol;
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop,
+    RouteNextHopFlags, RoutePreference, RouteRealm, RouteScope, RouteType,
+};
+use netlink_packet_route::rule::{
+    RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange, RuleUidRange,
+};
+use std::io;
+
+impl From<Realms> for RouteRealm {
+    fn from(Realms { from, to }: Realms) -> Self {
+        Self {
+            source: from,
+            destination: to,
+        }
+    }
+}
+
+/// Fails with `ENODEV` if the route uses a missing interface. `operation` describes the request in
+/// errors.
+pub(super) async fn encode_route(
+    route: &Route,
+    links: &Links,
+    operation: &str,
+) -> Result<RouteMessage, KernelError> {
+    let mut message = RouteMessage::default();
+    message.header.address_family = address_family(Family::of(route.to.addr()));
+    message.header.destination_prefix_length = route.to.prefix_len();
+    message.header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
+    message.header.protocol = ROUTE_PROTOCOL;
+    message.header.tos = route.tos;
+    message.header.kind = match route.action {
+        RouteAction::Forward | RouteAction::Goto(_) | RouteAction::Nop => RouteType::Unicast,
+        RouteAction::Blackhole => RouteType::BlackHole,
+        RouteAction::Unreachable => RouteType::Unreachable,
+        RouteAction::Prohibit => RouteType::Prohibit,
+        RouteAction::Throw => RouteType::Throw,
+        RouteAction::Local => RouteType::Local,
+    };
+    message.header.scope = route_scope(route);
+    message.header.flags.set(RouteFlags::Onlink, route.onlink);
+
+    let mut attributes = vec![RouteAttribute::Table(route.table)];
+    if route.to.prefix_len() > 0 {
+        attributes.push(RouteAttribute::Destination(route.to.addr().into()));
+    }
+    if let Some(via) = route.via {
+        attributes.push(RouteAttribute::Gateway(via.into()));
+    }
+    if let Some(source) = route.source {
+        attributes.push(RouteAttribute::PrefSource(source.into()));
+    }
+    attributes.extend(route.metric.map(RouteAttribute::Priority));
+    if let Some(device) = &route.device {
+        let index = interface_index(links, device, operation).await?;
+        attributes.push(RouteAttribute::Oif(index));
+    }
+
+    let hops = encode_hops(route, links, operation).await?;
+    if !hops.is_empty() {
+        attributes.push(RouteAttribute::MultiPath(hops));
+    }
+    if let Some(realms) = route.realms {
+        attributes.push(RouteAttribute::Realm(realms.into()));
+    }
+
+    let metrics = encode_metrics(route);
+    if !metrics.is_empty() {
+        attributes.push(RouteAttribute::Metrics(metrics));
+    }
+    if let Some(value) = route.preference {
+        attributes.push(RouteAttribute::Preference(RoutePreference::from(value)));
+    }
+
+    message.attributes = attributes;
+    Ok(message)
+}
+
+fn route_scope(route: &Route) -> RouteScope {
+    if let Some(scope) = route.scope {
+        return RouteScope::from(scope);
+    }
+
+    let is_direct = route.action == RouteAction::Forward
+        && route.via.is_none()
+        && route.hops.is_empty()
+        && Family::of(route.to.addr()) == Family::V4;
+    if route.action == RouteAction::Local {
+        RouteScope::Host
+    } else if is_direct {
+        RouteScope::Link
+    } else {
+        RouteScope::Universe
+    }
+}
+
+async fn encode_hops(
+    route: &Route,
+    links: &Links,
+    operation: &str,
+) -> Result<Vec<RouteNextHop>, KernelError> {
+    let mut hops = Vec::new();
+    for hop in &route.hops {
+        let mut next = RouteNextHop::default();
+        next.hops = u8::try_from(hop.weight.saturating_sub(1)).unwrap_or(u8::MAX);
+        next.flags.set(RouteNextHopFlags::Onlink, hop.onlink);
+
+        if let Some(via) = hop.via {
+            next.attributes.push(RouteAttribute::Gateway(via.into()));
+        }
+        if let Some(realms) = hop.realms {
+            next.attributes.push(RouteAttribute::Realm(realms.into()));
+        }
+        if let Some(device) = &hop.device {
+            next.interface_index = interface_index(links, device, operation).await?;
+        }
+
+        hops.push(next);
+    }
+
+    Ok(hops)
+}
+
+fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
+    let kind = |index: &usize| METRICS.get(*index).map(|(_, kind)| *kind);
+    let encode = |(index, value): (&usize, &u32)| {
+        Some(DefaultNla::new(kind(index)?, value.to_ne_bytes().to_vec()))
+    };
+    let mut metrics: Vec<_> = route
+        .metrics
+        .iter()
+        .filter_map(encode)
+        .map(RouteMetric::Other)
+        .collect();
+
+    let mut locks = 0;
+    for kind in route.locked.iter().filter_map(kind) {
+        locks |= 1 << kind;
+    }
+    if route.congestion_locked {
+        locks |= 1 << RouteMetric::CcAlgo(String::new()).kind();
+    }
+    if locks != 0 {
+        metrics.push(RouteMetric::Lock(locks));
+    }
+
+    metrics.extend(route.congestion.clone().map(RouteMetric::CcAlgo));
+    metrics
+}
+
+/// Whether hamesh added `message` with the destination, type of service, table, metric and gateway
+/// of `route`.
+pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
+    let mut to = None;
+    let mut table = u32::from(message.header.table);
+    let mut metric = None;
+    let mut via = None;
+    for attribute in &message.attributes {
+        if let RouteAttribute::Destination(address) = attribute {
+            to = Some(address.clone());
+        } else if let RouteAttribute::Table(id) = attribute {
+            table = *id;
+        } else if let RouteAttribute::Priority(priority) = attribute {
+            metric = Some(*priority);
+        } else if let RouteAttribute::Gateway(gateway) = attribute {
+            via = Some(gateway.clone());
+        }
+    }
+
+    let expected = (route.to.prefix_len() > 0).then(|| RouteAddress::from(route.to.addr()));
+    message.header.protocol == ROUTE_PROTOCOL
+        && message.header.address_family == address_family(Family::of(route.to.addr()))
+        && to == expected
+        && message.header.destination_prefix_length == route.to.prefix_len()
+        && table == route.table
+        && message.header.tos == route.tos
+        && route
+            .metric
+            .is_none_or(|expected| metric.unwrap_or(0) == expected)
+        && (!route.hops.is_empty() || via == route.via.map(RouteAddress::from))
+}
+
+/// The destination of a route, as `ip route` prints it.
+pub(super) fn route_destination(message: &RouteMessage) -> String {
+    let length = message.header.destination_prefix_length;
+    let format = |attribute: &RouteAttribute| {
+        if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute {
+            Some(format!("{address}/{length}"))
+        } else if let RouteAttribute::Destination(RouteAddress::Inet6(address)) = attribute {
+            Some(format!("{address}/{length}"))
+        } else {
+            None
+        }
+    };
+    message
+        .attributes
+        .iter()
+        .find_map(format)
+        .unwrap_or_else(|| "default".to_owned())
+}
+
+/// The kernel omits a priority of 0.
+pub(super) fn rule_priority(message: &RuleMessage) -> u32 {
+    let priority = |attribute: &_| {
+        if let RuleAttribute::Priority(value) = attribute {
+            Some(*value)
+        } else {
+            None
+        }
+    };
+    message.attributes.iter().find_map(priority).unwrap_or(0)
+}
+
+async fn interface_index(links: &Links, device: &str, operation: &str) -> Result<u32, KernelError> {
+    let found = links
+        .find(device)
+        .await
+        .map_err(|error| KernelError::new(operation, error))?;
+    let found = found
+        .ok_or_else(|| KernelError::new(operation, io::Error::from_raw_os_error(libc::ENODEV)))?;
+    Ok(found.header.index)
+}
+
+pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = address_family(rule.family);
+    message.header.src_len = rule.from.map_or(0, |from| from.prefix_len());
+    message.header.dst_len = rule.to.map_or(0, |to| to.prefix_len());
+    message.header.tos = rule.tos;
+    message.header.action = match rule.action {
+        RouteAction::Forward | RouteAction::Throw | RouteAction::Local => RuleAction::ToTable,
+        RouteAction::Blackhole => RuleAction::Blackhole,
+        RouteAction::Unreachable => RuleAction::Unreachable,
+        RouteAction::Prohibit => RuleAction::Prohibit,
+        RouteAction::Goto(_) => RuleAction::Goto,
+        RouteAction::Nop => RuleAction::Nop,
+    };
+    message.header.flags.set(RuleFlags::Invert, rule.invert);
+
+    let mut attributes = vec![
+        RuleAttribute::Priority(rule.priority),
+        RuleAttribute::Protocol(ROUTE_PROTOCOL),
+    ];
+    if let RouteAction::Goto(target) = rule.action {
+        attributes.push(RuleAttribute::Goto(target));
+    }
+    if rule.action == RouteAction::Forward && !rule.l3mdev {
+        message.header.table = u8::try_from(rule.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
+        attributes.push(RuleAttribute::Table(rule.table));
+    }
+
+    push_selectors(rule, &mut attributes);
+    attributes.extend(rule.suppress_length.map(RuleAttribute::SuppressPrefixLen));
+    attributes.extend(rule.suppress_group.map(RuleAttribute::SuppressIfGroup));
+    if let Some(realms) = rule.realms {
+        attributes.push(RuleAttribute::Realm(realms.into()));
+    }
+
+    message.attributes = attributes;
+    message
+}
+
+/// Adds the attributes that select the packets to which `rule` applies.
+fn push_selectors(rule: &Rule, attributes: &mut Vec<RuleAttribute>) {
+    if let Some(from) = rule.from
+        && from.prefix_len() > 0
+    {
+        attributes.push(RuleAttribute::Source(from.addr()));
+    }
+    if let Some(to) = rule.to
+        && to.prefix_len() > 0
+    {
+        attributes.push(RuleAttribute::Destination(to.addr()));
+    }
+    if let Some((mark, mask)) = rule.mark {
+        attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
+    }
+    attributes.extend(rule.iif.clone().map(RuleAttribute::Iifname));
+    attributes.extend(rule.oif.clone().map(RuleAttribute::Oifname));
+
+    let ports = |(start, end)| RulePortRange { start, end };
+    if let Some(number) = rule.protocol {
+        attributes.push(RuleAttribute::IpProtocol(IpProtocol::from(number)));
+    }
+    if let Some(range) = rule.source_ports {
+        attributes.push(RuleAttribute::SourcePortRange(ports(range)));
+    }
+    if let Some(range) = rule.destination_ports {
+        attributes.push(RuleAttribute::DestinationPortRange(ports(range)));
+    }
+
+    if let Some((start, end)) = rule.users {
+        attributes.push(RuleAttribute::UidRange(RuleUidRange { start, end }));
+    }
+    attributes.extend(rule.tunnel.map(RuleAttribute::TunId));
+    if rule.l3mdev {
+        attributes.push(RuleAttribute::L3MDev(true));
+    }
+}
+
+/// Whether `message` describes `rule`. The kernel's dump may contain additional attributes.
+pub(super) fn rule_matches(rule: &Rule, message: &RuleMessage) -> bool {
+    let expected = encode_rule(rule);
+
+    expected.header.src_len == message.header.src_len
+        && expected.header.dst_len == message.header.dst_len
+        && expected.header.tos == message.header.tos
+        && expected.header.action == message.header.action
+        && expected
+            .attributes
+            .iter()
+            .all(|nla| message.attributes.contains(nla))
+}

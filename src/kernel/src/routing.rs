@@ -1,0 +1,241 @@
+//! Adds and removes routes and policy rules. Only entries marked with hamesh's protocol number are
+//! ever removed.
+
+use super::error::KernelError;
+use super::link::Links;
+use super::netlink::{ROUTE_PROTOCOL, address_family, io_error, request};
+use super::route_message::{
+    encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority,
+};
+use futures_util::TryStreamExt;
+use hamesh_model::route::{LOCAL_TABLE, Route, Routing, Rule};
+use hamesh_state::command::Family;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
+use netlink_packet_route::rule::RuleAttribute;
+use rtnetlink::{IpVersion, new_connection_with_strict_check};
+use std::net::IpAddr;
+
+/// A netlink client for routes and rules.
+#[derive(Clone, Debug)]
+pub struct Routes(Links);
+
+impl Routes {
+    /// Shares the connection of `links`.
+    pub fn new(links: Links) -> Self {
+        Self(links)
+    }
+
+    /// Adds the missing routes and rules. Tries all of them, then returns the first error.
+    ///
+    /// A foreign route with the same destination, table and metric is kept. For IPv4 the new route
+    /// takes precedence. For IPv6 this is an error, because the kernel would balance traffic
+    /// between both routes.
+    pub async fn set(&self, routing: &Routing) -> Result<(), KernelError> {
+        let mut result = Ok(());
+        for route in &routing.routes {
+            result = result.and(self.add(route).await);
+        }
+
+        for rule in &routing.rules {
+            let message = RouteNetlinkMessage::NewRule(encode_rule(rule));
+            let flags = NLM_F_CREATE | NLM_F_EXCL;
+            let operation = format!("add the rule {rule}");
+            let added = request(self.0.handle(), message, flags, operation).await;
+            result = result.and(added.or_else(|error| error.ignore(&[libc::EEXIST])));
+        }
+
+        result
+    }
+
+    /// Removes the routes and rules that exist. Tries all of them, then returns the first error.
+    pub async fn remove(&self, routing: &Routing) -> Result<(), KernelError> {
+        const NOT_FOUND: [i32; 3] = [libc::ESRCH, libc::ENOENT, libc::ENODEV];
+
+        let mut result = Ok(());
+        for rule in &routing.rules {
+            let message = RouteNetlinkMessage::DelRule(encode_rule(rule));
+            let operation = format!("remove the rule {rule}");
+            let removed = request(self.0.handle(), message, 0, operation).await;
+            result = result.and(removed.or_else(|error| error.ignore(&NOT_FOUND)));
+        }
+
+        for route in routing.routes.iter().rev() {
+            let removed = self.remove_route(route).await;
+            result = result.and(removed.or_else(|error| error.ignore(&NOT_FOUND)));
+        }
+
+        result
+    }
+
+    async fn remove_route(&self, route: &Route) -> Result<(), KernelError> {
+        let operation = format!("remove the route {route}");
+        let mut message = match encode_route(route, &self.0, &operation).await {
+            // The interface may have been renamed, in which case the route still exists.
+            Err(error) if error.errno() == Some(libc::ENODEV) => {
+                let on_any_device = Route {
+                    device: None,
+                    ..route.clone()
+                };
+                encode_route(&on_any_device, &self.0, &operation).await?
+            }
+            result => result?,
+        };
+        // In a deletion, this matches any scope.
+        message.header.scope = RouteScope::NoWhere;
+
+        let message = RouteNetlinkMessage::DelRoute(message);
+        request(self.0.handle(), message, 0, operation).await
+    }
+
+    /// Removes every route and rule that hamesh added, except those in `kept`. Stops at the first
+    /// error.
+    ///
+    /// The `local` table is left to [`Self::set_local`].
+    pub async fn remove_all_except(&self, kept: &Routing) -> Result<(), KernelError> {
+        for family in [Family::V4, Family::V6] {
+            self.remove_stale_rules(family, &kept.rules).await?;
+            self.remove_stale_routes(family, &kept.routes).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_stale_rules(&self, family: Family, kept: &[Rule]) -> Result<(), KernelError> {
+        let handle = self.0.handle();
+        let version = match family {
+            Family::V4 => IpVersion::V4,
+            Family::V6 => IpVersion::V6,
+        };
+        let rules: Result<Vec<_>, _> = handle.rule().get(version).execute().try_collect().await;
+        let rules = rules.map_err(|error| KernelError::new("list rules", io_error(error)))?;
+
+        for message in rules {
+            let is_own = message
+                .attributes
+                .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL));
+            let is_same = |rule: &Rule| rule.family == family && rule_matches(rule, &message);
+            if !is_own || kept.iter().any(is_same) {
+                continue;
+            }
+
+            tracing::info!(priority = rule_priority(&message), "removing stale rule");
+            let operation = "remove a stale rule".to_owned();
+            request(handle, RouteNetlinkMessage::DelRule(message), 0, operation).await?;
+        }
+
+        Ok(())
+    }
+
+    async fn remove_stale_routes(&self, family: Family, kept: &[Route]) -> Result<(), KernelError> {
+        for message in self.list_own(family).await? {
+            let is_same = |route: &Route| route_matches(route, &message);
+            if message.header.table == LOCAL_TABLE || kept.iter().any(is_same) {
+                continue;
+            }
+
+            tracing::info!(
+                destination = route_destination(&message),
+                "removing stale route"
+            );
+            let message = RouteNetlinkMessage::DelRoute(message);
+            let operation = "remove a stale route".to_owned();
+            let removed = request(self.0.handle(), message, 0, operation).await;
+            removed.or_else(|error| error.ignore(&[libc::ESRCH]))?;
+        }
+
+        Ok(())
+    }
+
+    /// Adds a `local` route for each of `addresses`, and removes hamesh's other routes from that
+    /// table.
+    ///
+    /// These routes let a director that is also a real server accept packets for a VIP held
+    /// elsewhere.
+    pub async fn set_local(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
+        let handle = self.0.handle();
+        for family in [Family::V4, Family::V6] {
+            for route in self.list_own(family).await? {
+                let is_needed = addresses.iter().any(|ip| {
+                    route
+                        .attributes
+                        .contains(&RouteAttribute::Destination((*ip).into()))
+                });
+                if route.header.table == LOCAL_TABLE && !is_needed {
+                    let operation = "remove a local route to a VIP".to_owned();
+                    request(handle, RouteNetlinkMessage::DelRoute(route), 0, operation).await?;
+                }
+            }
+        }
+
+        for &address in addresses {
+            // Another program's local route has the same effect, and stays.
+            self.add(&Route::local(address))
+                .await
+                .or_else(|error| error.ignore(&[libc::EEXIST]))?;
+        }
+
+        Ok(())
+    }
+
+    async fn add(&self, route: &Route) -> Result<(), KernelError> {
+        let operation = format!("add the route {route}");
+        let message =
+            RouteNetlinkMessage::NewRoute(encode_route(route, &self.0, &operation).await?);
+        let family = Family::of(route.to.addr());
+        let exclusive = if family == Family::V4 { 0 } else { NLM_F_EXCL };
+        let flags = NLM_F_CREATE | exclusive;
+
+        match request(self.0.handle(), message, flags, operation).await {
+            // Without NLM_F_EXCL, only an identical route causes EEXIST.
+            Err(error) if error.errno() == Some(libc::EEXIST) && exclusive == 0 => Ok(()),
+            Err(error) if error.errno() == Some(libc::EEXIST) => {
+                let existing = self.list_own(family).await?;
+                if existing.iter().any(|message| route_matches(route, message)) {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
+            }
+            result => result,
+        }
+    }
+
+    async fn list_own(&self, family: Family) -> Result<Vec<RouteMessage>, KernelError> {
+        self.dump(family, |route| route.header.protocol == ROUTE_PROTOCOL)
+            .await
+    }
+
+    /// Requests only hamesh's routes, because parsing a full BGP table takes many seconds. Returns
+    /// the received routes that `keep` accepts.
+    ///
+    /// The kernel filters a dump only on a socket with strict checking. Linux before 4.20 has none,
+    /// and sends all routes.
+    pub(super) async fn dump(
+        &self,
+        family: Family,
+        keep: fn(&RouteMessage) -> bool,
+    ) -> Result<Vec<RouteMessage>, KernelError> {
+        // The connection closes when this handle is dropped, even in the middle of a dump.
+        let handle = match new_connection_with_strict_check() {
+            Ok((connection, handle, _)) => {
+                tokio::spawn(connection);
+                handle
+            }
+            Err(_) => self.0.handle().clone(),
+        };
+
+        let mut query = RouteMessage::default();
+        query.header.address_family = address_family(family);
+        query.header.protocol = ROUTE_PROTOCOL;
+        let routes = handle
+            .route()
+            .get(query)
+            .execute()
+            .try_filter(|route| std::future::ready(keep(route)));
+        routes
+            .try_collect()
+            .await
+            .map_err(|error| KernelError::new("list routes", io_error(error)))
+    }
+}

@@ -1,0 +1,12 @@
+//! Raw sockets for VRRP, ARP and NDP.
+
+mod neighbour;
+pub mod packet_info;
+mod sys;
+#[cfg(test)]
+mod tests;
+mod vrrp;
+
+pub use neighbour::{NeighbourSocket, find_users, is_local_mac};
+pub use sys::register_descriptor;
+pub use vrrp::{Encapsulation, ReceivedPacket, VrrpSocket};

@@ -1,0 +1,521 @@
+//! The joining node's side of `hamesh join`.
+//!
+//! The node sends its secret only to a director whose key is in the token. Meanwhile it listens on
+//! its mesh addresses, so that the director can check its reachability. A failed join leaves only
+//! `node.key`, which a retry reuses.
+
+use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
+use super::token::JoinToken;
+use crate::clock::wall_now;
+use crate::pki::authority::{AuthorityError, PrivateKey};
+use crate::pki::credentials::Credentials;
+use crate::pki::identity::{
+    IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key,
+};
+use crate::pki::tls::{self, TlsError};
+use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
+use crate::transport::quic::{self, describe};
+use crate::transport::{ConnectionTiming, bind_links, lease_address};
+use hamesh_kernel::files::write_atomically;
+use hamesh_model::digest::sha256;
+use hamesh_state::address::MeshAddress;
+use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
+use hamesh_state::command::{NodeId, Role};
+use quinn::{
+    Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode,
+};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UdpSocket;
+use tokio::time::{sleep, timeout};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Covers the director's reachability probe and the Raft commit.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The delay before contacting the same member again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// How often each member is queried for the configuration. A follower may not have applied a new
+/// invitation yet.
+const FETCH_ATTEMPTS: usize = 4;
+/// TLS alert `unknown_ca` (RFC 8446 section 6.2).
+const UNKNOWN_CA: u8 = 48;
+/// The probes must span more than a second, because Linux limits ICMP errors to one per second and
+/// peer.
+const ICMP_PROBES: usize = 6;
+
+/// The settings of the joining node.
+#[derive(Clone, Debug)]
+pub struct Joiner {
+    /// The directory for the new identity.
+    pub data_dir: PathBuf,
+    /// The path of cluster.toml. A missing file is copied from a member.
+    pub cluster_file: Option<PathBuf>,
+    /// `[node] name`.
+    pub name: String,
+    /// `[node] role`.
+    pub role: Role,
+    /// `[node] rack`.
+    pub rack: String,
+    /// `[node] listen` and `advertise`.
+    pub address: MeshAddress,
+    /// Whether to fail unless the cluster also reaches the lease port. Otherwise the node joins,
+    /// but cannot vote.
+    pub probe_lease_port: bool,
+}
+
+/// The result of a successful join.
+#[derive(Clone, Debug)]
+pub struct Joined {
+    /// The contents of the new `node.toml`.
+    pub record: NodeRecord,
+    /// The members, this node included.
+    pub members: BTreeMap<NodeId, Peer>,
+    /// Whether a tie-breaker is chosen. It applies only while the members are two directors.
+    pub has_tie_breaker: bool,
+    /// Whether cluster.toml was copied from a member.
+    pub copied_cluster_file: bool,
+}
+
+/// An error from [`join`].
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
+pub enum JoinError {
+    #[error("{0}")]
+    Refused(JoinRefusal),
+    #[error(
+        "the key of {address} does not match the token: the address belongs to another node, or \
+         the connection was intercepted. The token was not sent"
+    )]
+    WrongKey { address: SocketAddr },
+    #[error(
+        "cannot reach {}: check that hamesh runs there and that its UDP port is open",
+        format_attempts(.0)
+    )]
+    Unreachable(Vec<(SocketAddr, String)>),
+    #[error("the response from {address} is not for this cluster and node: {reason}")]
+    WrongCluster { address: SocketAddr, reason: String },
+    #[error(
+        "no valid response from {address} ({reason}): run the same command again to complete the \
+         join"
+    )]
+    ResponseLost { address: SocketAddr, reason: String },
+    #[error(
+        "cannot copy the configuration to {}: no reachable member has the version that the token \
+         was created with. Create a new token on a running director, or copy the file from a \
+         director and join again",
+        .0.display()
+    )]
+    ConfigUnavailable(PathBuf),
+    #[error(
+        "cannot listen on {address}/udp: {source}: check --address or `listen` in [node], and \
+         stop any running hamesh. The address must be on a local interface; behind NAT, put the \
+         public address in `advertise`"
+    )]
+    Listen {
+        address: SocketAddr,
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
+    tried
+        .iter()
+        .map(|(address, reason)| format!("{address} ({reason})"))
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+/// Joins the cluster that issued `token`, and writes the new identity to the data directory.
+pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinError> {
+    ensure_not_member(&joiner.data_dir)?;
+    if token.role != joiner.role {
+        return Err(JoinError::Refused(JoinRefusal::WrongRole {
+            invited: token.role,
+            requested: joiner.role,
+        }));
+    }
+
+    let key = load_or_create_key(&joiner.data_dir)?;
+    let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
+    let request = new_request(token, joiner, &key, JoinStep::FetchConfig)?;
+
+    let probe_listeners = open_listeners(joiner, &key)?;
+    let result = async {
+        let config = match missing_file.zip(token.config_hash) {
+            Some((file, hash)) => Some(fetch_config(token, &request, file, hash).await?),
+            None => None,
+        };
+        let response = request_admission(token, &request).await?;
+        Ok::<_, JoinError>((config, response))
+    }
+    .await;
+    for (listener, address) in probe_listeners {
+        close_listener(listener, address).await;
+    }
+    let (config, (address, admitted)) = result?;
+
+    let wrong_cluster = |error: AuthorityError| JoinError::WrongCluster {
+        address,
+        reason: error.to_string(),
+    };
+    let (record, credentials) =
+        verify_admission(token, joiner, key, &admitted).map_err(wrong_cluster)?;
+
+    let copied_cluster_file = config.is_some();
+    // A witness can run with an empty file. A director would silently serve nothing.
+    if let Some(file) = missing_file
+        && (copied_cluster_file || joiner.role == Role::Witness)
+    {
+        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)
+            .map_err(IdentityError::Write)?;
+    }
+    install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
+
+    Ok(Joined {
+        record,
+        members: admitted.members,
+        has_tie_breaker: admitted.has_tie_breaker,
+        copied_cluster_file,
+    })
+}
+
+/// Asks a director whether this node would form a pair without a tie-breaker. Stores nothing, and
+/// the token stays valid.
+pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<bool, JoinError> {
+    let request = new_request(token, joiner, &PrivateKey::generate()?, JoinStep::Preview)?;
+    let accept = |response| {
+        if let JoinResponse::Preview { is_bare_pair } = response {
+            Some(is_bare_pair)
+        } else {
+            None
+        }
+    };
+
+    let (_, is_bare_pair) = ask_directors(token, &request, accept).await?;
+    Ok(is_bare_pair)
+}
+
+fn new_request(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+    step: JoinStep,
+) -> Result<JoinRequest, JoinError> {
+    Ok(JoinRequest {
+        invitation: token.invitation,
+        secret: token.secret,
+        csr: key.signing_request()?,
+        name: joiner.name.clone(),
+        role: joiner.role,
+        rack: joiner.rack.clone(),
+        address: joiner.address.clone(),
+        probe_lease_port: joiner.probe_lease_port,
+        wall: wall_now(),
+        step,
+        levels: LEVELS,
+    })
+}
+
+/// Fetches the configuration with the given hash. The files of the directors may differ.
+async fn fetch_config(
+    token: &JoinToken,
+    request: &JoinRequest,
+    file: &Path,
+    hash: [u8; 32],
+) -> Result<String, JoinError> {
+    let mut queue: VecDeque<_> = token
+        .addresses
+        .iter()
+        .map(|address| (*address, 1))
+        .collect();
+    let mut failure = None;
+    let mut unreachable = Vec::new();
+
+    while let Some((address, attempt)) = queue.pop_front() {
+        if attempt > 1 {
+            sleep(RETRY_INTERVAL).await;
+        }
+
+        match send_request(token, address, request).await {
+            Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
+            Ok(JoinResponse::Refused(
+                JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. },
+            )) if attempt < FETCH_ATTEMPTS => {
+                queue.push_back((address, attempt + 1));
+            }
+            Ok(JoinResponse::Refused(refusal)) => {
+                failure = failure.or(Some(JoinError::Refused(refusal)));
+            }
+            Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
+            Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            // That director may have been reinstalled since the token was created.
+            Err(error @ JoinError::WrongKey { .. }) => failure = failure.or(Some(error)),
+            Err(error) => return Err(error),
+        }
+    }
+
+    Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
+}
+
+/// Listens for the director's probes on each mesh address, and on each lease address if requested.
+fn open_listeners(
+    joiner: &Joiner,
+    key: &PrivateKey,
+) -> Result<Vec<(Endpoint, SocketAddr)>, JoinError> {
+    let mut address_sets: Vec<Vec<_>> = vec![joiner.address.listen().collect()];
+    if joiner.probe_lease_port {
+        address_sets.push(joiner.address.listen().map(lease_address).collect());
+    }
+
+    let mut listeners = Vec::new();
+    for addresses in address_sets {
+        let sockets = bind_links(&addresses)
+            .map_err(|(address, source)| JoinError::Listen { address, source })?;
+        for (socket, address) in sockets.into_iter().zip(addresses) {
+            listeners.push((listen_for_probe(socket, address, key)?, address));
+        }
+    }
+
+    Ok(listeners)
+}
+
+/// Accepts the director's reachability probe on one of this node's addresses.
+fn listen_for_probe(
+    socket: std::net::UdpSocket,
+    listen: SocketAddr,
+    key: &PrivateKey,
+) -> Result<Endpoint, JoinError> {
+    let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
+    let failed = |source| JoinError::Listen {
+        address: listen,
+        source,
+    };
+    let endpoint = Endpoint::new(
+        EndpointConfig::default(),
+        Some(server),
+        socket,
+        Arc::new(TokioRuntime),
+    )
+    .map_err(failed)?;
+
+    let accepting = endpoint.clone();
+    tokio::spawn(async move {
+        while let Some(incoming) = accepting.accept().await {
+            tokio::spawn(async move {
+                if let Ok(connection) = incoming.await {
+                    connection.closed().await;
+                }
+            });
+        }
+    });
+
+    Ok(endpoint)
+}
+
+/// Closes the endpoint and waits until the daemon could bind the address. quinn releases its socket
+/// asynchronously.
+async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
+    probe_listener.close(0u32.into(), b"done");
+    timeout(Duration::from_millis(200), probe_listener.wait_idle())
+        .await
+        .ok();
+    drop(probe_listener);
+
+    for _ in 0..50 {
+        let is_in_use = std::net::UdpSocket::bind(listen)
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+        if !is_in_use {
+            return;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn request_admission(
+    token: &JoinToken,
+    request: &JoinRequest,
+) -> Result<(SocketAddr, Admitted), JoinError> {
+    let accept = |response| {
+        if let JoinResponse::Admitted(admitted) = response {
+            Some(*admitted)
+        } else {
+            None
+        }
+    };
+
+    let request = JoinRequest {
+        step: JoinStep::Admit,
+        ..request.clone()
+    };
+    ask_directors(token, &request, accept).await
+}
+
+/// Tries the token's addresses in order, until `accept` takes a response.
+async fn ask_directors<T>(
+    token: &JoinToken,
+    request: &JoinRequest,
+    accept: impl Fn(JoinResponse) -> Option<T>,
+) -> Result<(SocketAddr, T), JoinError> {
+    let mut last_refusal = None;
+    let mut unreachable = Vec::new();
+    for &address in &token.addresses {
+        let request = JoinRequest {
+            wall: wall_now(),
+            ..request.clone()
+        };
+        match send_request(token, address, &request).await {
+            // Another member may be ready. All other refusals are final.
+            Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
+                last_refusal = Some(JoinError::Refused(refusal));
+            }
+            Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
+            Ok(response) => match accept(response) {
+                Some(result) => return Ok((address, result)),
+                None => unreachable.push((address, "unexpected response".into())),
+            },
+            Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            Err(error @ JoinError::WrongKey { .. }) => last_refusal = last_refusal.or(Some(error)),
+            Err(error) => return Err(error),
+        }
+    }
+
+    Err(last_refusal.unwrap_or(JoinError::Unreachable(unreachable)))
+}
+
+async fn send_request(
+    token: &JoinToken,
+    address: SocketAddr,
+    request: &JoinRequest,
+) -> Result<JoinResponse, JoinError> {
+    let (endpoint, connection) = connect(token, address).await?;
+
+    let exchange = async {
+        let (mut send, mut recv) = connection
+            .open_bi()
+            .await
+            .map_err(quinn::WriteError::from)?;
+        let body = HANDSHAKE.encode(FIRST_LEVEL, request);
+        frame::write_last(&mut send, JOIN_KIND, &body).await?;
+        frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
+    };
+    let result = timeout(RESPONSE_TIMEOUT, exchange).await;
+
+    let closed = connection.close_reason().map(|reason| describe(&reason));
+    connection.close(0u32.into(), b"done");
+    timeout(Duration::from_millis(200), endpoint.wait_idle())
+        .await
+        .ok();
+
+    let lost = |reason: String| JoinError::ResponseLost { address, reason };
+    match result {
+        Ok(Ok((_, body))) => HANDSHAKE
+            .decode(&body, JOIN_RESPONSE_LIMIT)
+            .map_err(|error| lost(error.to_string())),
+        Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
+        Err(_) => Err(lost("timed out".into())),
+    }
+}
+
+/// Connects to the director at `address`, which must have one of the token's keys.
+async fn connect(
+    token: &JoinToken,
+    address: SocketAddr,
+) -> Result<(Endpoint, Connection), JoinError> {
+    let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
+    let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
+
+    // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass
+    // as a reply.
+    let any: IpAddr = if address.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let unreachable = |reason: String| JoinError::Unreachable(vec![(address, reason)]);
+    let endpoint =
+        Endpoint::client((any, 0).into()).map_err(|error| unreachable(error.to_string()))?;
+    let connecting = endpoint
+        .connect_with(client, address, "member.hamesh.internal")
+        .map_err(|error| unreachable(error.to_string()))?;
+
+    match timeout(CONNECT_TIMEOUT, connecting).await {
+        Ok(Ok(connection)) => Ok((endpoint, connection)),
+        Ok(Err(ConnectionError::TransportError(error)))
+            if error.code == TransportErrorCode::crypto(UNKNOWN_CA) =>
+        {
+            Err(JoinError::WrongKey { address })
+        }
+        Ok(Err(ConnectionError::TimedOut)) | Err(_) => {
+            Err(unreachable(explain_timeout(any, address).await))
+        }
+        Ok(Err(error)) => Err(unreachable(describe(&error))),
+    }
+}
+
+/// QUIC ignores ICMP errors. A connected socket receives them, and so distinguishes a closed port
+/// from a filtered one.
+async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
+    let probe = async {
+        let socket = UdpSocket::bind((local, 0)).await?;
+        socket.connect(address).await?;
+        for _ in 0..ICMP_PROBES {
+            // Fails with the error that an earlier packet has caused.
+            socket.send(&[0]).await?;
+            sleep(RETRY_INTERVAL).await;
+        }
+        io::Result::Ok(())
+    };
+
+    match probe.await {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            "connection refused: nothing listens on the port, or a firewall rejects it".into()
+        }
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            "blocked by a firewall".into()
+        }
+        Err(error) => error.to_string(),
+        Ok(()) => "timed out: a firewall blocks the port, or the host is down".into(),
+    }
+}
+
+/// Checks the response against the token and `key`.
+fn verify_admission(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: PrivateKey,
+    admitted: &Admitted,
+) -> Result<(NodeRecord, Credentials), AuthorityError> {
+    if admitted.cluster != token.cluster {
+        return Err(AuthorityError::Certificate(
+            "it is for another cluster".into(),
+        ));
+    }
+
+    let certificate = admitted.certificate.clone().into();
+    let ca = admitted.ca.clone().into();
+    let ca_key = admitted.ca_key.as_ref();
+    let credentials = Credentials::new(token.cluster, key, certificate, ca, ca_key)?;
+    credentials.verify(token.cluster, admitted.node, joiner.role)?;
+
+    let record = NodeRecord {
+        id: admitted.node,
+        name: joiner.name.clone(),
+        role: joiner.role,
+        cluster: admitted.cluster,
+        // The name is printed to the operator's terminal.
+        cluster_name: admitted.cluster_name.replace(char::is_control, ""),
+        log_origin: admitted.log_origin,
+        epoch: admitted.epoch,
+    };
+    Ok((record, credentials))
+}

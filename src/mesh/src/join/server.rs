@@ -1,0 +1,362 @@
+//! The director's side of the join protocol.
+//!
+//! A request is validated before it is proposed. The replicated state checks it again, so
+//! concurrent requests cannot exceed the count of an invitation. A request with the same invitation
+//! and key is treated as a retry.
+//!
+//! A witness that leads can forge invitations. A director is therefore admitted only with a secret
+//! that is derived from the CA key.
+
+use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
+use crate::pki::authority::{Authority, KeyHash, request_key_hash};
+use crate::pki::identity::peers;
+use crate::transport::frame::JOIN_REQUEST_LIMIT;
+use crate::transport::resolver::resolve;
+use crate::transport::{ConnectError, HandlerError};
+use futures_util::future::BoxFuture;
+use hamesh_model::digest::sha256;
+use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE};
+use hamesh_state::command::{InvitationId, NewMember, NodeId, Role, WallTime};
+use hamesh_state::state::State;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use subtle::ConstantTimeEq;
+
+/// Gives the join protocol access to the replicated state, the CA and the mesh.
+pub trait Registrar: Send + Sync {
+    /// Returns the applied state.
+    fn state(&self) -> Arc<State>;
+    /// Whether the member `node` is this node, or is connected to it.
+    fn is_running(&self, node: NodeId) -> bool;
+    /// Reads the wall clock.
+    fn now(&self) -> WallTime;
+    /// See [`crate::transport::Mesh::probe_joiner`].
+    fn probe_joiner(
+        &self,
+        link: usize,
+        address: SocketAddr,
+        key: KeyHash,
+    ) -> BoxFuture<'_, Result<(), ConnectError>>;
+    /// Commits and applies the join, and returns the node ID. A retry with the same invitation and
+    /// key returns the same ID.
+    fn propose(
+        &self,
+        invitation: InvitationId,
+        member: NewMember,
+        at: WallTime,
+    ) -> BoxFuture<'_, Result<NodeId, HandlerError>>;
+    /// Returns the CA, or the reason why this node cannot admit others.
+    fn authority(&self) -> Result<Arc<Authority>, HandlerError>;
+    /// Returns the contents of cluster.toml.
+    fn cluster_toml(&self) -> String;
+}
+
+/// Handles an encoded [`JoinRequest`] and returns the encoded [`JoinResponse`].
+pub async fn handle_request(body: &[u8], registrar: &dyn Registrar) -> Vec<u8> {
+    let response = match HANDSHAKE.decode::<JoinRequest>(body, JOIN_REQUEST_LIMIT) {
+        Ok(request) => admit(&request, registrar).await,
+        Err(error) => JoinResponse::Refused(JoinRefusal::BadRequest {
+            reason: error.to_string(),
+        }),
+    };
+    HANDSHAKE.encode(FIRST_LEVEL, &response)
+}
+
+/// Returns the encoded response of a member that cannot handle joins yet.
+pub fn not_ready(reason: &str) -> Vec<u8> {
+    let refusal = JoinRefusal::NotReady {
+        reason: reason.to_owned(),
+    };
+    HANDSHAKE.encode(FIRST_LEVEL, &JoinResponse::Refused(refusal))
+}
+
+/// Handles a decoded request.
+pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResponse {
+    if request.step != JoinStep::Admit {
+        return match check_invitation(request, registrar) {
+            Ok(_) if request.step == JoinStep::Preview => JoinResponse::Preview {
+                is_bare_pair: would_form_bare_pair(request, &registrar.state()),
+            },
+            Ok(_) => JoinResponse::Config(registrar.cluster_toml()),
+            Err(refusal) => JoinResponse::Refused(refusal),
+        };
+    }
+
+    match add_member(request, registrar).await {
+        Ok(admitted) => {
+            let JoinRequest {
+                name,
+                role,
+                address,
+                ..
+            } = request;
+            tracing::info!(node = %name, %role, %address, "node joined");
+            JoinResponse::Admitted(Box::new(admitted))
+        }
+        // Debug level, because unauthenticated clients could otherwise flood the log.
+        Err(refusal @ JoinRefusal::UnknownInvitation) => {
+            tracing::debug!(address = %request.address, "join refused: unknown token");
+            JoinResponse::Refused(refusal)
+        }
+        Err(refusal) => {
+            tracing::warn!(
+                name = request.name,
+                address = %request.address,
+                %refusal,
+                "join refused"
+            );
+            JoinResponse::Refused(refusal)
+        }
+    }
+}
+
+fn would_form_bare_pair(request: &JoinRequest, state: &State) -> bool {
+    // A member with the same name is replaced.
+    let others = state
+        .members
+        .values()
+        .filter(|member| member.name != request.name);
+    let mut roles: Vec<_> = others.map(|member| member.role).collect();
+    roles.push(request.role);
+
+    roles == [Role::Director; 2] && state.tie_breaker.is_none()
+}
+
+/// Checks that the invitation admits the requesting node, and returns the hash of that node's key.
+fn check_invitation(
+    request: &JoinRequest,
+    registrar: &dyn Registrar,
+) -> Result<KeyHash, JoinRefusal> {
+    let state = registrar.state();
+    let authority = authority(registrar)?;
+
+    // Check the secret first, so that other refusals reveal nothing to uninvited clients.
+    let invitation = state
+        .invitations
+        .get(&request.invitation)
+        // Comparing hashes leaks no timing information about the secret.
+        .filter(|invitation| invitation.secret_hash == sha256(&request.secret))
+        .ok_or(JoinRefusal::UnknownInvitation)?;
+
+    let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest {
+        reason: error.to_string(),
+    })?;
+
+    let now = registrar.now();
+    let is_retry = state.admitted_with(invitation, key).is_some();
+    if !is_retry && invitation.remaining() == 0 {
+        let name = |node| {
+            state
+                .members
+                .get(node)
+                .map_or("a node that was removed", |member| member.name.as_str())
+        };
+        let names: Vec<_> = invitation.used_by.iter().map(name).collect();
+        return Err(JoinRefusal::Used {
+            by: names.join(", "),
+        });
+    }
+
+    // This includes retries, because a forged state could present any request as a retry.
+    if now >= invitation.expires_at {
+        return Err(JoinRefusal::Expired {
+            ago: now - invitation.expires_at,
+        });
+    }
+
+    if request.role != invitation.role {
+        return Err(JoinRefusal::WrongRole {
+            invited: invitation.role,
+            requested: request.role,
+        });
+    }
+
+    let director_secret = authority.director_secret(request.invitation, invitation.expires_at);
+    if request.role == Role::Director && !bool::from(request.secret.ct_eq(&director_secret)) {
+        return Err(JoinRefusal::UnknownInvitation);
+    }
+
+    if !request.levels.contains(state.format_level()) {
+        return Err(JoinRefusal::UnsupportedLevel {
+            level: state.format_level(),
+            supported: request.levels,
+        });
+    }
+
+    if !is_retry {
+        let replaced = state
+            .replaceable_member(&request.name, request.role)
+            .filter(|node| !registrar.is_running(*node));
+        check_name_and_address(request, &state, replaced)?;
+    }
+
+    Ok(key)
+}
+
+fn authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
+    registrar
+        .authority()
+        .map_err(|error| JoinRefusal::NotReady {
+            reason: error.to_string(),
+        })
+}
+
+async fn add_member(
+    request: &JoinRequest,
+    registrar: &dyn Registrar,
+) -> Result<Admitted, JoinRefusal> {
+    let bad_request = |reason: String| JoinRefusal::BadRequest { reason };
+    let not_ready = |reason: &str| JoinRefusal::NotReady {
+        reason: reason.into(),
+    };
+
+    let key = check_invitation(request, registrar)?;
+
+    let now = registrar.now();
+    let skew = request.wall.abs_diff(now);
+    if skew > MAX_CLOCK_SKEW {
+        return Err(JoinRefusal::ClockSkew {
+            skew,
+            ahead: request.wall > now,
+        });
+    }
+
+    check_reachable(request, key, registrar).await?;
+
+    let member = NewMember {
+        name: request.name.clone(),
+        role: request.role,
+        rack: request.rack.clone(),
+        address: request.address.clone(),
+        key,
+    };
+    let node = registrar
+        .propose(request.invitation, member, now)
+        .await
+        .map_err(|error| not_ready(&error.to_string()))?;
+
+    // A CA rotation that began meanwhile would not include the new member.
+    let authority = authority(registrar)?;
+    let certificate = authority
+        .sign(&request.csr, node, request.role, now)
+        .map_err(|error| bad_request(error.to_string()))?;
+
+    let state = registrar.state();
+    let cluster = state
+        .cluster
+        .clone()
+        .ok_or_else(|| not_ready("it is still being created"))?;
+    Ok(Admitted {
+        node,
+        certificate: certificate.to_vec(),
+        ca: authority.certificate().to_vec(),
+        ca_key: authority.export_key(request.role),
+        cluster: cluster.id,
+        cluster_name: cluster.name,
+        log_origin: cluster.log_origin,
+        epoch: cluster.epoch,
+        members: peers(&state),
+        has_tie_breaker: state.tie_breaker.is_some(),
+    })
+}
+
+/// One working link is enough, as it is for a member. The error is that of the first link.
+async fn check_reachable(
+    request: &JoinRequest,
+    key: KeyHash,
+    registrar: &dyn Registrar,
+) -> Result<(), JoinRefusal> {
+    let Err(refusal) = probe_link(request, 0, key, registrar).await else {
+        return Ok(());
+    };
+
+    for link in 1..request.address.links().len() {
+        if probe_link(request, link, key, registrar).await.is_ok() {
+            return Ok(());
+        }
+    }
+
+    Err(refusal)
+}
+
+async fn probe_link(
+    request: &JoinRequest,
+    link: usize,
+    key: KeyHash,
+    registrar: &dyn Registrar,
+) -> Result<(), JoinRefusal> {
+    let joiner = &request.address.links()[link];
+    let unresolved = |error: std::io::Error| JoinRefusal::Unresolved {
+        address: joiner.advertise.clone(),
+        reason: error.to_string(),
+    };
+    let mesh = resolve(joiner).await.map_err(unresolved)?;
+
+    for address in request.probed_addresses(mesh) {
+        if let Err(error) = registrar.probe_joiner(link, address, key).await {
+            return Err(JoinRefusal::JoinerUnreachable {
+                address,
+                reason: error.to_string(),
+            });
+        }
+    }
+
+    Ok(())
+}
+
+/// `replaced` is the stopped member whose name and addresses a reinstalled machine may take.
+fn check_name_and_address(
+    request: &JoinRequest,
+    state: &State,
+    replaced: Option<NodeId>,
+) -> Result<(), JoinRefusal> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if request.name.is_empty() || request.name.len() > 63 || !request.name.chars().all(is_allowed) {
+        return Err(JoinRefusal::BadRequest {
+            reason: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into(),
+        });
+    }
+
+    let others = || {
+        state
+            .members
+            .iter()
+            .filter(|(node, _)| Some(**node) != replaced)
+            .map(|(_, member)| member)
+    };
+    if let Some(member) = others().find(|member| member.name == request.name) {
+        let name = request.name.clone();
+        return Err(if member.role == request.role {
+            JoinRefusal::NameInUse {
+                name,
+                address: member.address.clone(),
+            }
+        } else {
+            JoinRefusal::NameOfOtherRole {
+                name,
+                role: member.role,
+            }
+        });
+    }
+
+    for address in request.address.advertised() {
+        let is_unspecified = address
+            .socket_address()
+            .is_some_and(|address| address.ip().is_unspecified());
+        if is_unspecified || matches!(address.port(), 0 | u16::MAX) {
+            let reason = format!("{address} is not a specific address with a port from 1 to 65534");
+            return Err(JoinRefusal::BadRequest { reason });
+        }
+
+        if let Some(member) =
+            others().find(|member| member.address.advertised().any(|used| used == address))
+        {
+            return Err(JoinRefusal::AddressInUse {
+                address: address.clone(),
+                name: member.name.clone(),
+            });
+        }
+    }
+
+    Ok(())
+}

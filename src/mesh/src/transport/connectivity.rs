@@ -1,0 +1,106 @@
+//! Connection timeouts, and the connection status of each peer.
+
+use hamesh_state::LogFault;
+use hamesh_state::codec::LevelRange;
+use hamesh_state::command::NodeId;
+use hamesh_state::membership::VoterSummary;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The timeouts of an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionTiming {
+    /// The time limit for the first connection attempt, including the handshake. It doubles with
+    /// each failure, up to eight times this value, to allow for distant or congested links.
+    pub connect_timeout: Duration,
+    /// The delay after the first failed attempt.
+    pub backoff_min: Duration,
+    /// The delay doubles up to this value.
+    pub backoff_max: Duration,
+    /// A connection is lost after this long without a packet. An idle connection can already be
+    /// silent for `keepalive`, so it only survives a stall of the peer that is shorter than
+    /// `idle_timeout - keepalive`.
+    pub idle_timeout: Duration,
+    /// The dialing side sends a keep-alive after this long without a packet. QUIC repeats a lost
+    /// one at once.
+    pub keepalive: Duration,
+}
+
+impl ConnectionTiming {
+    /// The timeouts of the mesh endpoint.
+    pub const MESH: Self = Self {
+        connect_timeout: Duration::from_millis(300),
+        backoff_min: Duration::from_millis(50),
+        backoff_max: Duration::from_millis(500),
+        idle_timeout: Duration::from_millis(1000),
+        keepalive: Duration::from_millis(500),
+    };
+
+    /// The timeouts of the lease endpoint, which reconnects faster and tolerates more loss.
+    pub const LEASE: Self = Self {
+        connect_timeout: Duration::from_millis(300),
+        backoff_min: Duration::from_millis(10),
+        backoff_max: Duration::from_millis(50),
+        idle_timeout: Duration::from_millis(1250),
+        keepalive: Duration::from_millis(500),
+    };
+}
+
+/// An established connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionInfo {
+    /// The difference between the two wall clocks at the handshake, accurate to one round trip.
+    pub clock_skew: Duration,
+    /// The peer's incarnation.
+    pub incarnation: u64,
+    /// The format levels that the peer supports.
+    pub levels: LevelRange,
+    /// Set if the peer is rejoining, and so takes no part in any quorum.
+    pub log_fault: Option<LogFault>,
+    /// The last membership in the peer's log at the handshake.
+    pub voters: Option<VoterSummary>,
+}
+
+/// The connections between this node and one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerConnectivity {
+    /// The connection that this node dialed.
+    pub outgoing: Option<ConnectionInfo>,
+    /// The connection that the member dialed.
+    pub incoming: Option<ConnectionInfo>,
+    /// The last connection error. Cleared when both connections are up.
+    pub last_error: Option<String>,
+}
+
+impl PeerConnectivity {
+    /// Whether both connections are established.
+    pub fn is_up(&self) -> bool {
+        self.outgoing.is_some() && self.incoming.is_some()
+    }
+
+    /// Returns the [connected](Self::connected_peers) members that can be part of a quorum.
+    pub fn participating_peers(members: &BTreeMap<NodeId, Self>) -> BTreeSet<NodeId> {
+        members
+            .iter()
+            .filter(|(_, peer)| peer.is_up() && !peer.is_rejoining())
+            .map(|(node, _)| *node)
+            .collect()
+    }
+
+    /// Whether the member has connected with an unusable log.
+    fn is_rejoining(&self) -> bool {
+        self.outgoing
+            .iter()
+            .chain(&self.incoming)
+            .any(|connection| connection.log_fault.is_some())
+    }
+
+    /// Returns the members for which [`Self::is_up`] holds.
+    pub fn connected_peers(members: &BTreeMap<NodeId, Self>) -> BTreeSet<NodeId> {
+        members
+            .iter()
+            .filter(|(_, peer)| peer.is_up())
+            .map(|(node, _)| *node)
+            .collect()
+    }
+}

@@ -1,0 +1,224 @@
+//! The lease endpoint: small QUIC datagrams on the port after the mesh port.
+//!
+//! Renewals must never queue, so congestion control is disabled and a new datagram displaces older
+//! unsent ones. Datagrams may be lost, duplicated or delayed. A lost connection does not prove that
+//! the peer has failed.
+
+use super::connectivity::{ConnectionTiming, PeerConnectivity};
+use super::manager::{ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
+use super::socket::BindError;
+use super::{handshake, quic};
+use crate::pki::identity::{Identity, Peer};
+use crate::pki::tls::{self, TlsError};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use hamesh_state::address::MeshAddress;
+use hamesh_state::codec::FormatLevel;
+use hamesh_state::command::NodeId;
+use quinn::congestion::{Controller, ControllerFactory};
+use quinn::{Connection, TransportConfig};
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::{mpsc, watch};
+
+/// The maximum payload of a datagram, in bytes.
+pub const DATAGRAM_LIMIT: usize = 512;
+/// Further incoming datagrams are dropped.
+const RECEIVE_QUEUE_CAPACITY: usize = 1024;
+/// In bytes. Far more than lease traffic ever has in flight.
+const CONGESTION_WINDOW: u64 = 1 << 20;
+
+/// A datagram received from a member.
+#[derive(Debug)]
+pub struct Datagram {
+    /// The authenticated sender.
+    pub from: NodeId,
+    /// The path for [`LeaseEndpoint::reply`].
+    pub via: ReplyPath,
+    /// The payload.
+    pub bytes: Bytes,
+}
+
+/// The connection on which a datagram arrived.
+#[derive(Clone, Debug)]
+pub struct ReplyPath(Connection);
+
+/// A datagram could not be queued for sending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SendError {
+    /// There is no connection to the node now.
+    #[error("not connected")]
+    NotConnected,
+    /// Longer than [`DATAGRAM_LIMIT`].
+    #[error("longer than {DATAGRAM_LIMIT} bytes")]
+    TooLong,
+}
+
+fn transport(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
+    let mut transport = quic::transport_config(timing)?;
+    transport
+        .datagram_receive_buffer_size(Some(1 << 16))
+        // Room for one datagram of maximum size, plus quinn's overhead, or for a few short ones.
+        .datagram_send_buffer_size(DATAGRAM_LIMIT + 64)
+        .congestion_controller_factory(Arc::new(ConstantWindow));
+    Ok(transport)
+}
+
+/// A cloneable handle to the lease endpoint, which runs until its runtime shuts down.
+#[derive(Clone)]
+pub struct LeaseEndpoint {
+    pub(super) manager: Arc<ConnectionManager>,
+}
+
+impl LeaseEndpoint {
+    /// Opens the endpoint at the [`lease_address`] of each link on the current runtime, and returns
+    /// it with the incoming datagrams. It refuses all connections until [`Self::set_peers`] is
+    /// called.
+    pub fn bind(
+        address: &MeshAddress,
+        identity: Arc<Identity>,
+        incarnation: u64,
+        timing: ConnectionTiming,
+    ) -> Result<(Self, mpsc::Receiver<Datagram>), BindError> {
+        let (sender, datagrams) = mpsc::channel(RECEIVE_QUEUE_CAPACITY);
+        let options = EndpointOptions {
+            label: "lease",
+            alpn: &[tls::ALPN_LEASE],
+            timing,
+            transport,
+            address: lease_address,
+        };
+        let handler = Arc::new(DatagramHandler { sender });
+        let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
+
+        Ok((Self { manager }, datagrams))
+    }
+
+    /// Sets the nodes to exchange datagrams with.
+    pub fn set_peers(&self, members: BTreeMap<NodeId, Peer>) {
+        self.manager.set_members(members);
+    }
+
+    /// Returns the format level for datagrams to a member: the highest that both nodes support.
+    pub fn format_level(&self, to: NodeId) -> FormatLevel {
+        self.manager.format_level(to)
+    }
+
+    /// Sends a datagram on the outgoing connection to a member.
+    pub fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), SendError> {
+        let connection = self.manager.outgoing(to).ok_or(SendError::NotConnected)?;
+        self.reply(&ReplyPath(connection), bytes)
+    }
+
+    /// Sends a datagram on the connection on which an earlier one arrived.
+    pub fn reply(&self, via: &ReplyPath, bytes: Bytes) -> Result<(), SendError> {
+        if bytes.len() > DATAGRAM_LIMIT {
+            return Err(SendError::TooLong);
+        }
+
+        match via.0.send_datagram(bytes) {
+            Err(quinn::SendDatagramError::TooLarge) => Err(SendError::TooLong),
+            result => result.map_err(|_| SendError::NotConnected),
+        }
+    }
+
+    /// Watches the connections to the other members.
+    pub fn connectivity(&self) -> watch::Receiver<BTreeMap<NodeId, PeerConnectivity>> {
+        self.manager.connectivity.subscribe()
+    }
+
+    /// Closes all connections and notifies the peers.
+    #[cfg(test)]
+    pub async fn close(&self) {
+        self.manager.close().await;
+    }
+
+    #[cfg(test)]
+    pub(crate) fn path_stats(&self, to: NodeId) -> Option<quinn::PathStats> {
+        Some(self.manager.outgoing(to)?.stats().path)
+    }
+}
+
+/// Returns `listen` with the next port. Port 65535 wraps to the unreachable port 0.
+pub fn lease_address(listen: SocketAddr) -> SocketAddr {
+    SocketAddr::new(listen.ip(), listen.port().wrapping_add(1))
+}
+
+struct DatagramHandler {
+    sender: mpsc::Sender<Datagram>,
+}
+
+impl ConnectionHandler for DatagramHandler {
+    fn handle_member(
+        &self,
+        member: NodeId,
+        _direction: Direction,
+        connection: Connection,
+    ) -> BoxFuture<'static, ()> {
+        let sender = self.sender.clone();
+        Box::pin(async move {
+            while let Ok(bytes) = connection.read_datagram().await {
+                let datagram = Datagram {
+                    from: member,
+                    via: ReplyPath(connection.clone()),
+                    bytes,
+                };
+                match sender.try_send(datagram) {
+                    Ok(()) => {}
+                    Err(mpsc::error::TrySendError::Full(_)) => {
+                        tracing::debug!(%member, "lease datagram dropped: queue full");
+                    }
+                    Err(mpsc::error::TrySendError::Closed(_)) => return,
+                }
+            }
+        })
+    }
+
+    fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()> {
+        connection.close(handshake::REFUSED, b"unsupported protocol");
+        Box::pin(std::future::ready(()))
+    }
+}
+
+/// A congestion controller that ignores loss. Lease traffic is a few hundred bytes per second, and
+/// delaying it can take a VIP down.
+#[derive(Clone, Copy, Debug)]
+struct ConstantWindow;
+
+impl ControllerFactory for ConstantWindow {
+    fn build(self: Arc<Self>, _now: Instant, _mtu: u16) -> Box<dyn Controller> {
+        Box::new(Self)
+    }
+}
+
+impl Controller for ConstantWindow {
+    fn on_congestion_event(
+        &mut self,
+        _now: Instant,
+        _sent: Instant,
+        _persistent: bool,
+        _lost: u64,
+    ) {
+    }
+
+    fn on_mtu_update(&mut self, _mtu: u16) {}
+
+    fn window(&self) -> u64 {
+        CONGESTION_WINDOW
+    }
+
+    fn initial_window(&self) -> u64 {
+        CONGESTION_WINDOW
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(*self)
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}

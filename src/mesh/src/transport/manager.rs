@@ -1,0 +1,1008 @@
+//! Maintains the connections between one QUIC endpoint and all other members.
+//!
+//! Each pair of nodes has two connections, one dialed by each side. A node sends its requests on
+//! the one that it dialed, so simultaneous dials need no tie-break.
+
+use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
+use super::handshake::{
+    self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate,
+    PeerRefusal, RefusedPeer,
+};
+use super::quic::{self, describe};
+use super::runtime::QuicRuntime;
+use super::socket::{BindError, RedundantSocket, SharedPaths};
+use crate::clock::wall_now;
+use crate::pki::authority::{KeyHash, node_name};
+use crate::pki::identity::{Identity, Peer};
+use crate::pki::tls::{self, TlsError};
+use futures_util::future::{BoxFuture, join_all};
+use hamesh_state::address::{DialAddress, MeshAddress};
+use hamesh_state::codec::{FormatLevel, LEVELS};
+use hamesh_state::command::NodeId;
+use hamesh_state::paths::PathTable;
+use hamesh_state::paths::ResolvedNames;
+use quinn::{Connection, Endpoint, TransportConfig, VarInt};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+/// A failed connection attempt.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
+pub enum ConnectError {
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("cannot connect: {0}")]
+    Connect(#[from] quinn::ConnectError),
+    #[error("{}", describe(.0))]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error("timed out")]
+    Timeout(#[from] tokio::time::error::Elapsed),
+}
+
+impl ConnectError {
+    fn is_peer_refusal(&self) -> bool {
+        matches!(self, Self::Handshake(HandshakeError::RefusedByPeer(_)))
+    }
+}
+
+/// The application protocol of an endpoint.
+pub(super) trait ConnectionHandler: Send + Sync + 'static {
+    /// Serves a connection that has completed the membership handshake.
+    fn handle_member(
+        &self,
+        member: NodeId,
+        direction: Direction,
+        connection: Connection,
+    ) -> BoxFuture<'static, ()>;
+    /// Serves a connection that negotiated another ALPN protocol. The peer may be unauthenticated.
+    fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()>;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Outgoing,
+    Incoming,
+}
+
+/// The settings that differ between the mesh endpoint and the lease endpoint.
+pub(super) struct EndpointOptions {
+    pub label: &'static str,
+    /// The protocol for members, followed by any protocols for non-members.
+    pub alpn: &'static [&'static [u8]],
+    pub timing: ConnectionTiming,
+    pub transport: fn(&ConnectionTiming) -> Result<TransportConfig, TlsError>,
+    /// Maps a mesh address to the address of this kind of endpoint.
+    pub address: fn(SocketAddr) -> SocketAddr,
+}
+
+pub(super) struct ConnectionManager {
+    pub endpoint: Endpoint,
+    pub paths: Arc<SharedPaths>,
+    identity: Arc<Identity>,
+    incarnation: u64,
+    options: EndpointOptions,
+    /// The timeout and configuration of successive connection attempts. The last one repeats.
+    attempts: Vec<(Duration, quinn::ClientConfig)>,
+    handler: Arc<dyn ConnectionHandler>,
+    /// The endpoint's runtime. Callers may run outside it.
+    pub runtime: tokio::runtime::Handle,
+    state: Mutex<State>,
+    pub connectivity: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
+    /// The members whose latest response to this node was a refusal.
+    pub refused_by: watch::Sender<BTreeMap<NodeId, PeerRefusal>>,
+    /// Notified when a member refuses this node as a non-member.
+    pub refused_as_non_member: Notify,
+    /// The nodes that this one has refused. An entry requires a valid certificate, which bounds the
+    /// size.
+    pub refused: watch::Sender<BTreeMap<NodeId, RefusedPeer>>,
+}
+
+struct State {
+    admission: Admission,
+    dialers: BTreeMap<NodeId, Dialer>,
+    outgoing: BTreeMap<NodeId, Connection>,
+    incoming: BTreeMap<NodeId, Connection>,
+    /// The address and time of the last refused clone of each member.
+    clones: BTreeMap<NodeId, (SocketAddr, Instant)>,
+}
+
+/// The task that maintains the outgoing connection to one member.
+struct Dialer {
+    /// The first advertised address. A change of the others leaves the connections open.
+    address: DialAddress,
+    /// The address under which QUIC knows the member.
+    alias: SocketAddr,
+    key: KeyHash,
+    /// Ends the backoff, for example because the member has connected to this node.
+    retry_now: Arc<Notify>,
+    task: AbortHandle,
+    /// The last connection ended because the member stopped cleanly.
+    stopped: bool,
+    /// The incarnation that connects from another address, and since when the registered address
+    /// has been tried.
+    address_change: Option<(u64, Instant)>,
+}
+
+impl Dialer {
+    fn targets(&self, peer: &Peer) -> bool {
+        self.address == peer.address.first().advertise && self.key == peer.key
+    }
+}
+
+const SHUTDOWN: VarInt = VarInt::from_u32(0);
+const STOP_REASON: &[u8] = b"this node is stopping";
+const SUPERSEDED: VarInt = VarInt::from_u32(3);
+/// The maximum number of concurrent incoming handshakes.
+const MAX_HANDSHAKES: usize = 64;
+/// The time limit for an incoming handshake, unless [`ConnectionTiming::connect_timeout`] is
+/// longer.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The connect timeout doubles up to this multiple of its initial value.
+const MAX_TIMEOUT_FACTOR: u32 = 8;
+/// How long to try a member's registered address before accepting that the member has moved.
+const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a refused clone is reported. The clone exits, so the report must outlast it.
+const CLONE_REPORT_DURATION: Duration = Duration::from_secs(300);
+
+impl ConnectionManager {
+    /// Opens the endpoint on the current runtime.
+    pub fn bind(
+        address: &MeshAddress,
+        identity: Arc<Identity>,
+        incarnation: u64,
+        options: EndpointOptions,
+        handler: Arc<dyn ConnectionHandler>,
+    ) -> Result<Arc<Self>, BindError> {
+        let transport = (options.transport)(&options.timing)?;
+        let server = tls::server(&identity, options.alpn, transport)?;
+        let attempts = configure_attempts(&identity, &options)?;
+
+        let listen: Vec<_> = address.listen().map(options.address).collect();
+        let table = PathTable::new(identity.record.id, listen.clone(), options.address);
+        let paths = Arc::new(SharedPaths::new(table));
+        let socket = Arc::new(RedundantSocket::bind(&listen, paths.clone())?);
+
+        let config = quic::endpoint_config(&identity.credentials().key, options.label)?;
+        let endpoint =
+            Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(QuicRuntime))
+                .map_err(|source| BindError::Socket {
+                    address: listen[0],
+                    source,
+                })?;
+
+        let record = &identity.record;
+        let state = State {
+            admission: Admission::new(record.id, record.cluster, LocalLog::new(record)),
+            dialers: BTreeMap::new(),
+            outgoing: BTreeMap::new(),
+            incoming: BTreeMap::new(),
+            clones: BTreeMap::new(),
+        };
+        let manager = Arc::new(Self {
+            endpoint,
+            paths,
+            incarnation,
+            options,
+            attempts,
+            handler,
+            runtime: tokio::runtime::Handle::current(),
+            state: Mutex::new(state),
+            connectivity: watch::Sender::new(BTreeMap::new()),
+            refused_by: watch::Sender::new(BTreeMap::new()),
+            refused_as_non_member: Notify::new(),
+            refused: watch::Sender::new(BTreeMap::new()),
+            identity,
+        });
+
+        tokio::spawn(manager.clone().accept());
+        Ok(manager)
+    }
+
+    /// Connects to new members and disconnects from removed ones. Reconnects if an address or key
+    /// has changed.
+    pub fn set_members(self: &Arc<Self>, members: BTreeMap<NodeId, Peer>) {
+        let me = self.identity.record.id;
+        let mut state = self.state();
+
+        let addresses = members
+            .iter()
+            .map(|(node, peer)| (*node, peer.address.clone()))
+            .collect();
+        if !self.paths.read().has_members(&addresses) {
+            self.paths.write().set_members(addresses);
+        }
+
+        let is_unchanged = |node: &NodeId, dialer: &Dialer| {
+            members.get(node).is_some_and(|peer| dialer.targets(peer))
+        };
+        let removed: Vec<NodeId> = state
+            .dialers
+            .iter()
+            .filter(|(node, dialer)| !is_unchanged(node, dialer))
+            .map(|(node, _)| *node)
+            .collect();
+        for node in &removed {
+            self.disconnect_member(&mut state, *node);
+        }
+
+        for (&node, peer) in members.iter().filter(|(node, _)| **node != me) {
+            state
+                .dialers
+                .entry(node)
+                .or_insert_with(|| self.spawn_dialer(node, peer));
+        }
+
+        self.connectivity.send_if_modified(|connectivity| {
+            connectivity.retain(|node, _| !removed.contains(node));
+            let kept = connectivity.len();
+            for node in state.dialers.keys() {
+                connectivity.entry(*node).or_default();
+            }
+            !removed.is_empty() || connectivity.len() != kept
+        });
+
+        state.admission.set_members(members);
+    }
+
+    fn disconnect_member(&self, state: &mut State, node: NodeId) {
+        if let Some(dialer) = state.dialers.remove(&node) {
+            dialer.task.abort();
+        }
+        self.set_refusal(node, None);
+
+        let connections = [state.outgoing.remove(&node), state.incoming.remove(&node)];
+        for connection in connections.into_iter().flatten() {
+            connection.close(
+                handshake::REFUSED,
+                b"no longer a member with this address and key",
+            );
+        }
+    }
+
+    fn spawn_dialer(self: &Arc<Self>, node: NodeId, peer: &Peer) -> Dialer {
+        let retry_now = Arc::new(Notify::new());
+        let address = peer.address.first().advertise.clone();
+        let alias = self.paths.read().alias(node, &peer.address);
+
+        let maintain = self
+            .clone()
+            .maintain_outgoing(node, peer.clone(), alias, retry_now.clone());
+        let task = self.runtime.spawn(maintain).abort_handle();
+
+        Dialer {
+            address,
+            alias,
+            key: peer.key,
+            retry_now,
+            task,
+            stopped: false,
+            address_change: None,
+        }
+    }
+
+    /// The log that this node presents in handshakes.
+    pub fn log(&self) -> LocalLog {
+        self.state().admission.log
+    }
+
+    /// Sets the log for future handshakes. The members that follow another log learn of the change
+    /// at once.
+    pub fn set_log(&self, log: LocalLog) {
+        let mut state = self.state();
+        if state.admission.log == log {
+            return;
+        }
+        state.admission.log = log;
+
+        for (node, refusal) in self.refused_by.borrow().iter() {
+            if matches!(refusal.reason, HandshakeRefusal::OtherLog { .. })
+                && let Some(dialer) = state.dialers.get(node)
+            {
+                dialer.retry_now.notify_one();
+            }
+        }
+    }
+
+    /// Applies the results of name resolution until the resolver is dropped.
+    pub fn follow_names(&self, mut names: watch::Receiver<ResolvedNames>) {
+        let paths = self.paths.clone();
+        names.mark_changed();
+
+        self.runtime.spawn(async move {
+            while names.changed().await.is_ok() {
+                let names = names.borrow_and_update().clone();
+                paths.write().set_names(names);
+            }
+        });
+    }
+
+    /// Replaces an alias with a network address, for messages.
+    fn network_address(&self, address: SocketAddr) -> SocketAddr {
+        self.paths.read().to_network(address).unwrap_or(address)
+    }
+
+    /// The name of `node` for messages.
+    pub fn node_name(&self, node: NodeId) -> String {
+        let record = &self.identity.record;
+        if node == record.id {
+            return record.name.clone();
+        }
+
+        self.state()
+            .admission
+            .name(node)
+            .unwrap_or("an unknown node")
+            .to_owned()
+    }
+
+    /// The certificate with which `node` last connected.
+    pub fn peer_certificate(&self, node: NodeId) -> Option<PeerCertificate> {
+        self.state().admission.certificate(node)
+    }
+
+    /// Returns the established outgoing connection to a member.
+    pub fn outgoing(&self, to: NodeId) -> Option<Connection> {
+        self.state().outgoing.get(&to).cloned()
+    }
+
+    /// Returns the format level of the outgoing connection to a member, or the oldest level if
+    /// there is none.
+    pub fn format_level(&self, to: NodeId) -> FormatLevel {
+        let connection = self
+            .connectivity
+            .borrow()
+            .get(&to)
+            .and_then(|peer| peer.outgoing);
+        connection
+            .and_then(|connection| LEVELS.highest_common(connection.levels))
+            .unwrap_or(LEVELS.oldest)
+    }
+
+    /// Closes all connections, and waits up to 500 ms for the peers to be notified.
+    /// The socket is released shortly after the last handle is dropped.
+    pub async fn close(&self) {
+        let dialers = std::mem::take(&mut self.state().dialers);
+        for dialer in dialers.values() {
+            dialer.task.abort();
+        }
+
+        self.endpoint.close(SHUTDOWN, STOP_REASON);
+        let drained = timeout(Duration::from_millis(500), self.endpoint.wait_idle()).await;
+        if drained.is_err() {
+            tracing::debug!(
+                endpoint = self.options.label,
+                "timed out while closing connections"
+            );
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn hello(&self) -> Hello {
+        let record = &self.identity.record;
+        let log = self.log();
+        Hello {
+            levels: LEVELS,
+            cluster: record.cluster,
+            log: log.summary,
+            log_fault: log.fault,
+            voters: log.voters,
+            node: record.id,
+            incarnation: self.incarnation,
+            wall: wall_now(),
+        }
+    }
+
+    /// Connects to one member, and reconnects with backoff whenever the connection is lost.
+    async fn maintain_outgoing(
+        self: Arc<Self>,
+        node: NodeId,
+        peer: Peer,
+        alias: SocketAddr,
+        retry_now: Arc<Notify>,
+    ) {
+        let timing = self.options.timing;
+        let mut backoff = timing.backoff_min;
+        let mut attempts = self.attempts.iter();
+
+        loop {
+            let Some((limit, client)) = attempts.next().or(self.attempts.last()) else {
+                return;
+            };
+            let result = tokio::select! {
+                result = timeout(*limit, self.dial(node, alias, client)) => result,
+                () = retry_now.notified(), if *limit > timing.connect_timeout => {
+                    backoff = timing.backoff_min;
+                    attempts = self.attempts.iter();
+                    continue;
+                }
+            };
+
+            let is_refused = matches!(&result, Ok(Err(error)) if error.is_peer_refusal());
+            if !is_refused {
+                self.set_refusal(node, None);
+            }
+
+            let error = match result {
+                Ok(Ok((connection, hello))) => {
+                    let Some(reason) = self.run_outgoing(node, &peer, connection, &hello).await
+                    else {
+                        return;
+                    };
+                    backoff = timing.backoff_min;
+                    attempts = self.attempts.iter();
+                    describe(&reason)
+                }
+                Ok(Err(ConnectError::Connect(quinn::ConnectError::EndpointStopping))) => return,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "timed out".to_owned(),
+            };
+            let error = match self.paths.read().to_network(alias) {
+                Some(address) => format!("{address}: {error}"),
+                None => format!(
+                    "{}: the name does not resolve to an address of this member",
+                    peer.address
+                ),
+            };
+            self.set_last_error(node, error);
+
+            // Jitter keeps two nodes from retrying in lockstep.
+            let delay = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
+            backoff = (backoff * 2).min(timing.backoff_max);
+            if timeout(delay, retry_now.notified()).await.is_ok() {
+                backoff = timing.backoff_min;
+                attempts = self.attempts.iter();
+            }
+        }
+    }
+
+    /// Registers an outgoing connection, serves it until it closes, and returns the close reason.
+    /// Returns `None` at once if `peer` is no longer a member with this address and key.
+    async fn run_outgoing(
+        &self,
+        node: NodeId,
+        peer: &Peer,
+        connection: Connection,
+        hello: &Hello,
+    ) -> Option<quinn::ConnectionError> {
+        {
+            let mut state = self.state();
+            // Another thread may have changed the members during the handshake.
+            if !state.dialers.get(&node)?.targets(peer) {
+                return None;
+            }
+            state.outgoing.insert(node, connection.clone());
+        }
+
+        connection.set_receive_window(quic::MEMBER_WINDOW);
+        self.set_connection(node, Direction::Outgoing, Some(connection_info(hello)));
+        self.handler
+            .handle_member(node, Direction::Outgoing, connection.clone())
+            .await;
+        let reason = connection.closed().await;
+
+        if let Some(dialer) = self.state().dialers.get_mut(&node) {
+            dialer.stopped = matches!(
+                &reason,
+                quinn::ConnectionError::ApplicationClosed(close) if close.reason == STOP_REASON
+            );
+        }
+        self.state().outgoing.remove(&node);
+        self.set_connection(node, Direction::Outgoing, None);
+
+        Some(reason)
+    }
+
+    async fn dial(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        client: &quinn::ClientConfig,
+    ) -> Result<(Connection, Hello), ConnectError> {
+        let cluster = self.identity.record.cluster;
+        let connection = self
+            .endpoint
+            .connect_with(client.clone(), address, &node_name(node, cluster))?
+            .await?;
+
+        let certificate =
+            PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
+        let result = handshake::initiate(&connection, &self.hello(), |hello| {
+            self.admit(certificate, self.network_address(address), hello)
+        })
+        .await;
+
+        match result {
+            Ok(hello) => Ok((connection, hello)),
+            Err(HandshakeError::RefusedByPeer(reason)) => {
+                if reason == HandshakeRefusal::Unknown {
+                    self.refused_as_non_member.notify_waiters();
+                }
+
+                // A removed node still has a valid certificate, and must have no influence on this
+                // one.
+                let is_member = self.state().admission.is_registered(certificate);
+                let refusal = is_member.then(|| PeerRefusal {
+                    role: certificate.role,
+                    reason: reason.clone(),
+                });
+                self.set_refusal(node, refusal);
+
+                Err(HandshakeError::RefusedByPeer(reason).into())
+            }
+            // The connection's close reason is more specific than the stream error.
+            Err(error @ (HandshakeError::Connection(_) | HandshakeError::Frame(_))) => {
+                Err(connection
+                    .close_reason()
+                    .map_or_else(|| error.into(), ConnectError::Connection))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn set_refusal(&self, node: NodeId, refusal: Option<PeerRefusal>) {
+        self.refused_by.send_if_modified(|refusals| {
+            let previous = match refusal.clone() {
+                Some(refusal) => refusals.insert(node, refusal),
+                None => refusals.remove(&node),
+            };
+            previous != refusal
+        });
+    }
+
+    async fn accept(self: Arc<Self>) {
+        let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+        while let Some(incoming) = self.endpoint.accept().await {
+            let Ok(permit) = handshakes.clone().try_acquire_owned() else {
+                incoming.ignore();
+                continue;
+            };
+
+            // Half of the slots are reserved for members' addresses. A QUIC Retry rules out a
+            // spoofed address.
+            if handshakes.available_permits() < MAX_HANDSHAKES / 2 {
+                if !incoming.remote_address_validated() {
+                    // If the attempt already had a Retry token, this fails and drops it.
+                    drop(incoming.retry());
+                    continue;
+                }
+
+                let source = incoming.remote_address().ip();
+                if !self.paths.read().is_member_ip(source) {
+                    incoming.ignore();
+                    continue;
+                }
+            }
+
+            tokio::spawn(self.clone().serve_incoming(incoming, permit));
+        }
+    }
+
+    /// Runs the handshakes, releases `permit`, and then serves the connection.
+    async fn serve_incoming(
+        self: Arc<Self>,
+        incoming: quinn::Incoming,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let address = self.network_address(incoming.remote_address());
+        let endpoint = self.options.label;
+
+        let limit = HANDSHAKE_TIMEOUT.max(self.options.timing.connect_timeout);
+        let accepted = timeout(limit, self.accept_connection(incoming)).await;
+        drop(permit);
+
+        match accepted {
+            Ok(Ok(Accepted::Member {
+                certificate,
+                connection,
+                hello,
+            })) => {
+                self.run_incoming(*certificate, connection, &hello).await;
+            }
+            Ok(Ok(Accepted::NonMember(connection))) => {
+                self.handler.handle_non_member(connection).await;
+            }
+            Ok(Err(error)) => {
+                tracing::debug!(%address, %error, endpoint, "incoming handshake failed");
+            }
+            Err(_) => tracing::debug!(%address, endpoint, "incoming handshake timed out"),
+        }
+    }
+
+    async fn accept_connection(&self, incoming: quinn::Incoming) -> Result<Accepted, ConnectError> {
+        let connection = incoming.accept()?.await?;
+        let protocol = connection
+            .handshake_data()
+            .and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok())
+            .and_then(|data| data.protocol);
+        if protocol.as_deref() != self.options.alpn.first().copied() {
+            return Ok(Accepted::NonMember(connection));
+        }
+
+        let certificate = PeerCertificate::of(&connection, self.identity.record.cluster)
+            .inspect_err(|reason| {
+                connection.close(handshake::REFUSED, reason.to_string().as_bytes());
+            })
+            .map_err(HandshakeError::Refused)?;
+
+        let source = connection.remote_address();
+        let result = handshake::accept(&connection, &self.hello(), |hello| {
+            self.check_incoming(certificate, hello, source)
+        })
+        .await;
+
+        // The failure of a clone does not concern the connected original.
+        let connected = self
+            .connectivity
+            .borrow()
+            .get(&certificate.node)
+            .is_some_and(PeerConnectivity::is_up);
+        if let Err(error) = &result
+            && !connected
+        {
+            let address = self.network_address(source);
+            self.set_last_error(certificate.node, format!("{address}: {error}"));
+        }
+
+        Ok(Accepted::Member {
+            certificate: Box::new(certificate),
+            connection,
+            hello: result?,
+        })
+    }
+
+    /// Registers a member's incoming connection and serves it until it closes.
+    async fn run_incoming(
+        &self,
+        certificate: PeerCertificate,
+        connection: Connection,
+        hello: &Hello,
+    ) {
+        let node = certificate.node;
+        {
+            let mut state = self.state();
+            // The members may have changed since the handshake.
+            let Some(dialer) = state
+                .dialers
+                .get(&node)
+                .filter(|dialer| certificate.has_key(dialer.key))
+            else {
+                connection.close(handshake::REFUSED, b"no longer a member");
+                return;
+            };
+
+            if !state.outgoing.contains_key(&node) {
+                dialer.retry_now.notify_one();
+            }
+            if let Some(old) = state.incoming.insert(node, connection.clone()) {
+                old.close(SUPERSEDED, b"superseded by a newer connection");
+            }
+
+            // If the member has restarted, the outgoing connection still leads to its previous
+            // process.
+            let outgoing = self
+                .connectivity
+                .borrow()
+                .get(&node)
+                .and_then(|peer| peer.outgoing);
+            if outgoing.is_some_and(|info| info.incarnation < hello.incarnation)
+                && let Some(old) = state.outgoing.get(&node)
+            {
+                old.close(SUPERSEDED, b"superseded by a restart");
+            }
+        }
+
+        connection.set_receive_window(quic::MEMBER_WINDOW);
+        self.set_connection(node, Direction::Incoming, Some(connection_info(hello)));
+        self.handler
+            .handle_member(node, Direction::Incoming, connection.clone())
+            .await;
+        connection.closed().await;
+
+        let mut state = self.state();
+        let is_current = state
+            .incoming
+            .get(&node)
+            .is_some_and(|current| current.stable_id() == connection.stable_id());
+        if is_current {
+            state.incoming.remove(&node);
+            drop(state);
+            self.set_connection(node, Direction::Incoming, None);
+        }
+    }
+
+    /// The address of the most recently refused clone of each member.
+    pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
+        self.state()
+            .clones
+            .iter()
+            .filter(|(_, (_, refused_at))| refused_at.elapsed() < CLONE_REPORT_DURATION)
+            .map(|(node, (address, _))| (*node, *address))
+            .collect()
+    }
+
+    /// Connects to this node's own identity at `address` until cancelled. A refusal appears in
+    /// [`Self::refused_by`].
+    pub async fn probe_own_identity(&self, address: SocketAddr) {
+        for (limit, client) in self.attempts.iter().cycle() {
+            drop(timeout(*limit, self.dial(self.identity.record.id, address, client)).await);
+            sleep(self.options.timing.backoff_min).await;
+        }
+    }
+
+    /// Returns the other member whose certificate is presented at `address`.
+    pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
+        let (limit, client) = self.attempts.last()?;
+        let alias = self.paths.read().to_alias(address);
+        let members: Vec<_> = self.state().dialers.keys().copied().collect();
+
+        let attempts = members.into_iter().map(|node| async move {
+            let name = node_name(node, self.identity.record.cluster);
+            let connecting = self
+                .endpoint
+                .connect_with(client.clone(), alias, &name)
+                .ok()?;
+            let connection = timeout(*limit, connecting).await.ok()?.ok()?;
+            connection.close(SHUTDOWN, b"identified");
+            Some(node)
+        });
+
+        join_all(attempts).await.into_iter().flatten().next()
+    }
+
+    /// Admits or refuses an incoming connection. The caller must apply a timeout.
+    async fn check_incoming(
+        &self,
+        certificate: PeerCertificate,
+        hello: Hello,
+        source: SocketAddr,
+    ) -> Result<(), HandshakeRefusal> {
+        let origin = self.find_origin(certificate, &hello, source).await;
+        let source = self.network_address(source);
+
+        let result = match origin {
+            Origin::Registered => self.state().admission.admit(certificate, &hello),
+            // The original may only be unreachable from here. Recording this incarnation would lock
+            // it out.
+            Origin::Moved => self.state().admission.check(certificate, &hello),
+            Origin::Clone { original } => {
+                self.state()
+                    .clones
+                    .insert(certificate.node, (source, Instant::now()));
+                Err(HandshakeRefusal::Duplicate {
+                    node: self.node_name(certificate.node),
+                    original,
+                    clone: source,
+                })
+            }
+        };
+
+        self.record_result(certificate, source, result)
+    }
+
+    /// Distinguishes a member that changed its address from a clone of a running member.
+    ///
+    /// Both present the member's key and a new incarnation from an unregistered address, so this
+    /// waits until the registered address responds or times out. A refused clone disables itself
+    /// permanently, so a refusal requires a fresh response from the original. An open connection is
+    /// not enough: it outlives a killed process.
+    ///
+    /// A member behind NAT may always connect from an unregistered address. It is recognised
+    /// because the process that responds at its advertised address has the same incarnation.
+    async fn find_origin(
+        &self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+        source: SocketAddr,
+    ) -> Origin {
+        if certificate.node == self.identity.record.id
+            && self
+                .identity
+                .credentials()
+                .has_had_key(certificate.keys.current)
+            && hello.incarnation != self.incarnation
+            && let Ok(original) = self.endpoint.local_addr()
+        {
+            return Origin::Clone { original };
+        }
+
+        let started = Instant::now();
+        let mut previous_acks = None;
+        loop {
+            {
+                let state = &mut *self.state();
+                let Some(dialer) = state
+                    .dialers
+                    .get_mut(&certificate.node)
+                    .filter(|dialer| certificate.has_key(dialer.key))
+                else {
+                    // Not a member, so the admission check refuses it.
+                    return Origin::Moved;
+                };
+                if source == dialer.alias || state.admission.is_known_process(hello) {
+                    return Origin::Registered;
+                }
+
+                match state.outgoing.get(&certificate.node) {
+                    // Packets of a process that was just killed may still be in flight.
+                    Some(connection) if started.elapsed() < connection.rtt() => {}
+                    // A running process acknowledges the next keep-alive.
+                    Some(connection) => {
+                        let acks = connection.stats().frame_rx.acks;
+                        if previous_acks.is_some_and(|before| before < acks) {
+                            let original = self.network_address(dialer.alias);
+                            return Origin::Clone { original };
+                        }
+                        previous_acks = Some(acks);
+                    }
+                    // A restart in place has no time to wait: its lease is running.
+                    None if dialer.stopped => return Origin::Moved,
+                    // The timeout spans handshakes, because a delay in each would make them all
+                    // fail on a slow link.
+                    None => match dialer.address_change {
+                        Some((incarnation, since)) if incarnation == hello.incarnation => {
+                            if since.elapsed() >= CLONE_CHECK_TIMEOUT {
+                                return Origin::Moved;
+                            }
+                        }
+                        Some(_) | None => {
+                            dialer.address_change = Some((hello.incarnation, Instant::now()));
+                            dialer.retry_now.notify_one();
+                        }
+                    },
+                }
+            }
+
+            sleep(CLONE_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn admit(
+        &self,
+        certificate: PeerCertificate,
+        address: SocketAddr,
+        hello: &Hello,
+    ) -> Result<(), HandshakeRefusal> {
+        let result = self.state().admission.admit(certificate, hello);
+        self.record_result(certificate, address, result)
+    }
+
+    fn record_result(
+        &self,
+        certificate: PeerCertificate,
+        address: SocketAddr,
+        result: Result<(), HandshakeRefusal>,
+    ) -> Result<(), HandshakeRefusal> {
+        let PeerCertificate { node, role, keys } = certificate;
+        let changed = self.refused.send_if_modified(|refused| match &result {
+            Ok(()) => refused.remove(&node).is_some(),
+            Err(reason) => {
+                let peer = RefusedPeer {
+                    address,
+                    role,
+                    key: keys.current,
+                    reason: reason.clone(),
+                };
+                let previous = refused.insert(node, peer);
+                previous.is_none_or(|last| last.reason != *reason)
+            }
+        });
+        if !changed {
+            return result;
+        }
+
+        // Only a response to its own dial shows this node how the peer's log lists it. A former
+        // sole voter, in turn, reacts only to a dial.
+        if matches!(
+            result,
+            Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. })
+        ) && let Some(dialer) = self.state().dialers.get(&node)
+        {
+            dialer.retry_now.notify_one();
+        }
+
+        // An unknown node is usually a new member, and the local member list is out of date.
+        if let Err(reason) = &result
+            && *reason != HandshakeRefusal::Unknown
+        {
+            tracing::warn!(
+                node = %self.node_name(node),
+                %address,
+                %reason,
+                endpoint = self.options.label,
+                "peer connection refused"
+            );
+        }
+
+        result
+    }
+
+    fn set_connection(&self, node: NodeId, direction: Direction, info: Option<ConnectionInfo>) {
+        self.connectivity.send_if_modified(|connectivity| {
+            let Some(entry) = connectivity.get_mut(&node) else {
+                return false;
+            };
+
+            match direction {
+                Direction::Outgoing => entry.outgoing = info,
+                Direction::Incoming => entry.incoming = info,
+            }
+            if entry.is_up() {
+                entry.last_error = None;
+            }
+            true
+        });
+    }
+
+    fn set_last_error(&self, node: NodeId, error: String) {
+        self.connectivity.send_if_modified(|connectivity| {
+            let Some(entry) = connectivity.get_mut(&node) else {
+                return false;
+            };
+            if entry.last_error.as_ref() == Some(&error) {
+                return false;
+            }
+
+            tracing::debug!(%node, %error, endpoint = self.options.label, "peer connection failed");
+            entry.last_error = Some(error);
+            true
+        });
+    }
+}
+
+enum Accepted {
+    Member {
+        certificate: Box<PeerCertificate>,
+        connection: Connection,
+        hello: Hello,
+    },
+    NonMember(Connection),
+}
+
+/// The process behind an incoming connection.
+enum Origin {
+    /// At the registered address, or with a known incarnation.
+    Registered,
+    /// At a new address, while the registered address does not respond.
+    Moved,
+    /// At a new address, while another process responds at `original`.
+    Clone { original: SocketAddr },
+}
+
+/// Returns the timeout and client configuration of successive connection attempts.
+fn configure_attempts(
+    identity: &Arc<Identity>,
+    options: &EndpointOptions,
+) -> Result<Vec<(Duration, quinn::ClientConfig)>, BindError> {
+    let alpn = options.alpn.first().copied().unwrap_or_default();
+    let mut attempts = Vec::new();
+    let mut timing = options.timing;
+    while timing.connect_timeout <= options.timing.connect_timeout * MAX_TIMEOUT_FACTOR {
+        let transport = Arc::new((options.transport)(&timing)?);
+        let client = tls::client(identity, alpn, transport)?;
+        attempts.push((timing.connect_timeout, client));
+        timing.connect_timeout *= 2;
+    }
+
+    Ok(attempts)
+}
+
+fn connection_info(hello: &Hello) -> ConnectionInfo {
+    ConnectionInfo {
+        clock_skew: wall_now().abs_diff(hello.wall),
+        incarnation: hello.incarnation,
+        levels: hello.levels,
+        log_fault: hello.log_fault,
+        voters: hello.voters,
+    }
+}

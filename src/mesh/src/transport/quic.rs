@@ -1,0 +1,115 @@
+//! QUIC transport parameters, endpoint settings and sockets.
+
+use super::connectivity::ConnectionTiming;
+use crate::pki::authority::{PrivateKey, random};
+use crate::pki::tls::TlsError;
+use quinn::{
+    ConnectionError, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout,
+    TransportConfig, VarInt,
+};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The receive window in bytes, until the peer is known to be a member.
+const UNAUTHENTICATED_WINDOW: VarInt = VarInt::from_u32(64 << 10);
+pub(crate) const MEMBER_WINDOW: VarInt = VarInt::from_u32(8 << 20);
+
+pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
+    let mut transport = TransportConfig::default();
+    transport
+        .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle_timeout)?))
+        .keep_alive_interval(Some(timing.keepalive))
+        // QUIC retransmits after 3, 9 and 21 times this estimate, so an attempt sends its packets
+        // at most four times.
+        .initial_rtt(timing.connect_timeout / 30)
+        // Every QUIC path carries 1200 bytes. MTU probes would saturate a slow link when all
+        // members connect at once.
+        .mtu_discovery_config(None)
+        .max_concurrent_bidi_streams(VarInt::from_u32(256))
+        .max_concurrent_uni_streams(VarInt::from_u32(256))
+        .stream_receive_window(VarInt::from_u32(1 << 20))
+        .receive_window(UNAUTHENTICATED_WINDOW)
+        .datagram_receive_buffer_size(None);
+    Ok(transport)
+}
+
+/// Configures an endpoint to reset the connections of the previous process, so that peers detect a
+/// restart quickly.
+///
+/// Stateless reset tokens are derived from `key` and therefore survive restarts. quinn's default
+/// connection IDs are signed per process, which would make it drop packets for old connections
+/// without a reset.
+pub(crate) fn endpoint_config(key: &PrivateKey, label: &str) -> Result<EndpointConfig, TlsError> {
+    let id_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &random::<32>()?);
+    let mut config = EndpointConfig::new(Arc::new(key.derive(label)));
+    config.cid_generator(move || {
+        Box::new(OpaqueIdGenerator {
+            id_key: id_key.clone(),
+            next: 0,
+        })
+    });
+    Ok(config)
+}
+
+/// Generates unpredictable connection IDs without a signature.
+struct OpaqueIdGenerator {
+    id_key: ring::hmac::Key,
+    next: u64,
+}
+
+const CONNECTION_ID_LEN: usize = 8;
+
+impl ConnectionIdGenerator for OpaqueIdGenerator {
+    fn generate_cid(&mut self) -> ConnectionId {
+        self.next = self.next.wrapping_add(1);
+        let tag = ring::hmac::sign(&self.id_key, &self.next.to_be_bytes());
+        ConnectionId::new(&tag.as_ref()[..CONNECTION_ID_LEN])
+    }
+
+    fn cid_len(&self) -> usize {
+        CONNECTION_ID_LEN
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
+
+/// Binds a UDP socket with buffers large enough for bursts. With `freebind`, the host need not have
+/// the address.
+pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std::net::UdpSocket> {
+    const BUFFER_SIZE: usize = 1 << 20;
+
+    let domain = socket2::Domain::for_address(listen);
+    let socket = socket2::Socket::new(domain, socket2::Type::DGRAM, None)?;
+    socket.set_recv_buffer_size(BUFFER_SIZE)?;
+    socket.set_send_buffer_size(BUFFER_SIZE)?;
+    socket.set_nonblocking(true)?;
+    match listen {
+        SocketAddr::V4(_) if freebind => socket.set_freebind_v4(true)?,
+        SocketAddr::V6(_) if freebind => socket.set_freebind_v6(true)?,
+        SocketAddr::V4(_) | SocketAddr::V6(_) => {}
+    }
+
+    socket.bind(&listen.into())?;
+    Ok(socket.into())
+}
+
+/// Describes the cause of a lost connection for operators.
+pub(crate) fn describe(error: &ConnectionError) -> String {
+    match error {
+        ConnectionError::TimedOut => "timed out".into(),
+        ConnectionError::Reset => "the peer restarted".into(),
+        ConnectionError::LocallyClosed => "closed by this node".into(),
+        ConnectionError::ApplicationClosed(close) => {
+            let reason = String::from_utf8_lossy(&close.reason);
+            format!("closed by the peer: {reason}")
+        }
+        ConnectionError::ConnectionClosed(close) => close.to_string(),
+        ConnectionError::TransportError(_)
+        | ConnectionError::VersionMismatch
+        | ConnectionError::CidsExhausted => error.to_string(),
+    }
+}

@@ -1,0 +1,609 @@
+//! The mesh endpoint: calls, one-way messages and join requests, each on its own QUIC stream.
+
+use super::connectivity::{ConnectionTiming, PeerConnectivity};
+use super::frame::{
+    self, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind,
+};
+use super::handshake::{LocalLog, PeerRefusal, RefusedPeer};
+use super::lease::LeaseEndpoint;
+use super::manager::{
+    ConnectError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions,
+};
+use super::quic::{self, describe};
+use super::resolver::{Resolver, resolve};
+use super::socket::{BindError, SharedPaths};
+use crate::pki::authority::KeyHash;
+use crate::pki::identity::{Identity, Peer};
+use crate::pki::tls;
+use futures_util::future::{BoxFuture, join_all};
+use hamesh_state::address::{LinkAddress, MeshAddress};
+use hamesh_state::codec::FormatLevel;
+use hamesh_state::command::{NodeId, Role};
+use hamesh_state::paths::LinkState;
+use quinn::{Connection, RecvStream, SendStream, VarInt};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+/// An error from a request handler. The peer receives its text.
+pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Handles incoming requests. A `NodeId` argument is always an authenticated member.
+pub trait MeshHandler: Send + Sync + 'static {
+    /// Responds to a call. The caller receives an error as [`CallError::Remote`].
+    fn handle_call(
+        &self,
+        from: NodeId,
+        kind: MessageKind,
+        body: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>>;
+    /// Handles a one-way message. Must not block.
+    fn handle_message(&self, from: NodeId, kind: MessageKind, body: Vec<u8>);
+    /// Responds to a join request from an unauthenticated client.
+    fn handle_join(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
+}
+
+/// An error from [`Mesh::call`].
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
+pub enum CallError {
+    /// There is no connection, so the request was not sent.
+    #[error(
+        "{node} is not connected{}",
+        last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default()
+    )]
+    NotConnected {
+        node: String,
+        last_error: Option<String>,
+    },
+    /// The call timed out. The peer may have processed the request.
+    #[error("{node} did not respond within {limit:?}")]
+    Timeout { node: String, limit: Duration },
+    /// The request exceeds [`MessageKind::limit`] and was not sent.
+    #[error("request of {len} bytes exceeds the limit of {limit}")]
+    TooLong { len: usize, limit: usize },
+    /// The connection ended before the response. The peer may have processed the request.
+    #[error("lost the connection to {node}: {reason}")]
+    ConnectionLost { node: String, reason: String },
+    /// The peer responded with this error.
+    #[error("{0}")]
+    Remote(String),
+}
+
+/// A cloneable handle to the mesh endpoint, which runs until [`Mesh::close`].
+#[derive(Clone)]
+pub struct Mesh {
+    manager: Arc<ConnectionManager>,
+    message_slots: Arc<Semaphore>,
+    resolver: Arc<Resolver>,
+    lease_paths: Arc<OnceLock<Arc<SharedPaths>>>,
+}
+
+/// Further one-way messages are dropped.
+const MAX_MESSAGES_IN_FLIGHT: usize = 256;
+/// The maximum number of concurrent unauthenticated connections.
+const MAX_NON_MEMBERS: usize = 32;
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of join requests processed concurrently.
+const MAX_JOINS: usize = 4;
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Covers the reachability probe, the Raft commit and signing the certificate.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The close code for a non-member's connection that receives no response.
+const REJECTED: VarInt = VarInt::from_u32(4);
+/// A body of this many bytes fits, with its headers, into one packet on any path (RFC 9000 section
+/// 14).
+const SINGLE_PACKET_SIZE: usize = 1100;
+/// The reset code for the stream of a cancelled call.
+const CANCELLED: VarInt = VarInt::from_u32(3);
+
+const STATUS_OK: u8 = 0;
+const STATUS_ERROR: u8 = 1;
+
+impl Mesh {
+    /// Opens the endpoint on the current runtime. It accepts only join requests until
+    /// [`Mesh::set_members`] is called.
+    pub fn bind(
+        address: &MeshAddress,
+        identity: Arc<Identity>,
+        incarnation: u64,
+        timing: ConnectionTiming,
+        handler: Arc<dyn MeshHandler>,
+    ) -> Result<Self, BindError> {
+        let options = EndpointOptions {
+            label: "mesh",
+            alpn: &[tls::ALPN_MEMBER, tls::ALPN_JOIN],
+            timing,
+            transport: quic::transport_config,
+            address: |listen| listen,
+        };
+        let handler = Arc::new(StreamHandler {
+            handler,
+            non_member_slots: Arc::new(Semaphore::new(MAX_NON_MEMBERS)),
+            join_slots: Arc::new(Semaphore::new(MAX_JOINS)),
+        });
+        let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
+
+        let resolver = Arc::new(Resolver::default());
+        manager.follow_names(resolver.names.subscribe());
+
+        Ok(Self {
+            manager,
+            message_slots: Arc::new(Semaphore::new(MAX_MESSAGES_IN_FLIGHT)),
+            resolver,
+            lease_paths: Arc::default(),
+        })
+    }
+
+    /// Resolves host names for the node's lease endpoint, whose thread must not block, and includes
+    /// that endpoint in [`Self::links`].
+    pub fn attach(&self, lease: &LeaseEndpoint) {
+        lease.manager.follow_names(self.resolver.names.subscribe());
+        self.lease_paths.get_or_init(|| lease.manager.paths.clone());
+    }
+
+    /// The links to each other member, in the order of `node.listen`. A link is up if it works on
+    /// both ports.
+    pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
+        let mut links = self.manager.paths.links();
+        let Some(lease_paths) = self.lease_paths.get() else {
+            return links;
+        };
+
+        for (node, lease_links) in lease_paths.links() {
+            let Some(mesh_links) = links.get_mut(&node) else {
+                continue;
+            };
+            for (link, lease_link) in mesh_links.iter_mut().zip(lease_links) {
+                link.up &= lease_link.up;
+            }
+        }
+
+        links
+    }
+
+    /// The address that a member advertises on `link`, or the address that it binds while its name
+    /// is unresolved.
+    pub fn address_of(&self, link: &LinkAddress) -> SocketAddr {
+        self.resolver
+            .names
+            .borrow()
+            .address_of(link)
+            .unwrap_or(link.listen)
+    }
+
+    /// Sets the nodes to connect to. Connections from other nodes, or with other keys, are refused.
+    pub fn set_members(&self, members: BTreeMap<NodeId, Peer>) {
+        self.resolver.set_links(
+            members.values().flat_map(|peer| peer.address.links()),
+            &self.manager.runtime,
+        );
+        self.manager.set_members(members);
+    }
+
+    /// Returns the role and key in the certificate of a peer, or `None` if it has not connected
+    /// since this node started.
+    ///
+    /// Unlike the replicated state, these cannot be forged by a witness. The role of a peer never
+    /// changes.
+    pub fn certified(&self, peer: NodeId) -> Option<(Role, KeyHash)> {
+        self.manager
+            .peer_certificate(peer)
+            .map(|certificate| (certificate.role, certificate.keys.current))
+    }
+
+    /// Whether `peer` has connected with a director's certificate. False for this node itself.
+    pub fn is_director(&self, peer: NodeId) -> bool {
+        matches!(self.certified(peer), Some((Role::Director, _)))
+    }
+
+    /// Returns the format level for requests to a member: the highest that both nodes support.
+    pub fn format_level(&self, to: NodeId) -> FormatLevel {
+        self.manager.format_level(to)
+    }
+
+    /// Sends a request and waits up to `limit` for the response. Fails immediately if the member is
+    /// not connected.
+    pub async fn call(
+        &self,
+        to: NodeId,
+        kind: MessageKind,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Vec<u8>, CallError> {
+        if body.len() > kind.limit() {
+            return Err(CallError::TooLong {
+                len: body.len(),
+                limit: kind.limit(),
+            });
+        }
+
+        let Some(connection) = self.manager.outgoing(to) else {
+            let last_error = self
+                .manager
+                .connectivity
+                .borrow()
+                .get(&to)
+                .and_then(|peer| peer.last_error.clone());
+            return Err(CallError::NotConnected {
+                node: self.manager.node_name(to),
+                last_error,
+            });
+        };
+
+        match timeout(limit, call_on(&connection, kind, &body)).await {
+            Ok(Ok((STATUS_OK, response))) => Ok(response),
+            Ok(Ok((_, reason))) => Err(CallError::Remote(
+                String::from_utf8_lossy(&reason).into_owned(),
+            )),
+            Ok(Err(error)) => {
+                let reason = connection
+                    .close_reason()
+                    .map_or_else(|| error.to_string(), |reason| describe(&reason));
+                Err(CallError::ConnectionLost {
+                    node: self.manager.node_name(to),
+                    reason,
+                })
+            }
+            Err(_) => Err(CallError::Timeout {
+                node: self.manager.node_name(to),
+                limit,
+            }),
+        }
+    }
+
+    /// Sends a one-way message. Drops it if it is too long, the member is not connected, or too
+    /// many are in flight.
+    pub fn send_message(&self, to: NodeId, kind: MessageKind, body: Vec<u8>) {
+        let Some(connection) = self.manager.outgoing(to) else {
+            return;
+        };
+        let Ok(permit) = self.message_slots.clone().try_acquire_owned() else {
+            return;
+        };
+        if body.len() > kind.limit() {
+            tracing::warn!(
+                %kind,
+                len = body.len(),
+                limit = kind.limit(),
+                "mesh message dropped: too long"
+            );
+            return;
+        }
+
+        self.manager.runtime.spawn(async move {
+            let sent = timeout(MESSAGE_TIMEOUT, send_on(&connection, kind, &body)).await;
+            drop(permit);
+            if !matches!(sent, Ok(Ok(()))) {
+                tracing::debug!(%to, ?kind, result = ?sent, "cannot send mesh message");
+            }
+        });
+    }
+
+    /// Watches the connections to the other members.
+    pub fn connectivity(&self) -> watch::Receiver<BTreeMap<NodeId, PeerConnectivity>> {
+        self.manager.connectivity.subscribe()
+    }
+
+    /// Watches the members whose latest response to this node was a refusal.
+    pub fn refused_by(&self) -> watch::Receiver<BTreeMap<NodeId, PeerRefusal>> {
+        self.manager.refused_by.subscribe()
+    }
+
+    /// The log that this node presents in handshakes.
+    pub fn log(&self) -> LocalLog {
+        self.manager.log()
+    }
+
+    /// Sets the log for future handshakes. Its fault must be set before the first connection.
+    pub fn set_log(&self, log: LocalLog) {
+        self.manager.set_log(log);
+    }
+
+    /// The address of each member's clone that this node refused in the last few minutes.
+    pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
+        self.manager.recent_clones()
+    }
+
+    /// Gives the members up to `limit` to refuse this process. Meanwhile it probes the `vacated`
+    /// addresses, at which this node is registered but no longer listens. Without any, it returns
+    /// once every member has accepted it.
+    ///
+    /// The refusals appear in [`Self::refused_by`]. A refusal by a process at a vacated address is
+    /// stored under this node's own ID.
+    pub async fn contact_members(&self, vacated: &[&LinkAddress], limit: Duration) {
+        let mut connectivity = self.connectivity();
+        let probes = vacated.iter().map(|link| async move {
+            if let Ok(address) = resolve(link).await {
+                self.manager.probe_own_identity(address).await;
+            }
+        });
+        let probe = async {
+            join_all(probes.collect::<Vec<_>>()).await;
+            std::future::pending::<()>().await;
+        };
+
+        // After an address change, the members probe too. Each needs the whole time to report a
+        // clone.
+        let may_end_early = vacated.is_empty();
+        let all_accepted =
+            connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some()));
+        tokio::select! {
+            _ = all_accepted, if may_end_early => {}
+            _ = timeout(limit, probe) => {}
+        }
+    }
+
+    /// Returns the other member that listens at `address`, whichever address it has registered.
+    pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
+        self.manager.identify(address).await
+    }
+
+    /// The name of a member, for messages.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.manager.node_name(node)
+    }
+
+    /// Watches the peers that this node has refused. An entry is removed once the peer is admitted.
+    pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, RefusedPeer>> {
+        self.manager.refused.subscribe()
+    }
+
+    /// Checks that a joining node with `key` is reachable at `address`, on the link with the index
+    /// `link`.
+    ///
+    /// The probe uses that link's socket, so it passes the same routes and firewall rules as later
+    /// traffic.
+    pub async fn probe_joiner(
+        &self,
+        link: usize,
+        address: SocketAddr,
+        key: KeyHash,
+    ) -> Result<(), ConnectError> {
+        let transport = quic::transport_config(&ConnectionTiming::MESH)?;
+        let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
+
+        // A node that repeats its join is already a member.
+        let address = self.manager.paths.read().to_alias(address);
+        self.manager.paths.route_probe(address, link);
+
+        let endpoint = &self.manager.endpoint;
+        let connecting = endpoint.connect_with(client, address, "joiner.hamesh.internal")?;
+        let connection = timeout(PROBE_TIMEOUT, connecting).await??;
+        connection.close(0u32.into(), b"done");
+        Ok(())
+    }
+
+    /// Waits until a member refuses a connection because this node is not in its member list.
+    pub async fn refused_as_non_member(&self) {
+        self.manager.refused_as_non_member.notified().await;
+    }
+
+    /// Closes all connections and notifies the peers.
+    pub async fn close(&self) {
+        self.resolver.set_links([], &self.manager.runtime);
+        self.manager.close().await;
+    }
+}
+
+impl hamesh_gossip::GossipTransport for Mesh {
+    fn send(&self, to: NodeId, bytes: Vec<u8>) {
+        self.send_message(to, MessageKind::Gossip, bytes);
+    }
+}
+
+/// Discards the unsent part of a cancelled request. On a slow link it would otherwise delay all
+/// later requests.
+struct RequestStream {
+    send: SendStream,
+    /// False for a single packet, which has already been sent and is useful even if it arrives
+    /// late.
+    reset_on_drop: bool,
+}
+
+impl Drop for RequestStream {
+    fn drop(&mut self) {
+        if self.reset_on_drop {
+            // This has no effect once the peer has received everything.
+            self.send.reset(CANCELLED).ok();
+        }
+    }
+}
+
+pub(crate) async fn call_on(
+    connection: &Connection,
+    kind: MessageKind,
+    body: &[u8],
+) -> Result<(u8, Vec<u8>), FrameError> {
+    let (send, mut recv) = connection
+        .open_bi()
+        .await
+        .map_err(quinn::WriteError::from)?;
+    let mut request = RequestStream {
+        send,
+        reset_on_drop: body.len() > SINGLE_PACKET_SIZE,
+    };
+    let send = &mut request.send;
+    send.set_priority(kind.priority()).ok();
+
+    // A peer that rejects the request stops the stream, and explains the reason in its response.
+    let sent = frame::write_last(send, kind.byte(), body).await;
+    let (status, response) = frame::read_last(&mut recv, |status| match status {
+        STATUS_OK | STATUS_ERROR => Ok(kind.limit()),
+        other => Err(FrameError::Kind(other)),
+    })
+    .await?;
+    if status == STATUS_OK {
+        sent?;
+    }
+
+    Ok((status, response))
+}
+
+pub(crate) async fn send_on(
+    connection: &Connection,
+    kind: MessageKind,
+    body: &[u8],
+) -> Result<(), FrameError> {
+    let mut send = connection
+        .open_uni()
+        .await
+        .map_err(quinn::WriteError::from)?;
+    send.set_priority(kind.priority()).ok();
+    frame::write_last(&mut send, kind.byte(), body).await
+}
+
+struct StreamHandler {
+    handler: Arc<dyn MeshHandler>,
+    non_member_slots: Arc<Semaphore>,
+    join_slots: Arc<Semaphore>,
+}
+
+impl ConnectionHandler for StreamHandler {
+    fn handle_member(
+        &self,
+        member: NodeId,
+        direction: Direction,
+        connection: Connection,
+    ) -> BoxFuture<'static, ()> {
+        let handler = self.handler.clone();
+        Box::pin(async move {
+            // Peers open no streams on an outgoing connection, and each call reads its own
+            // response.
+            if direction == Direction::Incoming {
+                serve_member(member, &connection, &handler).await;
+            }
+        })
+    }
+
+    fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()> {
+        let handler = self.handler.clone();
+        let non_member_slots = self.non_member_slots.clone();
+        let join_slots = self.join_slots.clone();
+
+        Box::pin(async move {
+            let Ok(_slot) = non_member_slots.try_acquire() else {
+                connection.close(REJECTED, b"too many unauthenticated connections, try again");
+                return;
+            };
+
+            let request = timeout(JOIN_REQUEST_TIMEOUT, read_join_request(&connection)).await;
+            let (mut send, body) = match request {
+                Ok(Ok(request)) => request,
+                Ok(Err(error)) => {
+                    connection.close(REJECTED, error.to_string().as_bytes());
+                    return;
+                }
+                Err(_) => {
+                    connection.close(REJECTED, b"no join request in time");
+                    return;
+                }
+            };
+
+            let Ok(join) = join_slots.try_acquire() else {
+                connection.close(REJECTED, b"too many joins at once, try again");
+                return;
+            };
+
+            let responding = async {
+                let response = handler.handle_join(connection.remote_address(), body).await;
+                // Free the slot before waiting for the client to read the response.
+                drop(join);
+                write_join_response(&mut send, &response).await
+            };
+            match timeout(JOIN_TIMEOUT, responding).await {
+                Ok(Ok(())) => connection.close(0u32.into(), b"done"),
+                Ok(Err(error)) => connection.close(REJECTED, error.to_string().as_bytes()),
+                Err(_) => connection.close(REJECTED, b"the join took too long"),
+            }
+        })
+    }
+}
+
+pub(crate) async fn serve_member(
+    member: NodeId,
+    connection: &Connection,
+    handler: &Arc<dyn MeshHandler>,
+) {
+    loop {
+        let handler = handler.clone();
+        tokio::select! {
+            stream = connection.accept_bi() => {
+                let Ok((send, recv)) = stream else { return };
+                tokio::spawn(serve_call(member, handler, send, recv));
+            }
+            stream = connection.accept_uni() => {
+                let Ok(recv) = stream else { return };
+                tokio::spawn(serve_message(member, handler, recv));
+            }
+        }
+    }
+}
+
+async fn serve_message(member: NodeId, handler: Arc<dyn MeshHandler>, mut recv: RecvStream) {
+    match timeout(MESSAGE_TIMEOUT, read_message(&mut recv)).await {
+        Ok(Ok((kind, body))) => handler.handle_message(member, kind, body),
+        Ok(Err(error)) => tracing::debug!(%member, %error, "cannot receive mesh message"),
+        Err(_) => tracing::debug!(%member, "timed out receiving mesh message"),
+    }
+}
+
+async fn read_message(recv: &mut RecvStream) -> Result<(MessageKind, Vec<u8>), FrameError> {
+    let limit = |kind| MessageKind::from_byte(kind).map(MessageKind::limit);
+    let (kind, body) = frame::read_last(recv, limit).await?;
+    Ok((MessageKind::from_byte(kind)?, body))
+}
+
+async fn serve_call(
+    member: NodeId,
+    handler: Arc<dyn MeshHandler>,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) {
+    let (status, response) = match read_message(&mut recv).await {
+        Ok((kind, body)) => {
+            send.set_priority(kind.priority()).ok();
+            match handler.handle_call(member, kind, body).await {
+                Ok(response) if response.len() <= kind.limit() => (STATUS_OK, response),
+                Ok(response) => (
+                    STATUS_ERROR,
+                    format!("response of {} bytes is too long", response.len()).into_bytes(),
+                ),
+                Err(error) => (STATUS_ERROR, error.to_string().into_bytes()),
+            }
+        }
+        Err(error) => (STATUS_ERROR, error.to_string().into_bytes()),
+    };
+
+    if let Err(error) = frame::write_last(&mut send, status, &response).await {
+        tracing::debug!(%member, %error, "cannot send response");
+    }
+}
+
+async fn read_join_request(connection: &Connection) -> Result<(SendStream, Vec<u8>), FrameError> {
+    let (send, mut recv) = connection
+        .accept_bi()
+        .await
+        .map_err(quinn::WriteError::from)?;
+    let (_, body) = frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_REQUEST_LIMIT)).await?;
+    Ok((send, body))
+}
+
+async fn write_join_response(send: &mut SendStream, response: &[u8]) -> Result<(), FrameError> {
+    if response.len() > JOIN_RESPONSE_LIMIT {
+        return Err(FrameError::TooLong {
+            len: response.len(),
+            limit: JOIN_RESPONSE_LIMIT,
+        });
+    }
+
+    frame::write_last(send, JOIN_KIND, response).await?;
+    // Wait for delivery, because closing the connection discards unsent data.
+    send.stopped().await.ok();
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! The IPVS table, and the commands that turn one table into another. Terms and limits follow
+//! `ipvsadm(8)`.
+
+mod diff;
+mod table;
+
+pub use diff::{Change, diff};
+pub use table::*;

@@ -1,0 +1,119 @@
+//! Address conflict detection and defence (RFC 5227 section 2.4).
+//!
+//! On a switched LAN, a MASTER does not see the ARP replies that another host sends to clients. The
+//! director therefore probes its own VIPs. A reply is a conflict, which is logged and answered with
+//! an announcement.
+
+use super::log_limiter::LogLimiter;
+use super::schedule::MAX_BURST_GAP;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_state::command::GroupName;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The gap between announcements doubles from this value up to [`MAX_BURST_GAP`], so that two hosts
+/// that defend the same address do not flood the LAN. It is reset after [`MAX_BURST_GAP`] without a
+/// conflict.
+const INITIAL_DEFENCE_GAP: Duration = Duration::from_secs(1);
+
+/// Another host's use of a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Conflict {
+    /// The VIP.
+    pub address: IpAddr,
+    /// The other host's MAC address.
+    pub mac: [u8; 6],
+    /// The time of the most recent conflict.
+    pub last_seen: LeaseInstant,
+    /// The number of conflicts recorded for the instance.
+    pub count: u64,
+    announced_at: LeaseInstant,
+    gap: Duration,
+}
+
+/// Records the address conflicts of all VRRP instances, and limits the rate of responses.
+#[derive(Clone, Debug, Default)]
+pub struct ConflictDetector {
+    conflicts: BTreeMap<GroupName, Conflict>,
+    log_limiter: LogLimiter<(IpAddr, [u8; 6])>,
+}
+
+impl ConflictDetector {
+    /// Records that `mac` uses a VIP of `instance`. Returns whether to announce the VIPs now.
+    pub fn record(
+        &mut self,
+        now: LeaseInstant,
+        instance: &GroupName,
+        address: IpAddr,
+        mac: [u8; 6],
+    ) -> bool {
+        let Some(conflict) = self.conflicts.get_mut(instance) else {
+            let first = Conflict {
+                address,
+                mac,
+                last_seen: now,
+                count: 1,
+                announced_at: now,
+                gap: INITIAL_DEFENCE_GAP,
+            };
+            self.conflicts.insert(instance.clone(), first);
+            return true;
+        };
+
+        let is_new = now.since(conflict.last_seen) > MAX_BURST_GAP;
+        conflict.address = address;
+        conflict.mac = mac;
+        conflict.last_seen = now;
+        conflict.count += 1;
+
+        if !is_new && now.since(conflict.announced_at) < conflict.gap {
+            return false;
+        }
+
+        conflict.announced_at = now;
+        conflict.gap = if is_new {
+            INITIAL_DEFENCE_GAP
+        } else {
+            MAX_BURST_GAP.min(conflict.gap * 2)
+        };
+        true
+    }
+
+    /// Returns whether to log this conflict, which is done once a day.
+    pub fn should_log(&mut self, now: LeaseInstant, address: IpAddr, mac: [u8; 6]) -> bool {
+        self.log_limiter.allow(now, (address, mac))
+    }
+
+    /// The most recent conflict for a VIP of `instance`.
+    pub fn last_conflict(&self, instance: &str) -> Option<Conflict> {
+        self.conflicts.get(instance).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 77, 0, 100));
+
+    fn at(ms: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn defence_backs_off_and_resets_after_silence() {
+        let (mut detector, web) = (ConflictDetector::default(), "web".to_owned());
+        let mut record = |ms| detector.record(at(ms), &web, VIP, [2; 6]);
+        let announced: Vec<u64> = (0..40_000).step_by(500).filter(|ms| record(*ms)).collect();
+        assert_eq!(
+            announced,
+            [0, 1_000, 3_000, 7_000, 15_000, 23_000, 31_000, 39_000]
+        );
+        assert!(record(60_000));
+        assert!(!record(60_500));
+        assert!(record(61_000));
+        assert_eq!(detector.last_conflict("web").unwrap().count, 83);
+        assert_eq!(detector.last_conflict("api"), None);
+    }
+}

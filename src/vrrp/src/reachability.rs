@@ -1,0 +1,387 @@
+//! Detects a LAN port that keeps its carrier but has stopped forwarding, in one direction or both.
+//!
+//! Each director probes its peers with ARP or NDP. Only a reply counts, because only a reply proves
+//! both directions. If no peer replies, the fault may be at either end, so the director probes
+//! other hosts on the LAN. The leader compares the resulting reports and decides whether to move a
+//! VIP.
+//!
+//! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay
+//! for packet loss.
+
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
+use hamesh_model::address::Mac;
+use hamesh_state::command::NodeId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The length of a round. Rounds follow each other without a pause while a result is pending.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
+/// The pause between rounds at other times.
+const IDLE_PAUSE: Duration = Duration::from_millis(400);
+/// Consecutive rounds without a reply that indicate a failure.
+const FAILURE_ROUNDS: u32 = 6;
+/// Another host must reply in this many of those rounds before the failure is attributed to the
+/// peer.
+const CONFIRMATION_ROUNDS: u32 = 3;
+/// The search for a responding host backs off after this many rounds.
+const FAST_SEARCH_ROUNDS: u32 = 20;
+/// It then uses one round in this many.
+const SLOW_SEARCH_PERIOD: u32 = 4;
+/// A search round probes this many [`ProbeTargets::hosts`], and one observed sender.
+const HOSTS_PER_ROUND: usize = 3;
+const MAX_OBSERVED_SENDERS: usize = 32;
+/// An advertisement this recent shows that the LAN is not split.
+const RECENT_ADVERT: Duration = Duration::from_millis(1250);
+
+/// The interface of another director.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerPort {
+    /// The director.
+    pub node: NodeId,
+    /// Probes go to this address, so that a second interface of the peer cannot reply for a dead
+    /// one.
+    pub mac: Option<Mac>,
+}
+
+/// An ARP request or neighbour solicitation to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    /// The address to resolve.
+    pub address: IpAddr,
+    /// The destination of the frame, or `None` for broadcast.
+    pub mac: Option<Mac>,
+}
+
+/// The hosts to probe when no peer replies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProbeTargets {
+    /// Addresses on the LAN, with the most likely to reply first.
+    pub hosts: Vec<IpAddr>,
+    /// This machine's interfaces and bridged guests. Their replies do not show that the LAN port
+    /// works.
+    pub local_macs: BTreeSet<Mac>,
+}
+
+/// A VIP group that another director holds.
+#[derive(Clone, Copy, Debug)]
+pub struct StandbyView<'a> {
+    /// The holder.
+    pub holder: PeerPort,
+    /// The other directors that could take the group, without this one and the holder.
+    pub standbys: &'a [PeerPort],
+    /// The time since the group's last advertisement.
+    pub advert_age: Option<Duration>,
+    /// The configured advertisement interval.
+    pub advert_interval: Duration,
+}
+
+#[derive(Clone, Debug, Default)]
+struct PeerState {
+    address: Option<IpAddr>,
+    /// Any ARP or NDP packet has come from its address.
+    ever_seen: bool,
+    ever_replied: bool,
+    replied_in_round: bool,
+    missed_rounds: u32,
+    /// The missed rounds in which another host replied.
+    confirmed_rounds: u32,
+}
+
+impl PeerState {
+    fn record_packet(&mut self, is_reply: bool) {
+        self.ever_seen = true;
+        if is_reply {
+            self.ever_replied = true;
+            self.replied_in_round = true;
+            self.missed_rounds = 0;
+            self.confirmed_rounds = 0;
+        }
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.ever_replied && self.missed_rounds < FAILURE_ROUNDS
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.missed_rounds >= FAILURE_ROUNDS && self.confirmed_rounds >= CONFIRMATION_ROUNDS
+    }
+}
+
+/// Monitors one interface and address family, for all of its VIP groups.
+#[derive(Clone, Debug, Default)]
+pub struct ReachabilityMonitor {
+    peers: BTreeMap<PeerPort, PeerState>,
+    hosts: VecDeque<IpAddr>,
+    observed_senders: VecDeque<IpAddr>,
+    local_macs: BTreeSet<Mac>,
+    /// A host that has replied. No other host is probed while it keeps replying.
+    responder: Option<Probe>,
+    deadline: LeaseInstant,
+    round_open: bool,
+    replied_in_round: bool,
+    ever_replied: bool,
+    /// Consecutive rounds without any reply.
+    silent_rounds: u32,
+    scan_requested: bool,
+}
+
+impl ReachabilityMonitor {
+    /// Replaces the set of peers. A peer whose address is unknown counts as not replying.
+    pub fn set_peers(&mut self, peers: &BTreeMap<PeerPort, Option<IpAddr>>) {
+        self.peers.retain(|port, _| peers.contains_key(port));
+        for (port, address) in peers {
+            self.peers.entry(*port).or_default().address = *address;
+        }
+
+        if peers.is_empty() {
+            self.round_open = false;
+            self.silent_rounds = 0;
+        }
+    }
+
+    /// Replaces the hosts to probe. A search in progress continues with the hosts that are new.
+    pub fn set_targets(&mut self, targets: ProbeTargets) {
+        let ProbeTargets {
+            mut hosts,
+            local_macs,
+        } = targets;
+        if self.silent_rounds > 0 {
+            hosts.sort_by_cached_key(|host| self.hosts.iter().position(|known| known == host));
+        }
+
+        if let Some(Probe { mac: Some(mac), .. }) = self.responder
+            && local_macs.contains(&mac)
+        {
+            self.responder = None;
+        }
+
+        self.hosts = hosts.into();
+        self.local_macs = local_macs;
+    }
+
+    /// Records an ARP or NDP packet from `address`, which must not be a VIP. `is_reply` marks a
+    /// reply to this director.
+    pub fn receive(&mut self, address: IpAddr, mac: Mac, is_reply: bool) {
+        let mut from_peer = false;
+        for peer in self.peers.values_mut() {
+            if peer.address == Some(address) {
+                from_peer = true;
+                peer.record_packet(is_reply);
+            }
+        }
+
+        if !from_peer {
+            if address.is_unspecified() || self.local_macs.contains(&mac) {
+                return;
+            }
+
+            if !self.observed_senders.contains(&address) {
+                self.observed_senders.push_front(address);
+                self.observed_senders.truncate(MAX_OBSERVED_SENDERS);
+            }
+
+            if is_reply && self.silent_rounds > 0 {
+                // The host may be a guest that the bridge has only just learned.
+                self.scan_requested = true;
+                self.responder = Some(Probe {
+                    address,
+                    mac: Some(mac),
+                });
+            }
+        }
+
+        if is_reply {
+            self.ever_replied = true;
+            self.replied_in_round = true;
+            self.silent_rounds = 0;
+        }
+    }
+
+    /// When [`Self::poll`] is due. A director without peers sends no probes.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        (!self.peers.is_empty()).then_some(self.deadline)
+    }
+
+    /// Advances the timer and returns the probes to send.
+    pub fn poll(&mut self, now: LeaseInstant) -> Vec<Probe> {
+        let is_due = self
+            .next_deadline()
+            .is_some_and(|deadline| now.reached(deadline));
+        if !is_due {
+            return Vec::new();
+        }
+
+        if self.round_open {
+            self.round_open = false;
+            self.finish_round();
+            if !self.is_result_pending() {
+                self.deadline = now + IDLE_PAUSE;
+                return Vec::new();
+            }
+        }
+
+        self.deadline = now + REPLY_TIMEOUT;
+        self.start_round()
+    }
+
+    /// Returns whether fresh [`ProbeTargets`] are needed, and clears the request.
+    pub fn take_scan_request(&mut self) -> bool {
+        std::mem::take(&mut self.scan_requested)
+    }
+
+    /// The report for a group that this director holds, or that has no holder.
+    pub fn own_report(&self) -> LanReachability {
+        if self.is_silent() && self.expects_replies() {
+            LanReachability::Isolated
+        } else {
+            LanReachability::Unknown
+        }
+    }
+
+    /// The report for a group that another director holds.
+    pub fn standby_report(&self, group: StandbyView<'_>) -> LanReachability {
+        let Some(holder) = self.peers.get(&group.holder) else {
+            return LanReachability::Unknown;
+        };
+
+        let advert_within = |limit| group.advert_age.is_some_and(|age| age < limit);
+        // A holder behind a router never replies to probes.
+        let adverts_only = !holder.ever_replied && advert_within(group.advert_interval * 3);
+
+        if self.is_silent() {
+            return if adverts_only && !self.expects_replies() {
+                LanReachability::AdvertsOnly
+            } else {
+                LanReachability::Isolated
+            };
+        }
+
+        if !holder.is_unreachable() {
+            return if holder.is_reachable() {
+                LanReachability::Holder
+            } else {
+                LanReachability::Unknown
+            };
+        }
+
+        if adverts_only {
+            return LanReachability::AdvertsOnly;
+        }
+
+        let reached = group
+            .standbys
+            .iter()
+            .filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
+        let this_side = reached.count() + 1;
+        let directors = group.standbys.len() + 2;
+        if this_side * 2 > directors && !advert_within(RECENT_ADVERT) {
+            LanReachability::Majority
+        } else {
+            LanReachability::SomeHosts
+        }
+    }
+
+    /// Whether the peer has ever been seen on this link, or `None` while its first probes are
+    /// outstanding.
+    pub fn shares_link(&self, port: PeerPort) -> Option<bool> {
+        let peer = self.peers.get(&port)?;
+        (peer.ever_seen || peer.missed_rounds >= FAILURE_ROUNDS).then_some(peer.ever_seen)
+    }
+
+    /// Whether every peer currently replies to probes.
+    pub fn reaches_all_peers(&self) -> bool {
+        self.peers.values().all(PeerState::is_reachable)
+    }
+
+    fn is_silent(&self) -> bool {
+        self.silent_rounds >= FAILURE_ROUNDS
+    }
+
+    /// False on a link with no sign of ARP or NDP, such as a tunnel.
+    fn expects_replies(&self) -> bool {
+        self.ever_replied || !self.hosts.is_empty() || !self.observed_senders.is_empty()
+    }
+
+    fn is_result_pending(&self) -> bool {
+        match self.silent_rounds {
+            0 => self
+                .peers
+                .values()
+                .any(|peer| peer.missed_rounds > 0 && !peer.is_unreachable()),
+            rounds => rounds < FAST_SEARCH_ROUNDS,
+        }
+    }
+
+    fn finish_round(&mut self) {
+        if !self.replied_in_round {
+            self.silent_rounds = self.silent_rounds.saturating_add(1);
+        }
+
+        let silent = self.is_silent();
+        for peer in self.peers.values_mut() {
+            if peer.replied_in_round {
+                continue;
+            }
+
+            peer.missed_rounds = peer.missed_rounds.saturating_add(1);
+            peer.confirmed_rounds = if silent {
+                0
+            } else {
+                peer.confirmed_rounds
+                    .saturating_add(self.replied_in_round.into())
+            };
+        }
+    }
+
+    fn start_round(&mut self) -> Vec<Probe> {
+        self.round_open = true;
+        self.replied_in_round = false;
+
+        let mut probes = Vec::new();
+        for (port, peer) in &mut self.peers {
+            peer.replied_in_round = false;
+            if let Some(address) = peer.address {
+                probes.push(Probe {
+                    address,
+                    mac: port.mac,
+                });
+            }
+        }
+
+        if self.peers.values().all(|peer| peer.missed_rounds > 0) {
+            probes.extend(self.responder);
+        }
+
+        let search_due = self.silent_rounds < FAST_SEARCH_ROUNDS
+            || self.silent_rounds.is_multiple_of(SLOW_SEARCH_PERIOD);
+        if self.silent_rounds > 0 && search_due {
+            self.scan_requested = true;
+            self.add_search_probes(&mut probes);
+            probes.dedup();
+        }
+
+        probes
+    }
+
+    /// Adds probes for the next hosts and the next observed sender, in rotation.
+    fn add_search_probes(&mut self, probes: &mut Vec<Probe>) {
+        let queues = [
+            (&mut self.hosts, HOSTS_PER_ROUND),
+            (&mut self.observed_senders, 1),
+        ];
+        for (queue, limit) in queues {
+            queue.retain(|host| self.peers.values().all(|peer| peer.address != Some(*host)));
+
+            let count = limit.min(queue.len());
+            for &address in queue.iter().take(count) {
+                probes.push(Probe { address, mac: None });
+            }
+            queue.rotate_left(count);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
