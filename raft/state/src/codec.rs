@@ -8,6 +8,11 @@
 //!
 //! bincode identifies fields and variants by position. Every addition to an encoded type therefore
 //! needs a new level and a [`Since`] attribute. `tests/formats/README.md` has the procedure.
+//!
+//! Data that never reaches another build has no version byte; see [`encode_unversioned`].
+//!
+//! Only this module uses bincode, and its interface has none of bincode's types, so that the
+//! encoding can be replaced.
 
 use bincode::{DefaultOptions, ErrorKind, Options};
 use serde::de::{DeserializeOwned, Error as _};
@@ -20,28 +25,28 @@ use thiserror::Error;
 pub type FormatLevel = u8;
 
 /// The level of a cluster that has never raised it.
-pub const FIRST_LEVEL: FormatLevel = 7;
+pub const FIRST_LEVEL: FormatLevel = 1;
 
 /// The levels at which this build can be a member of a cluster.
 pub const LEVELS: LevelRange = LevelRange {
-    oldest: 7,
-    newest: 7,
+    oldest: 1,
+    newest: 1,
 };
 
 /// Messages between members: Raft RPCs, requests and lease datagrams.
 pub const WIRE: Format = Format {
     name: "wire",
-    versions: &[7],
+    versions: &[1],
 };
 /// The Raft log and its snapshot, and the state in a backup.
 pub const LOG: Format = Format {
     name: "log",
-    versions: &[6, 7],
+    versions: &[1],
 };
 /// The lease record, and the other files in `/run` that pass from one process to the next.
 pub const RECORD: Format = Format {
     name: "lease record",
-    versions: &[6],
+    versions: &[1],
 };
 /// Messages that precede the choice of a level: the handshake, join tokens and the join protocol.
 /// It never changes.
@@ -72,7 +77,7 @@ impl LevelRange {
     }
 }
 
-/// Writes `level 7` or `levels 7 to 8`.
+/// Writes `level 1` or `levels 1 to 2`.
 impl fmt::Display for LevelRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { oldest, newest } = self;
@@ -84,7 +89,12 @@ impl fmt::Display for LevelRange {
     }
 }
 
-/// An error from [`Format::decode`].
+/// An error from [`encode_unversioned`].
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct EncodeError(String);
+
+/// An error from [`Format::decode`] or [`decode_unversioned`].
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum DecodeError {
@@ -99,7 +109,7 @@ pub enum DecodeError {
     #[error("input of {length} bytes, or a length prefix in it, exceeds the limit of {limit}")]
     TooLong { length: usize, limit: usize },
     #[error("malformed: {0}")]
-    Malformed(Box<ErrorKind>),
+    Malformed(String),
 }
 
 /// A set of encoded types that is versioned as a whole.
@@ -172,12 +182,27 @@ impl Format {
             if is_too_long {
                 DecodeError::TooLong { length, limit }
             } else {
-                DecodeError::Malformed(error)
+                DecodeError::Malformed(error.to_string())
             }
         })?;
 
         Ok((value, version))
     }
+}
+
+/// Encodes `value` for a process of the same build, such as the supervisor of this daemon.
+///
+/// # Errors
+/// The `Serialize` implementation of `T` failed, for example on a path that is not UTF-8.
+pub fn encode_unversioned<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, EncodeError> {
+    bincode::serialize(value).map_err(|error| EncodeError(error.to_string()))
+}
+
+/// Decodes the result of [`encode_unversioned`]. Bytes after the value are ignored.
+///
+/// The input may be untrusted: a forged length prefix does not cause a large allocation.
+pub fn decode_unversioned<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
+    bincode::deserialize(bytes).map_err(|error| DecodeError::Malformed(error.to_string()))
 }
 
 thread_local! {
@@ -197,10 +222,10 @@ pub fn with_version<T>(version: u8, f: impl FnOnce() -> T) -> T {
 
 /// Marks a part of an encoded type that was added at format level `LEVEL`.
 ///
-/// - A field with `#[serde(with = "Since::<8>")]` is absent from older versions, and is read from
+/// - A field with `#[serde(with = "Since::<2>")]` is absent from older versions, and is read from
 ///   them as its default.
 /// - A new variant goes at the end of its enum. With
-///   `#[serde(deserialize_with = "Since::<8>::require")]` on its first field, it is invalid in
+///   `#[serde(deserialize_with = "Since::<2>::require")]` on its first field, it is invalid in
 ///   older versions.
 #[derive(Debug)]
 pub struct Since<const LEVEL: FormatLevel>;
@@ -310,10 +335,10 @@ mod tests {
     #[test]
     fn highest_common_level_needs_an_overlap() {
         let range = |oldest, newest| LevelRange { oldest, newest };
-        assert_eq!(range(7, 8).highest_common(range(8, 9)), Some(8));
-        assert_eq!(range(7, 9).highest_common(range(7, 8)), Some(8));
-        assert_eq!(range(7, 7).highest_common(range(8, 9)), None);
-        assert_eq!(range(8, 9).highest_common(range(7, 7)), None);
+        assert_eq!(range(1, 2).highest_common(range(2, 3)), Some(2));
+        assert_eq!(range(1, 3).highest_common(range(1, 2)), Some(2));
+        assert_eq!(range(1, 1).highest_common(range(2, 3)), None);
+        assert_eq!(range(2, 3).highest_common(range(1, 1)), None);
     }
 
     #[test]
@@ -368,6 +393,27 @@ mod tests {
             ),
             "{error}"
         );
+    }
+
+    #[test]
+    fn unversioned_value_keeps_all_fields() {
+        let value = Sample::Old {
+            first: 1,
+            added: 2,
+            last: 3,
+        };
+        let bytes = encode_unversioned(&value).unwrap();
+
+        assert_eq!(decode_unversioned::<Sample>(&bytes).unwrap(), value);
+        assert!(decode_unversioned::<Sample>(&bytes[..bytes.len() - 1]).is_err());
+    }
+
+    #[test]
+    fn unversioned_huge_length_prefix_is_rejected_without_allocating() {
+        let bytes = encode_unversioned(&(1u64 << 40)).unwrap();
+
+        assert!(decode_unversioned::<String>(&bytes).is_err());
+        assert!(decode_unversioned::<Vec<u8>>(&bytes).is_err());
     }
 
     proptest! {

@@ -3,7 +3,7 @@
 //! [`crate::state::State::apply`] defines the effect of each command.
 
 use crate::address::MeshAddress;
-use crate::codec::{FormatLevel, Since};
+use crate::codec::FormatLevel;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
@@ -447,7 +447,7 @@ pub enum Command {
     SetTieBreaker { address: Option<IpAddr> },
     /// Makes all nodes write their files at this level, which ends the possibility of a downgrade.
     /// Never lowers it.
-    RaiseFormatLevel(#[serde(deserialize_with = "Since::<7>::require")] FormatLevel),
+    RaiseFormatLevel(FormatLevel),
 }
 
 /// The SHA-256 of the text of a `cluster.toml`. It is displayed in hexadecimal.

@@ -11,7 +11,7 @@ pub use error::CommandError;
 pub use revisions::{Revision, RevisionStatus, Revisions};
 
 use crate::address::MeshAddress;
-use crate::codec::{FIRST_LEVEL, FormatLevel, Since};
+use crate::codec::{FIRST_LEVEL, FormatLevel};
 use crate::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName,
     InvitationId, Leadership, LogOrigin, NewMember, NodeId, Outcome, RealServerOverride, Role,
@@ -51,7 +51,6 @@ pub struct State {
     pub tie_breaker: Option<IpAddr>,
     last_node: u64,
     /// Zero until the first [`Command::RaiseFormatLevel`].
-    #[serde(with = "Since::<7>")]
     raised_level: FormatLevel,
 }
 

@@ -11,6 +11,7 @@ use super::program::ProgramError;
 use super::schema::Config;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
 use hamesh_model::serial_error::SerialError;
+use hamesh_state::codec::{decode_unversioned, encode_unversioned};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub struct ConfigSnapshot {
     node_file: OsString,
     cluster_text: Option<String>,
-    /// The results of the methods of [`FileSource`], encoded with bincode.
+    /// The results of the methods of [`FileSource`], from [`encode_unversioned`].
     results: Arc<Mutex<BTreeMap<Query, Arc<[u8]>>>>,
     #[serde(skip)]
     locate: Option<fn(&Path) -> PathBuf>,
@@ -88,7 +89,7 @@ impl ConfigSnapshot {
     pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
         let results = self.read_results();
         let files = results.iter().filter_map(|(path, encoded)| {
-            let result: Result<&[u8], SerialError> = bincode::deserialize(encoded).ok()?;
+            let result: Result<&[u8], SerialError> = decode_unversioned(encoded).ok()?;
             Some((path.as_path(), result.ok()?))
         });
         let cluster_file = cluster_file.zip(self.cluster_text.as_deref().map(str::as_bytes));
@@ -121,13 +122,13 @@ impl ConfigSnapshot {
     ) -> T {
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = results.get(&query)
-            && let Ok(result) = bincode::deserialize(bytes)
+            && let Ok(result) = decode_unversioned(bytes)
         {
             return result;
         }
 
         let result = look_up();
-        if let Ok(bytes) = bincode::serialize(&result) {
+        if let Ok(bytes) = encode_unversioned(&result) {
             results.insert(query, bytes.into());
         }
 
@@ -232,7 +233,7 @@ mod tests {
         let original = snapshot.load_privileged().unwrap();
         assert!(original.instances.contains_key("web"));
         let copy: ConfigSnapshot =
-            bincode::deserialize(&bincode::serialize(&snapshot).unwrap()).unwrap();
+            decode_unversioned(&encode_unversioned(&snapshot).unwrap()).unwrap();
         assert_eq!(snapshot.find_edited_file(None), None);
         fs::write(dir.path().join("web.vrrp"), "").unwrap();
         assert_eq!(

@@ -85,25 +85,25 @@ mod tests {
         let mut state = State::default();
         state.apply(1, Leadership::default(), &bootstrap);
         let supported = LevelRange {
-            oldest: 7,
-            newest: 8,
+            oldest: 1,
+            newest: 2,
         };
         let (levels, node) = (SupportedLevels::from([(NodeId(1), supported)]), || {
             "lb1".to_owned()
         });
-        assert_eq!(check_raise(&state, &levels, 8), Ok(()));
+        assert_eq!(check_raise(&state, &levels, 2), Ok(()));
         assert_eq!(
-            check_raise(&state, &levels, 9),
+            check_raise(&state, &levels, 3),
             Err(RaiseError::Unsupported {
-                level: 9,
+                level: 3,
                 node: node(),
                 supported
             })
         );
         assert_eq!(
-            check_raise(&state, &[].into(), 8),
+            check_raise(&state, &[].into(), 2),
             Err(RaiseError::Unreachable {
-                level: 8,
+                level: 2,
                 node: node()
             })
         );

@@ -592,13 +592,23 @@ fn for_each_record(dir: &Path, change: impl Fn(&mut Vec<u8>)) {
     });
 }
 
+fn remove_level(dir: &Path) {
+    modify_database(dir, |transaction| {
+        let mut meta = transaction
+            .open_table(redb::TableDefinition::<&str, &[u8]>::new("meta"))
+            .unwrap();
+        meta.remove("level").unwrap();
+    });
+}
+
 #[test]
-fn file_of_version_6_is_read_and_converted_by_the_first_write() {
+fn conversion_keeps_all_records() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
-    let (entries, vote) = (store.entries(..), store.vote());
+    let entries = store.entries(..);
+    let vote = store.vote();
     drop(store);
-    for_each_record(dir.path(), |record| record[0] = 6);
+
     let snapshot = Snapshot {
         last: Some(log_id(0)),
         ..Snapshot::default()
@@ -607,19 +617,37 @@ fn file_of_version_6_is_read_and_converted_by_the_first_write() {
         let mut meta = transaction
             .open_table(redb::TableDefinition::<&str, &[u8]>::new("meta"))
             .unwrap();
-        meta.remove("level").unwrap();
-        meta.insert("snapshot", LOG.encode(6, &snapshot).as_slice())
+        meta.insert("snapshot", LOG.encode(FIRST_LEVEL, &snapshot).as_slice())
             .unwrap();
     });
+
+    // The first write converts a file without a level, as it does after a raise.
+    remove_level(dir.path());
     for _ in 0..2 {
         let store = Store::open(dir.path()).unwrap();
         assert_eq!((store.entries(..), store.vote()), (entries.clone(), vote));
         assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
         store.save_incarnation(1).unwrap();
     }
+
     for_each_record(dir.path(), |record| {
-        assert_eq!(record[0], LOG.version_at(FIRST_LEVEL));
+        assert_eq!(record[0], LOG.version_at(LEVELS.oldest));
     });
+}
+
+#[test]
+fn file_without_level_is_refused_by_the_version_of_its_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let next = LEVELS.newest + 1;
+    drop(populated_store(dir.path()));
+    for_each_record(dir.path(), |record| record[0] = next);
+    remove_level(dir.path());
+
+    let error = Store::open(dir.path()).unwrap_err();
+    assert!(
+        matches!(error, StoreError::UnsupportedVersion { found, .. } if found == next),
+        "{error}"
+    );
 }
 
 #[test]

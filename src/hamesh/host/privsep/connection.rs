@@ -1,7 +1,8 @@
 //! Messages and file descriptors on Unix sockets. A message is its length as a 32-bit integer,
-//! followed by bincode.
+//! followed by the result of [`encode_unversioned`].
 
 use hamesh_model::serial_error::SerialError;
+use hamesh_state::codec::{decode_unversioned, encode_unversioned};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
@@ -105,13 +106,13 @@ impl Connection {
 }
 
 pub(super) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let body = bincode::serialize(message).map_err(io::Error::other)?;
+    let body = encode_unversioned(message).map_err(io::Error::other)?;
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
     Ok([&length.to_le_bytes()[..], &body].concat())
 }
 
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
-    bincode::deserialize(body).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+    decode_unversioned(body).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
 
 /// Reads a [reply](Connection::reply), but not the descriptor that may follow it.

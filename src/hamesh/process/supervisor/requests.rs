@@ -386,7 +386,7 @@ mod tests {
                 LoadedConfig::load(ConfigSnapshot::new(&path("hamesh.toml"), text)).unwrap();
             assert_eq!(loaded.config.notify.fifos, []);
             let has_key = || {
-                bincode::serialize(&loaded.snapshot)
+                hamesh_state::codec::encode_unversioned(&loaded.snapshot)
                     .unwrap()
                     .windows(7)
                     .any(|bytes| bytes == b"hunter2")

@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use hamesh_model::digest::sha256;
-use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE};
+use hamesh_state::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE};
 use hamesh_state::command::{ClusterId, InvitationId, Role};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -43,6 +43,11 @@ pub enum JoinTokenError {
         "the join token has format `{0}` and requires a newer hamesh; this version supports `hm1`"
     )]
     UnsupportedVersion(String),
+    #[error(
+        "the join token has format version {0}, but this binary supports version {FIRST_LEVEL}; \
+         install the version of hamesh that the members run"
+    )]
+    UnsupportedPayload(u8),
     #[error(
         "invalid join token: the role `{0}` is neither `director` nor `witness`; copy it again"
     )]
@@ -154,7 +159,12 @@ impl JoinToken {
         let payload = decode_body(role, body)?;
         let (addresses, director_keys, cluster, invitation, secret, config_hash) = HANDSHAKE
             .decode(&payload, MAX_PAYLOAD_LEN)
-            .map_err(|_| JoinTokenError::Checksum)?;
+            .map_err(|error| match error {
+                DecodeError::Version { found, .. } => JoinTokenError::UnsupportedPayload(found),
+                DecodeError::Empty | DecodeError::TooLong { .. } | DecodeError::Malformed(_) => {
+                    JoinTokenError::Checksum
+                }
+            })?;
 
         Ok(Self {
             role,
@@ -301,6 +311,19 @@ mod tests {
                 other => panic!("{kept}: {other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn payload_of_unknown_version_is_not_reported_as_a_copying_mistake() {
+        let version = FIRST_LEVEL + 1;
+        let mut bytes = vec![0, 1, version];
+        bytes.extend(checksum(Role::Director, &bytes));
+        let token = format!("hm1.director.{}", ENGINE.encode(bytes));
+
+        assert_eq!(
+            JoinToken::parse(&token),
+            Err(JoinTokenError::UnsupportedPayload(version))
+        );
     }
 
     #[test]
