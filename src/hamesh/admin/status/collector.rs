@@ -3,7 +3,7 @@
 use super::diagnosis;
 use super::explain::{Explanation, explain};
 use super::host_check::Finding;
-use super::snapshot::Snapshot;
+use super::snapshot::{MeshStatus, Snapshot};
 use super::standing::{RankedMember, Standings};
 use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
 use crate::admin::rollout::LocalStatus;
@@ -176,7 +176,7 @@ impl StatusCollector {
             config,
             &raft,
             view,
-            &self.mesh,
+            MeshStatus::read(&self.mesh),
             facts,
             failover,
         )

@@ -3,6 +3,8 @@
 pub mod collector;
 mod diagnosis;
 pub mod explain;
+#[cfg(test)]
+mod fixtures;
 pub mod host_check;
 pub mod maintenance;
 pub mod monitor;

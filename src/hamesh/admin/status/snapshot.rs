@@ -61,7 +61,7 @@ impl Snapshot {
         config: Arc<Config>,
         raft: &RaftStatus,
         view: ClusterView,
-        mesh: &Mesh,
+        mesh: MeshStatus,
         facts: BTreeMap<NodeId, NodeFacts>,
         failover: Arc<FailoverStatus>,
     ) -> Self {
@@ -71,8 +71,12 @@ impl Snapshot {
             effective,
             ..
         } = view;
+        let MeshStatus {
+            connectivity,
+            links,
+            log_fault,
+        } = mesh;
 
-        let connectivity = mesh.connectivity().borrow().clone();
         let mut reachable = PeerConnectivity::connected_peers(&connectivity);
         reachable.insert(local);
         let leader = raft.leader.filter(|leader| reachable.contains(leader));
@@ -83,7 +87,6 @@ impl Snapshot {
             .flat_map(lagging_members)
             .collect();
 
-        let log_fault = mesh.log().fault;
         let mut participating = PeerConnectivity::participating_peers(&connectivity);
         if log_fault.is_none() {
             participating.insert(local);
@@ -114,7 +117,7 @@ impl Snapshot {
             absent_sole_voter,
             log_fault,
             connectivity,
-            links: mesh.links(),
+            links,
             facts,
             failover,
             power: PowerStatus::default(),
@@ -317,6 +320,26 @@ impl Snapshot {
     pub(super) fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<CommandError> {
         self.state
             .ineligible_reason_with(group, sid, |address| self.group_holding(address))
+    }
+}
+
+/// The inputs of a [`Snapshot`] that come from the mesh.
+pub(super) struct MeshStatus {
+    pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
+    pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
+    pub(super) log_fault: Option<LogFault>,
+}
+
+impl MeshStatus {
+    pub(super) fn read(mesh: &Mesh) -> Self {
+        // The borrow blocks its sender, so it ends before the other calls.
+        let connectivity = mesh.connectivity().borrow().clone();
+
+        Self {
+            connectivity,
+            links: mesh.links(),
+            log_fault: mesh.log().fault,
+        }
     }
 }
 

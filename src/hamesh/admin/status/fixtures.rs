@@ -1,0 +1,243 @@
+//! Builds a [`Snapshot`] for unit tests.
+
+use super::snapshot::{MeshStatus, Snapshot};
+use crate::failover::FailoverStatus;
+use hamesh_config::{ClusterConfig, Config, NodeConfig};
+use hamesh_mesh::transport::{ConnectionInfo, PeerConnectivity};
+use hamesh_raft::RaftStatus;
+use hamesh_state::ClusterView;
+use hamesh_state::address::MeshAddress;
+use hamesh_state::codec::LEVELS;
+use hamesh_state::command::{
+    ClusterEpoch, ClusterId, Command, GateId, InvitationId, Leadership, NewMember, NodeId, Outcome,
+    Role, SessionId,
+};
+use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The local node.
+pub(super) const LB1: NodeId = NodeId(1);
+pub(super) const LB2: NodeId = NodeId(2);
+pub(super) const LB3: NodeId = NodeId(3);
+/// The only VIP.
+pub(super) const VIP: &str = "web";
+
+const NODES: [NodeId; 3] = [LB1, LB2, LB3];
+const INCARNATION: u64 = 1;
+const TTL: Duration = Duration::from_secs(1);
+const LEADERSHIP: Leadership = Leadership { term: 1, node: LB1 };
+const CLUSTER_TOML: &str = r#"
+[vip.web]
+interface = "eth0"
+vrid = 1
+addresses = ["203.0.113.10/24"]
+"#;
+
+/// A cluster of the directors `lb1` to `lb3`, as `lb1` sees it.
+///
+/// Initially `lb1` leads, and each node is connected, votes, and is a candidate for [`VIP`] with
+/// priority 100. There are no gossip facts, and the local director reports no VRRP instance.
+pub(super) struct TestCluster {
+    pub(super) leader: Option<NodeId>,
+    config: Arc<Config>,
+    state: State,
+    applied: u64,
+    sessions: BTreeMap<NodeId, SessionId>,
+    mesh_peers: BTreeSet<NodeId>,
+    lease_peers: BTreeSet<NodeId>,
+}
+
+impl TestCluster {
+    /// A cluster in which no node holds [`VIP`].
+    pub(super) fn without_holder() -> Self {
+        let node = NodeConfig::new("lb1", listen_address(LB1));
+        let config = ClusterConfig::from_toml(CLUSTER_TOML)
+            .and_then(|cluster| cluster.resolve(&node))
+            .unwrap();
+
+        let mut cluster = Self {
+            leader: Some(LB1),
+            config: Arc::new(config),
+            state: State::default(),
+            applied: 0,
+            sessions: BTreeMap::new(),
+            mesh_peers: [LB2, LB3].into(),
+            lease_peers: [LB2, LB3].into(),
+        };
+
+        cluster.add_members();
+        for node in NODES {
+            cluster.open_session(node);
+            cluster.declare_candidacy(node, 100);
+        }
+
+        cluster
+    }
+
+    /// A healthy cluster in which `holder` holds [`VIP`].
+    pub(super) fn with_holder(holder: NodeId) -> Self {
+        let mut cluster = Self::without_holder();
+        let grants = vec![(VIP.to_owned(), cluster.session(holder))];
+        cluster.apply(&Command::Grant { grants });
+        cluster
+    }
+
+    /// Applies `command` to the replicated state. Panics if it is refused.
+    pub(super) fn apply(&mut self, command: &Command) -> Outcome {
+        self.applied += 1;
+        let outcome = self.state.apply(self.applied, LEADERSHIP, command);
+        assert!(
+            !matches!(outcome, Outcome::Refused(_)),
+            "{command:?}: {outcome:?}"
+        );
+        outcome
+    }
+
+    /// The session that `node` opened at the start.
+    pub(super) fn session(&self, node: NodeId) -> SessionId {
+        self.sessions[&node]
+    }
+
+    /// Makes `node` a candidate for [`VIP`], or changes its priority.
+    pub(super) fn declare_candidacy(&mut self, node: NodeId, priority: u8) {
+        let command = Command::DeclareCandidacy {
+            sid: self.session(node),
+            group: VIP.to_owned(),
+            definition: self.config.instances[VIP].definition(),
+            priority,
+            preempt: false,
+        };
+        self.apply(&command);
+    }
+
+    /// Disconnects `peer` on both ports. Its session remains.
+    pub(super) fn disconnect(&mut self, peer: NodeId) {
+        self.mesh_peers.remove(&peer);
+        self.block_lease_port(peer);
+    }
+
+    /// Disconnects `peer` on the lease port only.
+    pub(super) fn block_lease_port(&mut self, peer: NodeId) {
+        self.lease_peers.remove(&peer);
+    }
+
+    /// Returns the snapshot that `lb1` would take now.
+    pub(super) fn snapshot(&self) -> Snapshot {
+        let raft = RaftStatus {
+            leader: self.leader,
+            term: LEADERSHIP.term,
+            ..RaftStatus::default()
+        };
+
+        let membership = Membership {
+            voter_sets: vec![NODES.into()],
+            ..Membership::default()
+        };
+        let view = ClusterView {
+            state: Arc::new(self.state.clone()),
+            applied: self.applied,
+            effective: membership.clone(),
+            membership,
+        };
+
+        let peers = self.mesh_peers.iter();
+        let mesh = MeshStatus {
+            connectivity: peers.map(|peer| (*peer, connected())).collect(),
+            links: BTreeMap::new(),
+            log_fault: None,
+        };
+        let failover = FailoverStatus {
+            lease_peers: self.lease_peers.clone(),
+            ..FailoverStatus::default()
+        };
+
+        let config = self.config.clone();
+        let facts = BTreeMap::new();
+        Snapshot::new(LB1, config, &raft, view, mesh, facts, Arc::new(failover))
+    }
+
+    fn add_members(&mut self) {
+        self.apply(&Command::Bootstrap {
+            cluster: ClusterId(1),
+            name: "test".to_owned(),
+            epoch: ClusterEpoch::FIRST,
+            first_member: new_member(LB1),
+        });
+
+        let invitation = InvitationId(1);
+        self.apply(&Command::Invite {
+            id: invitation,
+            secret_hash: [0; 32],
+            role: Role::Director,
+            expires_at: Duration::from_hours(1),
+            count: 2,
+        });
+        for node in [LB2, LB3] {
+            self.apply(&Command::Join {
+                invitation,
+                member: new_member(node),
+                at: Duration::ZERO,
+            });
+        }
+    }
+
+    fn open_session(&mut self, node: NodeId) {
+        self.apply(&Command::Register {
+            node,
+            incarnation: INCARNATION,
+            rack: String::new(),
+            address: MeshAddress::from(listen_address(node)),
+        });
+
+        let outcome = self.apply(&Command::OpenSession {
+            node,
+            incarnation: INCARNATION,
+            attempt: 1,
+            ttl: TTL,
+            promise: TTL,
+            lengthened: false,
+            gate: GateId(node.0.into()),
+            closed_gate: None,
+        });
+        let Outcome::Opened(sid) = outcome else {
+            panic!("no session was opened: {outcome:?}");
+        };
+        self.sessions.insert(node, sid);
+    }
+}
+
+fn new_member(node: NodeId) -> NewMember {
+    NewMember {
+        name: format!("lb{}", node.0),
+        role: Role::Director,
+        rack: String::new(),
+        address: MeshAddress::from(listen_address(node)),
+        key: [node.0.try_into().unwrap(); 32],
+    }
+}
+
+/// Returns a loopback address, because the diagnosis reports a listen address that the host lacks.
+fn listen_address(node: NodeId) -> SocketAddr {
+    let host = node.0.try_into().unwrap();
+    (Ipv4Addr::new(127, 0, 0, host), 7112).into()
+}
+
+fn connected() -> PeerConnectivity {
+    let connection = ConnectionInfo {
+        clock_skew: Duration::ZERO,
+        incarnation: INCARNATION,
+        levels: LEVELS,
+        log_fault: None,
+        voters: None,
+    };
+
+    PeerConnectivity {
+        outgoing: Some(connection),
+        incoming: Some(connection),
+        last_error: None,
+    }
+}
