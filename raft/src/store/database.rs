@@ -58,15 +58,6 @@ pub(crate) type FlushCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 #[derive(Clone, Copy)]
 pub(super) struct CommitUpdate(pub Option<LogId>);
 
-/// A log that consists of a snapshot.
-pub(super) struct NewLog {
-    pub vote: Vote,
-    /// The last entry that `snapshot` covers.
-    pub last: LogId,
-    pub snapshot: Arc<Snapshot>,
-    pub incarnation: u64,
-}
-
 pub(super) enum Write {
     Append(Vec<LogEntry>, FlushCallback),
     Truncate(u64, FlushCallback),
@@ -80,8 +71,6 @@ pub(super) enum Write {
     Status(LogStatus, FlushCallback),
     /// Removes the entries and the snapshot, and sets the vote and the status.
     Clear(Option<Vote>, LogStatus, FlushCallback),
-    /// Replaces all records, and makes the log usable.
-    Replace(NewLog, FlushCallback),
     Close(FlushCallback),
 }
 
@@ -90,9 +79,7 @@ impl Write {
     pub(super) fn required_level(&self) -> Option<FormatLevel> {
         match self {
             Self::Append(entries, _) => entries.iter().filter_map(LogEntry::raised_level).max(),
-            Self::Snapshot(snapshot, _) | Self::Replace(NewLog { snapshot, .. }, _) => {
-                Some(snapshot.state.format_level())
-            }
+            Self::Snapshot(snapshot, _) => Some(snapshot.state.format_level()),
             Self::Truncate(..)
             | Self::Purge(..)
             | Self::Vote(..)
@@ -129,7 +116,6 @@ impl Write {
             | Self::Incarnation(_, done)
             | Self::Status(_, done)
             | Self::Clear(_, _, done)
-            | Self::Replace(_, done)
             | Self::Close(done) => done(result),
             Self::Elected(_) | Self::Committed(_) => {}
         }
@@ -140,7 +126,7 @@ impl Write {
 pub(super) fn commit(
     database: &Database,
     batch: &[Write],
-    committed: &mut Option<CommitUpdate>,
+    committed: Option<CommitUpdate>,
 ) -> Result<(), redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction
@@ -160,7 +146,7 @@ pub(super) fn commit(
 fn write_batch(
     transaction: &WriteTransaction,
     batch: &[Write],
-    committed: &mut Option<CommitUpdate>,
+    committed: Option<CommitUpdate>,
 ) -> Result<(), redb::Error> {
     let mut log = transaction.open_table(LOG)?;
     let mut meta = transaction.open_table(META)?;
@@ -205,16 +191,6 @@ fn write_batch(
                 }
                 write_meta(&mut meta, STATUS, level, status)?;
             }
-            Write::Replace(new, _) => {
-                log.retain(|_, _| false)?;
-                write_meta(&mut meta, VOTE, level, &new.vote)?;
-                write_meta(&mut meta, PURGED, level, &new.last)?;
-                write_meta(&mut meta, INCARNATION, level, &new.incarnation)?;
-                write_meta(&mut meta, STATUS, level, &LogStatus::default())?;
-
-                snapshot = Some(&new.snapshot);
-                *committed = Some(CommitUpdate(Some(new.last)));
-            }
             Write::Committed(_) | Write::Close(_) => {}
         }
     }
@@ -222,7 +198,7 @@ fn write_batch(
     if let Some(snapshot) = snapshot {
         write_meta(&mut meta, SNAPSHOT, level, snapshot.as_ref())?;
     }
-    if let Some(CommitUpdate(log_id)) = committed.take() {
+    if let Some(CommitUpdate(log_id)) = committed {
         write_meta(&mut meta, COMMITTED, level, &log_id)?;
     }
 
@@ -305,7 +281,7 @@ pub(super) fn initialize(file: File, path: &Path) -> Result<(), StoreError> {
         .create_with_backend(backend)
         .map_err(|error| open_error(path, error))?;
 
-    commit(&database, &[], &mut None).map_err(|error| StoreError::WriteFailed {
+    commit(&database, &[], None).map_err(|error| StoreError::WriteFailed {
         path: path.to_owned(),
         reason: error.to_string(),
     })?;

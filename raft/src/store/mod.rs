@@ -12,7 +12,7 @@ mod writer;
 pub use error::StoreError;
 pub(crate) use writer::wait_for_flush;
 
-use database::{Contents, FlushCallback, NewLog, Write};
+use database::{Contents, FlushCallback, Write};
 use file::{Medium, StoreFile};
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::{ClusterEpoch, Leadership, LogOrigin, NodeId};
@@ -119,13 +119,13 @@ impl Store {
                 ..Contents::default()
             };
 
-            let log = NewLog {
-                vote,
-                last,
-                snapshot,
-                incarnation,
-            };
-            Write::Replace(log, done)
+            vec![
+                Write::Clear(Some(vote), contents.status, Box::new(drop)),
+                Write::Snapshot(snapshot, Box::new(drop)),
+                Write::Purge(last, Box::new(drop)),
+                Write::Committed(Some(last)),
+                Write::Incarnation(incarnation, done),
+            ]
         })
     }
 
@@ -187,7 +187,7 @@ impl Store {
     pub fn save_incarnation(&self, incarnation: u64) -> Result<(), StoreError> {
         self.write_and_wait(|contents, done| {
             contents.incarnation = incarnation;
-            Write::Incarnation(incarnation, done)
+            vec![Write::Incarnation(incarnation, done)]
         })
     }
 
@@ -214,7 +214,7 @@ impl Store {
     pub fn save_status(&self, status: LogStatus) -> Result<(), StoreError> {
         self.write_and_wait(|contents, done| {
             contents.status = status;
-            Write::Status(status, done)
+            vec![Write::Status(status, done)]
         })
     }
 
@@ -256,21 +256,22 @@ impl Store {
                 ..Contents::default()
             };
 
-            Write::Clear(vote, status, done)
+            vec![Write::Clear(vote, status, done)]
         })
     }
 
-    /// Queues the write that `change` returns, and blocks until it is durable.
+    /// Queues the writes that `change` returns as one transaction, and blocks until that is
+    /// durable. The last write must have the callback.
     fn write_and_wait(
         &self,
-        change: impl FnOnce(&mut Contents, FlushCallback) -> Write,
+        change: impl FnOnce(&mut Contents, FlushCallback) -> Vec<Write>,
     ) -> Result<(), StoreError> {
         let (sender, flushed) = std::sync::mpsc::sync_channel(1);
         let done: FlushCallback = Box::new(move |result| drop(sender.send(result)));
 
         let mut contents = self.contents();
-        let write = change(&mut contents, done);
-        self.queue(&mut contents, write);
+        let writes = change(&mut contents, done);
+        self.queue_transaction(&mut contents, writes);
         drop(contents);
 
         flushed.recv().map_err(|_| StoreError::Closed {
@@ -485,13 +486,19 @@ impl Store {
         }
     }
 
-    /// Takes the locked contents, so that memory and disk change in the same order.
     fn queue(&self, contents: &mut Contents, write: Write) {
-        if let Some(level) = write.required_level() {
+        self.queue_transaction(contents, vec![write]);
+    }
+
+    /// Queues `writes`, which reach the disk atomically.
+    ///
+    /// Takes the locked contents, so that memory and disk change in the same order.
+    fn queue_transaction(&self, contents: &mut Contents, writes: Vec<Write>) {
+        for level in writes.iter().filter_map(Write::required_level) {
             contents.level = contents.level.max(level);
         }
 
-        self.inner.writer.queue(write);
+        self.inner.writer.queue(writes);
     }
 
     fn contents(&self) -> MutexGuard<'_, Contents> {

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::{debug, error, info};
 
-/// The maximum number of writes that are added to a transaction at once. This bounds the latency of
-/// the first one.
+/// The maximum number of queue items that are added to a transaction at once. This bounds the
+/// latency of the first one.
 const MAX_BATCH: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -59,8 +59,6 @@ impl Progress {
             self.voted_at = Some(Instant::now());
         } else if let Write::Clear(vote, ..) = write {
             self.flushed_vote = vote.map(|vote| vote.leadership);
-        } else if let Write::Replace(new, _) = write {
-            self.flushed_vote = Some(new.vote.leadership);
         }
     }
 }
@@ -68,7 +66,8 @@ impl Progress {
 #[derive(Debug)]
 pub(super) struct Writer {
     path: PathBuf,
-    queue: Sender<Write>,
+    /// The writes of one item go into the same transaction.
+    queue: Sender<Vec<Write>>,
     progress: Arc<Mutex<Progress>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -108,15 +107,18 @@ impl Writer {
         })
     }
 
-    pub(super) fn queue(&self, write: Write) {
-        if let Some(index) = write.first_index() {
+    /// Queues `writes` for one transaction, so that a crash keeps either all of them or none.
+    pub(super) fn queue(&self, writes: Vec<Write>) {
+        for index in writes.iter().filter_map(Write::first_index) {
             self.progress().unflushed_appends.push_back(index);
         }
 
-        if let Err(unsent) = self.queue.send(write) {
-            unsent.0.report(Err(StoreError::Closed {
-                path: self.path.clone(),
-            }));
+        if let Err(unsent) = self.queue.send(writes) {
+            for write in unsent.0 {
+                write.report(Err(StoreError::Closed {
+                    path: self.path.clone(),
+                }));
+            }
         }
     }
 
@@ -125,7 +127,7 @@ impl Writer {
     }
 
     pub(super) async fn close(&self) {
-        if let Err(error) = wait_for_flush(|done| self.queue(Write::Close(done))).await {
+        if let Err(error) = wait_for_flush(|done| self.queue(vec![Write::Close(done)])).await {
             // Either the store was already closed, or the writer thread has logged the failure.
             debug!(%error, "cannot close the Raft store");
         }
@@ -149,7 +151,7 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.queue(Write::Close(Box::new(|_| ())));
+        self.queue(vec![Write::Close(Box::new(drop))]);
         self.join();
     }
 }
@@ -173,7 +175,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, writes: &Receiver<Write>) {
+    fn run(mut self, writes: &Receiver<Vec<Write>>) {
         self.reserve_space();
         let mut probe_at = Instant::now() + PROBE_INTERVAL;
 
@@ -185,16 +187,12 @@ impl Worker {
             }
 
             let result = self.flush();
-            let is_closing = self
-                .batch
-                .iter()
-                .any(|write| matches!(write, Write::Close(_)));
             // A node that cannot count its start, or begin its new log, must not run.
             let is_starting = self
                 .batch
                 .iter()
-                .any(|write| matches!(write, Write::Incarnation(..) | Write::Replace(..)));
-            if is_closing || (is_starting && result.is_err()) {
+                .any(|write| matches!(write, Write::Incarnation(..)));
+            if self.is_closing() || (is_starting && result.is_err()) {
                 self.close(&result);
                 return;
             }
@@ -216,7 +214,7 @@ impl Worker {
 
     /// Extends the batch. Waits for the first write, or after a failure for the next retry, until
     /// `deadline`.
-    fn receive(&mut self, writes: &Receiver<Write>, deadline: Instant) {
+    fn receive(&mut self, writes: &Receiver<Vec<Write>>, deadline: Instant) {
         let mut received = 0;
         while received < MAX_BATCH || self.database.is_none() {
             let waits = received == 0 || self.database.is_none();
@@ -227,21 +225,33 @@ impl Worker {
             };
 
             match writes.recv_timeout(timeout) {
-                Ok(Write::Committed(log_id)) => self.committed = Some(CommitUpdate(log_id)),
-                Ok(close @ Write::Close(_)) => {
-                    self.batch.push(close);
-                    return;
-                }
-                Ok(write) => self.batch.push(write),
+                Ok(item) => self.extend_batch(item),
                 Err(RecvTimeoutError::Timeout) => return,
                 Err(RecvTimeoutError::Disconnected) => {
                     self.batch.push(Write::Close(Box::new(drop)));
-                    return;
                 }
+            }
+            if self.is_closing() {
+                return;
             }
 
             received += 1;
         }
+    }
+
+    fn extend_batch(&mut self, writes: Vec<Write>) {
+        for write in writes {
+            if let Write::Committed(log_id) = write {
+                self.committed = Some(CommitUpdate(log_id));
+            } else {
+                self.batch.push(write);
+            }
+        }
+    }
+
+    /// [`Self::receive`] adds no write after a `Close`.
+    fn is_closing(&self) -> bool {
+        matches!(self.batch.last(), Some(Write::Close(_)))
     }
 
     /// Commits the batch, which may be empty, and records the health of the disk.
@@ -272,8 +282,7 @@ impl Worker {
             None => self.medium.open()?,
         };
 
-        let mut committed = self.committed;
-        commit(&database, &self.batch, &mut committed).map_err(|error| {
+        commit(&database, &self.batch, self.committed).map_err(|error| {
             StoreError::WriteFailed {
                 path: self.path.clone(),
                 reason: error.to_string(),

@@ -24,7 +24,7 @@ impl FaultyDisk {
             contents: Arc::new(InMemoryBackend::new()),
             faults: Arc::default(),
         };
-        database::commit(&disk.open().unwrap(), &[], &mut None).unwrap();
+        database::commit(&disk.open().unwrap(), &[], None).unwrap();
         disk
     }
 

@@ -133,7 +133,7 @@ fn acknowledged_writes_survive_power_loss() {
     let database = redb::Database::builder()
         .create_with_backend(disk.clone())
         .unwrap();
-    database::commit(&database, &[], &mut None).unwrap();
+    database::commit(&database, &[], None).unwrap();
     drop(database);
     let (mut next, mut torn) = (0, 0);
     // Scheduling decides how many losses interrupt a write, so continue until enough have.
