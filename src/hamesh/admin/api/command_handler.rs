@@ -43,10 +43,16 @@ pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + S
 
 /// Requests a restart in place from the daemon, which replies once it has accepted or rejected it.
 pub struct RestartRequest {
-    /// If set, the new process continues the cluster as its only voter, and excludes the members
-    /// with these names.
-    pub recover_without: Option<BTreeSet<String>>,
+    pub purpose: RestartPurpose,
     pub reply: oneshot::Sender<Result<(), String>>,
+}
+
+/// The command that needs a restart.
+pub enum RestartPurpose {
+    /// Switch to the binary and the configuration on disk.
+    Upgrade,
+    /// Continue the cluster as its only voter, without the members that `excluded` names.
+    Recover { excluded: BTreeSet<String> },
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -158,13 +164,14 @@ impl CommandHandler {
             AdminCommand::RotateCa => self.rotate_ca().await,
             AdminCommand::Reload => self.reload().await,
             AdminCommand::Upgrade => {
-                self.restart(None).await?;
+                self.restart(RestartPurpose::Upgrade).await?;
                 Ok("restarting in place".to_owned())
             }
             AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
             AdminCommand::Recover { force, exclude } => {
                 recovery::check(&self.collector, force).await?;
-                self.restart(Some(exclude)).await?;
+                self.restart(RestartPurpose::Recover { excluded: exclude })
+                    .await?;
                 Ok("restarting as the only voter".to_owned())
             }
             AdminCommand::ExportState => {
@@ -320,12 +327,9 @@ impl CommandHandler {
         Ok(format!("reloaded: {changes}"))
     }
 
-    async fn restart(&self, recover_without: Option<BTreeSet<String>>) -> Result<(), AdminError> {
+    async fn restart(&self, purpose: RestartPurpose) -> Result<(), AdminError> {
         let (reply, response) = oneshot::channel();
-        let request = RestartRequest {
-            recover_without,
-            reply,
-        };
+        let request = RestartRequest { purpose, reply };
         self.restarts
             .send(request)
             .await

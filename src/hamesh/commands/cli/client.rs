@@ -4,7 +4,7 @@ use super::exit::{ErrorCode, Failure};
 use crate::admin::api::command::{AdminCommand, CommandResponse};
 use crate::admin::api::error::ErrorResponse;
 use crate::admin::status::report::Status;
-use crate::process::daemon::data_dir;
+use crate::process::daemon::data_dir::DataDir;
 use hamesh_config::MAX_LEASE_TTL;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
 use tokio::runtime::Builder;
@@ -31,7 +31,7 @@ pub struct Client {
     socket: PathBuf,
     timeout: Duration,
     retry_connect_until: Instant,
-    data_dir: Option<PathBuf>,
+    data_dir: Option<DataDir>,
 }
 
 impl Client {
@@ -45,9 +45,9 @@ impl Client {
     }
 
     /// Names the node's data directory, which may contain the reason why the daemon does not run.
-    pub fn with_data_dir(self, data_dir: PathBuf) -> Self {
+    pub fn with_data_dir(self, data_dir: &Path) -> Self {
         Self {
-            data_dir: Some(data_dir),
+            data_dir: Some(DataDir::new(data_dir)),
             ..self
         }
     }
@@ -250,7 +250,7 @@ impl Client {
             }
         };
 
-        if let Some(refusal) = self.data_dir.as_deref().and_then(data_dir::read_refusal) {
+        if let Some(refusal) = self.data_dir.as_ref().and_then(DataDir::read_refusal) {
             return Err(Failure::new(
                 ErrorCode::DaemonUnreachable,
                 format!("the daemon cannot start: {refusal}"),

@@ -7,7 +7,7 @@ use super::output::{self, BAD, DIM, GOOD, PLAIN, WARNING, paint};
 use super::status::RESPONSE_TIMEOUT;
 use crate::admin::status::report::Status;
 use crate::commands::doctor::{self, Check, Finding, Findings, Outcome};
-use crate::process::daemon::data_dir;
+use crate::process::daemon::data_dir::DataDir;
 use hamesh_config::{Config, Diagnostic};
 use nix::unistd::Uid;
 use serde::Serialize;
@@ -122,7 +122,7 @@ fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
 fn connect(file: &Path) -> Result<(Client, Status), Finding> {
     let (node, admin) = hamesh_config::load_node_settings(file)
         .map_err(|_| Finding::skipped("needs the configuration"))?;
-    if let Some(refusal) = data_dir::read_refusal(&node.data_dir) {
+    if let Some(refusal) = DataDir::new(&node.data_dir).read_refusal() {
         let finding = Finding::failed(
             refusal.to_string(),
             "Create a token on a member with `hamesh token`",

@@ -65,7 +65,7 @@ impl ConfigOption {
             }
             _ => {
                 let (node, admin) = load_node_settings(path)?;
-                Ok(Client::new(admin.socket).with_data_dir(node.data_dir))
+                Ok(Client::new(admin.socket).with_data_dir(&node.data_dir))
             }
         }
     }

@@ -7,7 +7,7 @@ use crate::admin::status::report::Status;
 use crate::commands::setup::migration::{self, Record};
 use crate::commands::setup::readiness::{self, Faults};
 use crate::commands::setup::systemd::Unit;
-use crate::process::daemon::data_dir;
+use crate::process::daemon::data_dir::DataDir;
 use anyhow::{Context, anyhow};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
@@ -74,9 +74,9 @@ pub fn check_membership(
     token: Option<&JoinToken>,
     cluster_name: Option<&str>,
 ) -> Result<bool, Failure> {
-    if token.is_some() && data_dir::read_refusal(&node.data_dir).is_some() {
-        let archive =
-            data_dir::archive(&node.data_dir, "refused-identity", migration::RECORD_FILE)?;
+    let data_dir = DataDir::new(&node.data_dir);
+    if token.is_some() && data_dir.read_refusal().is_some() {
+        let archive = data_dir.archive("refused-identity", migration::RECORD_FILE)?;
         println!(
             "the cluster has refused this node; its former identity is now in {}",
             archive.display()
@@ -140,7 +140,7 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
 
     let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
     // The identity comes last, because it marks the command as complete.
-    data_dir::request_bootstrap(&node.data_dir)?;
+    DataDir::new(&node.data_dir).request_bootstrap()?;
     Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
 
     println!(

@@ -13,7 +13,7 @@ use crate::commands::setup::backup::Backup;
 use crate::commands::setup::readiness::Faults;
 use crate::commands::setup::systemd::HAMESH;
 use crate::commands::setup::{files, lan};
-use crate::process::daemon::recovery;
+use crate::process::daemon::data_dir::DataDir;
 use anyhow::anyhow;
 use hamesh_config::{Config, VipMode};
 use hamesh_kernel::netns;
@@ -169,7 +169,7 @@ impl RecoverArgs {
                 wait_for_restart(&client, &before, true)?;
             }
             None => {
-                recovery::request(&config.node.data_dir, &exclude)?;
+                DataDir::new(&config.node.data_dir).request_recovery(&exclude)?;
                 if path != Path::new(files::NODE_FILE) || !HAMESH.is_installed() {
                     println!(
                         "\nnext: hamesh run --config {}, which completes the recovery",

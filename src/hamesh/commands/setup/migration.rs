@@ -10,7 +10,7 @@ use super::keepalived::Keepalived;
 use super::readiness::election_time;
 use super::systemd::{HAMESH, KEEPALIVED};
 use crate::failover;
-use crate::process::daemon::data_dir;
+use crate::process::daemon::data_dir::DataDir;
 use anyhow::{Context, Result};
 use hamesh_config::{Config, Diagnostic, NodeConfig};
 use hamesh_gate::{Gate, GateError};
@@ -173,10 +173,11 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     HAMESH.set_enabled(false)?;
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;
 
-    let was_removed = data_dir::leave_during(&node.data_dir, || HAMESH.stop())?;
+    let data_dir = DataDir::new(&node.data_dir);
+    let was_removed = data_dir.leave_during(|| HAMESH.stop())?;
     failover::remove_gate(Some(&node.data_dir))
         .context("cannot remove the gate, which would block keepalived")?;
-    let archive = data_dir::archive(&node.data_dir, "rolled-back", RECORD_FILE)?;
+    let archive = data_dir.archive("rolled-back", RECORD_FILE)?;
 
     KEEPALIVED.start()?;
 

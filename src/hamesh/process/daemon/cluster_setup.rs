@@ -1,7 +1,8 @@
 //! Starts the mesh, Raft and gossip, and the background tasks of [`crate::cluster`].
 
+use super::data_dir::{DataDir, Marker};
 use super::rejoin::{DIAL_WAIT, RefusalHandler};
-use super::{data_dir, restart};
+use super::restart;
 use crate::cluster::admission::Admission;
 use crate::cluster::certificate::Certificates;
 use crate::cluster::history::HistoryInputs;
@@ -66,7 +67,8 @@ impl Cluster {
         let node = identity.record.id;
         let dir = &config.node.data_dir;
 
-        data_dir::check_log_origin(dir, &store, &identity.record)?;
+        let data_dir = DataDir::new(dir);
+        data_dir.check_log_origin(&store, &identity.record)?;
         let incarnation = begin_incarnation(&identity, &store)?;
 
         let server = Arc::new(RpcServer::default());
@@ -85,7 +87,7 @@ impl Cluster {
         let refusals = RefusalHandler {
             identity: identity.clone(),
             incarnation,
-            data_dir: dir.clone(),
+            data_dir,
             store: store.clone(),
             mesh: mesh.clone(),
             registers_at: Instant::now() + delay,
@@ -186,14 +188,15 @@ impl Cluster {
     }
 
     async fn bootstrap_if_requested(&self, config: &NodeConfig) -> Result<()> {
-        if !data_dir::needs_bootstrap(&config.data_dir, self.node) {
+        let data_dir = DataDir::new(&config.data_dir);
+        if !data_dir.needs_bootstrap(self.node) {
             return Ok(());
         }
 
         registration::bootstrap(&self.raft, &self.identity, config)
             .await
             .context("cannot bootstrap the cluster")?;
-        data_dir::finish_bootstrap(&config.data_dir)
+        data_dir.remove(Marker::Bootstrap)
     }
 
     fn spawn_maintenance_tasks(&self, dir: &Path, known: MemberList, certificates: Certificates) {

@@ -1,86 +1,302 @@
-//! Checks the data directory at startup, and maintains its marker files.
+//! The data directory of a node: its files, its markers and the checks at startup.
 
 use super::error::DaemonError;
 use crate::cluster::certificate;
+use crate::cluster::power_fencing::record as power_record;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_config::NodeConfig;
-use hamesh_kernel::files::{create_private_directory, write_atomically};
+use hamesh_fencing::power::{Record, Stage};
+use hamesh_kernel::files::{self, create_private_directory, write_atomically};
 use hamesh_mesh::pki::identity::{Identity, NodeRecord, RECORD_FILE, read_members};
 use hamesh_raft::{Store, StoreError, store};
 use hamesh_state::command::NodeId;
 use hamesh_state::{LogFault, LogStatus};
+use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-/// Exists from `hamesh init` until the first log entries are written.
-const BOOTSTRAP_MARKER: &str = "bootstrap";
-/// Contains the reason why the cluster refused this directory for good, for example as a clone.
-const REFUSED_MARKER: &str = "refused";
-/// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that
-/// succeeds.
-const LEAVE_MARKER: &str = "leave";
 /// A corrupt Raft log is kept under this name.
 const DAMAGED_LOG: &str = "raft.redb.damaged";
 const FIRST_MEMBER: NodeId = NodeId(1);
 
-/// Makes the next start create a new cluster.
-pub fn request_bootstrap(data_dir: &Path) -> Result<()> {
-    create_private_directory(data_dir)
-        .with_context(|| format!("cannot create {}", data_dir.display()))?;
-
-    let marker = data_dir.join(BOOTSTRAP_MARKER);
-    Ok(write_atomically(&marker, b"", 0o600)?)
+/// The directory that `node.data_dir` names.
+///
+/// | File | Contents | Written by |
+/// |---|---|---|
+/// | `node.toml`, `members.toml` | This node, and the last known members | `hamesh_mesh::pki` |
+/// | `node.key`, `node.pem`, `ca.key`, `ca.pem` | Keys and certificates | `hamesh_mesh::pki` |
+/// | `raft.redb` | The log, the vote and the incarnation | `hamesh_raft::store` |
+/// | `raft.redb.damaged` | The last corrupt log | This type |
+/// | `bootstrap`, `recover`, `takeover`, `refused`, `leave` | See `Marker` | This type |
+/// | `power-fencing.json` | The stage of power fencing | `cluster::power_fencing` |
+/// | `events.jsonl` | The event history | `cluster::history` |
+/// | `revisions.json`, `cluster-*.toml` | The replicated configuration | `admin::rollout` |
+/// | `off-lan.json` | The VIPs that belong to another LAN | `failover` |
+/// | `ipvs` | The IPVS services of this daemon | `host::lvs` |
+/// | `migration.toml` | The state before `hamesh migrate` | `commands::setup` |
+/// | `.spare-*` | Space for writes to a full disk | `hamesh_kernel::files` |
+#[derive(Clone, Debug)]
+pub struct DataDir {
+    path: PathBuf,
 }
 
-/// A node that has joined ignores the marker of an interrupted `hamesh init`.
-pub(super) fn needs_bootstrap(data_dir: &Path, node: NodeId) -> bool {
-    node == FIRST_MEMBER && data_dir.join(BOOTSTRAP_MARKER).exists()
+/// A file that passes a decision to another process.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Marker {
+    /// Exists from `hamesh init` until the first log entries are written.
+    Bootstrap,
+    /// Requests a forced recovery. Contains the names of the members to exclude, one per line.
+    Recover,
+    /// Exists from a decision of the tie-breaker until the new log is complete.
+    Takeover,
+    /// Contains the reason why the cluster refused this directory for good, for example as a clone.
+    Refused,
+    /// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that
+    /// succeeds.
+    Leave,
 }
 
-pub(super) fn finish_bootstrap(data_dir: &Path) -> Result<()> {
-    let marker = data_dir.join(BOOTSTRAP_MARKER);
-    fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))
-}
-
-/// Calls `stop_daemon`, and makes that stop remove the node from its cluster. Returns whether it
-/// was removed.
-pub fn leave_during(data_dir: &Path, stop_daemon: impl FnOnce() -> Result<()>) -> Result<bool> {
-    write_atomically(&data_dir.join(LEAVE_MARKER), b"", 0o600)?;
-    let stopped = stop_daemon();
-    let was_removed = !is_leaving(data_dir);
-    clear_leave_marker(data_dir);
-    stopped.map(|()| was_removed)
-}
-
-pub(super) fn is_leaving(data_dir: &Path) -> bool {
-    data_dir.join(LEAVE_MARKER).exists()
-}
-
-pub(super) fn clear_leave_marker(data_dir: &Path) {
-    fs::remove_file(data_dir.join(LEAVE_MARKER)).ok();
-}
-
-/// Moves all files except `kept` into the subdirectory `name`, so that the host can become a new
-/// node. Returns its path.
-pub fn archive(data_dir: &Path, name: &str, kept: &str) -> Result<PathBuf> {
-    let archive = data_dir.join(name);
-    let move_files = || -> io::Result<()> {
-        fs::create_dir_all(&archive)?;
-        let mut entries = fs::read_dir(data_dir)?.collect::<io::Result<Vec<_>>>()?;
-        entries.retain(|entry| entry.file_name() != kept && entry.path().is_file());
-
-        for entry in entries {
-            fs::rename(entry.path(), archive.join(entry.file_name()))?;
+impl Marker {
+    fn file_name(self) -> &'static str {
+        match self {
+            Self::Bootstrap => "bootstrap",
+            Self::Recover => "recover",
+            Self::Takeover => "takeover",
+            Self::Refused => "refused",
+            Self::Leave => "leave",
         }
-        Ok(())
-    };
-
-    move_files()
-        .with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
-    Ok(archive)
+    }
 }
 
+/// A change of the log that the next start must complete before it starts Raft.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum StartTask {
+    /// Continue without the other director of a pair.
+    TakeOver(Evidence),
+    /// Continue as the only voter, without the members that `excluded` names.
+    Recover { excluded: BTreeSet<String> },
+}
+
+/// Why a director may continue without its peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Evidence {
+    /// The record of power fencing is the marker.
+    PowerOff(Record),
+    /// The new log grants no lease without a mandate, so an outdated marker is safe.
+    TieBreaker,
+}
+
+impl DataDir {
+    pub fn new(path: &Path) -> Self {
+        Self {
+            path: path.to_owned(),
+        }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Makes the directory private, and reserves space for the markers.
+    ///
+    /// Another user could otherwise lock the Raft store, and so prevent the next start.
+    pub(super) fn prepare(&self) {
+        if let Err(error) = files::make_private(&self.path) {
+            tracing::warn!(%error, "cannot make the data directory private");
+        }
+        if let Err(error) = files::create_spare_files(&self.path) {
+            tracing::warn!(%error, "cannot reserve space in the data directory");
+        }
+    }
+
+    /// Returns the tasks of this start, in the order in which they must run.
+    pub(super) fn pending_tasks(&self) -> Result<Vec<StartTask>> {
+        let mut tasks = Vec::new();
+
+        if let Some(stored) = power_record::load(&self.path)?
+            && stored.record.stage == Stage::PeerOff
+        {
+            tasks.push(StartTask::TakeOver(Evidence::PowerOff(stored.current()?)));
+        } else if self.has(Marker::Takeover) {
+            tasks.push(StartTask::TakeOver(Evidence::TieBreaker));
+        }
+
+        if self.has(Marker::Recover) {
+            let marker = self.path_of(Marker::Recover);
+            let names = fs::read_to_string(&marker)
+                .with_context(|| format!("cannot read {}", marker.display()))?;
+            let excluded = names.lines().map(str::to_owned).collect();
+            tasks.push(StartTask::Recover { excluded });
+        }
+
+        Ok(tasks)
+    }
+
+    /// Makes the next start recover the cluster without the `excluded` members.
+    pub fn request_recovery(&self, excluded: &BTreeSet<String>) -> io::Result<()> {
+        let names: String = excluded.iter().map(|name| format!("{name}\n")).collect();
+        self.write(Marker::Recover, &names)
+    }
+
+    /// Makes the next start take over from the peer, on the evidence of the tie-breaker.
+    pub(super) fn request_takeover(&self) -> io::Result<()> {
+        self.write(Marker::Takeover, "")
+    }
+
+    /// Makes the next start create a new cluster.
+    pub fn request_bootstrap(&self) -> Result<()> {
+        create_private_directory(&self.path)
+            .with_context(|| format!("cannot create {}", self.path.display()))?;
+
+        Ok(self.write(Marker::Bootstrap, "")?)
+    }
+
+    /// Whether `node` must write the first log entries of a new cluster.
+    ///
+    /// A node that has joined ignores the marker of an interrupted `hamesh init`.
+    pub(super) fn needs_bootstrap(&self, node: NodeId) -> bool {
+        node == FIRST_MEMBER && self.has(Marker::Bootstrap)
+    }
+
+    /// Calls `stop_daemon`, and makes that stop remove the node from its cluster. Returns whether
+    /// it was removed.
+    pub fn leave_during(&self, stop_daemon: impl FnOnce() -> Result<()>) -> Result<bool> {
+        self.write(Marker::Leave, "")?;
+        let stopped = stop_daemon();
+
+        let was_removed = !self.has(Marker::Leave);
+        self.remove(Marker::Leave).ok();
+        stopped.map(|()| was_removed)
+    }
+
+    /// Disables this directory and returns the error to exit with.
+    ///
+    /// Otherwise a clone could replace the original while that restarts, and an excluded node could
+    /// serve while it is cut off.
+    pub(super) fn record_refusal(&self, reason: impl Display) -> anyhow::Error {
+        if let Err(error) = self.write(Marker::Refused, &reason.to_string()) {
+            tracing::error!(%error, "cannot record the refusal; do not start this node again");
+        }
+
+        refusal_error(reason).into()
+    }
+
+    /// Returns the error with which the daemon exits, if the cluster has refused this directory for
+    /// good.
+    pub fn read_refusal(&self) -> Option<DaemonError> {
+        fs::read_to_string(self.path_of(Marker::Refused))
+            .ok()
+            .map(refusal_error)
+    }
+
+    /// Moves all files except `kept` into the subdirectory `name`, so that the host can become a
+    /// new node. Returns its path.
+    pub fn archive(&self, name: &str, kept: &str) -> Result<PathBuf> {
+        let archive = self.path.join(name);
+        let move_files = || -> io::Result<()> {
+            fs::create_dir_all(&archive)?;
+            let mut entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
+            entries.retain(|entry| entry.file_name() != kept && entry.path().is_file());
+
+            for entry in entries {
+                fs::rename(entry.path(), archive.join(entry.file_name()))?;
+            }
+            Ok(())
+        };
+
+        move_files()
+            .with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
+        Ok(archive)
+    }
+
+    /// Opens the Raft store. Sets a corrupt file aside, and discards a log that the node has
+    /// finished with.
+    pub(super) fn open_store(&self, record: &NodeRecord) -> Result<Store> {
+        if let Some(refusal) = self.read_refusal() {
+            return Err(refusal.into());
+        }
+
+        let damaged = self.path.join(DAMAGED_LOG);
+        let store = match Store::open(&self.path) {
+            Err(error @ StoreError::Corrupt { .. }) => {
+                tracing::error!(%error, "the Raft log is damaged; setting it aside");
+                Store::set_aside(&self.path, &damaged)?;
+                Store::open(&self.path)?
+            }
+            opened => opened?,
+        };
+
+        // The store of a node that has just been created is empty too.
+        if store.incarnation() == 0 {
+            let last_start = read_members(&self.path)?
+                .get(&record.id)
+                .map_or(0, |own| own.incarnation);
+            let is_former_founder = record.id == FIRST_MEMBER && !self.needs_bootstrap(record.id);
+            if last_start > 0 || is_former_founder || damaged.exists() {
+                store.save_status(LogStatus::Unusable(LogFault::Lost))?;
+                store.save_incarnation(last_start)?;
+            }
+        }
+
+        let is_finished = match store.status() {
+            LogStatus::Demoted { .. } => true,
+            LogStatus::Unusable(LogFault::Superseded) => has_other_log(&store, record),
+            LogStatus::Unusable(_) | LogStatus::Usable { .. } => false,
+        };
+        if is_finished {
+            store.clear()?;
+        }
+
+        Ok(store)
+    }
+
+    /// Fails if the Raft log and `node.toml` come from different copies of the directory.
+    pub(super) fn check_log_origin(&self, store: &Store, record: &NodeRecord) -> Result<()> {
+        ensure!(
+            !has_other_log(store, record),
+            DaemonError::Unusable(anyhow!(
+                "{} and {RECORD_FILE} in {} belong to different cluster epochs. Move {0} away, \
+                 and the node rejoins",
+                store::FILE,
+                self.path.display()
+            ))
+        );
+        Ok(())
+    }
+
+    pub(super) fn has(&self, marker: Marker) -> bool {
+        self.path_of(marker).exists()
+    }
+
+    /// Removes `marker`. It may reappear after a power failure.
+    pub(super) fn remove(&self, marker: Marker) -> Result<()> {
+        let path = self.path_of(marker);
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
+    }
+
+    /// Removes `marker`, and blocks until that is durable.
+    ///
+    /// The marker of a [`StartTask`] that reappeared would undo everything that has happened since.
+    pub(super) fn remove_durably(&self, marker: Marker) -> Result<()> {
+        self.remove(marker)?;
+
+        File::open(&self.path)
+            .and_then(|directory| directory.sync_all())
+            .with_context(|| format!("cannot remove {}", self.path_of(marker).display()))
+    }
+
+    fn write(&self, marker: Marker, contents: &str) -> io::Result<()> {
+        write_atomically(&self.path_of(marker), contents.as_bytes(), 0o600)
+    }
+
+    fn path_of(&self, marker: Marker) -> PathBuf {
+        self.path.join(marker.file_name())
+    }
+}
+
+/// Loads the identity of `node`, and renews its certificate if that is due.
 pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     let identity = Identity::load(&node.data_dir)?;
     ensure!(
@@ -98,95 +314,10 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Opens the Raft store. Sets a corrupt file aside, and discards a log that the node has finished
-/// with.
-pub(super) fn open_store(data_dir: &Path, record: &NodeRecord) -> Result<Store> {
-    if let Some(refusal) = read_refusal(data_dir) {
-        return Err(refusal.into());
-    }
-
-    let damaged = data_dir.join(DAMAGED_LOG);
-    let store = match Store::open(data_dir) {
-        Err(error @ StoreError::Corrupt { .. }) => {
-            tracing::error!(%error, "the Raft log is damaged; setting it aside");
-            Store::set_aside(data_dir, &damaged)?;
-            Store::open(data_dir)?
-        }
-        opened => opened?,
-    };
-
-    // The store of a node that has just been created is empty too.
-    if store.incarnation() == 0 {
-        let last_start = read_members(data_dir)?
-            .get(&record.id)
-            .map_or(0, |own| own.incarnation);
-        let is_former_founder = record.id == FIRST_MEMBER && !needs_bootstrap(data_dir, record.id);
-        if last_start > 0 || is_former_founder || damaged.exists() {
-            store.save_status(LogStatus::Unusable(LogFault::Lost))?;
-            store.save_incarnation(last_start)?;
-        }
-    }
-
-    let is_finished = match store.status() {
-        LogStatus::Demoted { .. } => true,
-        LogStatus::Unusable(LogFault::Superseded) => has_other_log(&store, record),
-        LogStatus::Unusable(_) | LogStatus::Usable { .. } => false,
-    };
-    if is_finished {
-        store.clear()?;
-    }
-
-    Ok(store)
-}
-
-/// Fails if the Raft log and `node.toml` come from different copies of the directory.
-pub(super) fn check_log_origin(data_dir: &Path, store: &Store, record: &NodeRecord) -> Result<()> {
-    ensure!(
-        !has_other_log(store, record),
-        DaemonError::Unusable(anyhow!(
-            "{} and {RECORD_FILE} in {} belong to different cluster epochs. Move {0} away, \
-             and the node rejoins",
-            store::FILE,
-            data_dir.display()
-        ))
-    );
-    Ok(())
-}
-
 fn has_other_log(store: &Store, record: &NodeRecord) -> bool {
     store
         .log_origin()
         .is_some_and(|origin| origin != record.log_origin)
-}
-
-/// Disables this data directory and returns the error to exit with.
-///
-/// Otherwise a clone could replace the original while that restarts, and an excluded node could
-/// serve while it is cut off.
-pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::Error {
-    let marker = data_dir.join(REFUSED_MARKER);
-    if let Err(error) = write_atomically(&marker, reason.to_string().as_bytes(), 0o600) {
-        tracing::error!(%error, "cannot record the refusal; do not start this node again");
-    }
-
-    refusal_error(reason).into()
-}
-
-/// Returns the error with which the daemon exits, if the cluster has refused this directory for
-/// good.
-pub fn read_refusal(data_dir: &Path) -> Option<DaemonError> {
-    fs::read_to_string(data_dir.join(REFUSED_MARKER))
-        .ok()
-        .map(refusal_error)
-}
-
-/// Lets the daemon start again after a refusal.
-pub(super) fn clear_refusal(data_dir: &Path) -> Result<()> {
-    let marker = data_dir.join(REFUSED_MARKER);
-    if marker.exists() {
-        fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
-    }
-    Ok(())
 }
 
 fn refusal_error(reason: impl Display) -> DaemonError {

@@ -2,13 +2,14 @@
 
 use super::candidate::{Candidate, parse_snapshot};
 use super::cluster_setup::Cluster;
+use super::data_dir::{self, DataDir, Marker};
 use super::error::DaemonError;
-use super::recovery::NewLog;
+use super::new_log::NewLog;
 use super::rejoin::RestartRequired;
 use super::reload::Reloader;
 use super::restart::{RESTART_EXIT_CODE, Restart};
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
-use super::{data_dir, logging, readiness, recovery, restart, takeover};
+use super::{logging, readiness, restart, takeover};
 use crate::admin::api::command_handler::{CommandHandler, RestartRequest};
 use crate::admin::api::server::ApiServer;
 use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
@@ -32,7 +33,7 @@ use hamesh_config::Config;
 use hamesh_director::StartMode;
 use hamesh_gate::lease_now;
 use hamesh_kernel::watchdog::Watchdog;
-use hamesh_kernel::{files, main_thread, memory, thread};
+use hamesh_kernel::{main_thread, memory, thread};
 use hamesh_mesh::pki::identity::{Identity, IdentityError, RECORD_FILE};
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
@@ -93,7 +94,7 @@ fn run_confined(
         );
     }
 
-    prepare_data_dir(&config.node.data_dir);
+    DataDir::new(&config.node.data_dir).prepare();
 
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
     let Signals {
@@ -166,16 +167,6 @@ fn give_up_privileges(
         .map_err(DaemonError::Unusable)?)
 }
 
-/// Another user could otherwise lock the Raft store, and so prevent the next start.
-fn prepare_data_dir(data_dir: &Path) {
-    if let Err(error) = files::make_private(data_dir) {
-        tracing::warn!(%error, "cannot make the data directory private");
-    }
-    if let Err(error) = files::create_spare_files(data_dir) {
-        tracing::warn!(%error, "cannot reserve space in the data directory");
-    }
-}
-
 /// Returns the running daemon if it is to be restarted.
 async fn run_node(
     config: Arc<Config>,
@@ -185,7 +176,7 @@ async fn run_node(
     signals: &mut ExitSignals,
     hangup: Signal,
 ) -> Result<Option<(Restart, Daemon)>> {
-    let new_log = begin_new_log(&config).await?;
+    let new_log = NewLog::begin(&config, sleep).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
 
     let is_director = config.node.role == Role::Director;
@@ -235,18 +226,6 @@ async fn run_node(
     }
     daemon.stop().await;
     request.map(|_| None)
-}
-
-/// Completes a takeover or a forced recovery that was decided before this process started.
-async fn begin_new_log(config: &Config) -> Result<Option<NewLog>> {
-    let takeover = takeover::complete(config).await?;
-    if !recovery::is_requested(&config.node.data_dir) {
-        return Ok(takeover);
-    }
-
-    // The recovery opens the store again.
-    drop(takeover);
-    recovery::recover(config).await.map(Some)
 }
 
 fn start_mode(new_log: Option<&NewLog>) -> StartMode {
@@ -319,7 +298,7 @@ impl Daemon {
 
         let store = match &new_log {
             Some(log) => log.store.clone(),
-            None => data_dir::open_store(&initial.node.data_dir, &identity.record)?,
+            None => DataDir::new(&initial.node.data_dir).open_store(&identity.record)?,
         };
         let cluster = Cluster::start(
             started,
@@ -348,7 +327,9 @@ impl Daemon {
             .context("cannot start the history thread")?;
         let history = history_task.history().clone();
         if let Some(log) = new_log {
-            history.record(log.event);
+            for event in log.events {
+                history.record(event);
+            }
         }
 
         let wiring = Wiring {
@@ -460,12 +441,9 @@ impl Daemon {
             &self.reloader,
         );
         let history = self.history.history();
-        let tie_break = takeover::follow_tie_breaker(
-            &self.cluster,
-            &self.failover,
-            &settings.data_dir,
-            history,
-        );
+        let data_dir = DataDir::new(&settings.data_dir);
+        let tie_break =
+            takeover::follow_tie_breaker(&self.cluster, &self.failover, &data_dir, history);
         let entry = refusals.enter(raft, proposer, power, &settings, history);
         let raft_failure = wait_for_raft_failure(&self.cluster, &self.failover);
 
@@ -534,8 +512,8 @@ impl Daemon {
 
     /// Removes this node from the cluster, as part of `hamesh migrate --rollback`.
     async fn leave_cluster_if_requested(&mut self) {
-        let directory = self.config.borrow().node.data_dir.clone();
-        if !data_dir::is_leaving(&directory) {
+        let data_dir = DataDir::new(&self.config.borrow().node.data_dir);
+        if !data_dir.has(Marker::Leave) {
             return;
         }
 
@@ -550,7 +528,7 @@ impl Daemon {
         match deregister(raft, proposer, mesh, node).await {
             Ok(()) => {
                 tracing::info!("left the cluster");
-                data_dir::clear_leave_marker(&directory);
+                data_dir.remove(Marker::Leave).ok();
             }
             Err(error) => tracing::warn!(%error, "cannot leave the cluster"),
         }

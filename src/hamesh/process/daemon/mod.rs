@@ -8,6 +8,7 @@ mod error;
 pub mod format_check;
 mod lifecycle;
 pub mod logging;
+mod new_log;
 mod readiness;
 pub mod recovery;
 mod rejoin;

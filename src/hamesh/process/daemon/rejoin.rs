@@ -4,7 +4,7 @@
 //! Each step is stored, and completed by the next process. [`crate::cluster::refusals`] makes the
 //! decisions.
 
-use super::data_dir;
+use super::data_dir::DataDir;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::{ProposalError, Proposer};
@@ -22,7 +22,6 @@ use hamesh_state::state::State;
 use hamesh_state::{LogFault, LogStatus};
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -66,7 +65,7 @@ struct Situation {
 pub(super) struct RefusalHandler {
     pub identity: Arc<Identity>,
     pub incarnation: u64,
-    pub data_dir: PathBuf,
+    pub data_dir: DataDir,
     pub store: Store,
     pub mesh: Mesh,
     /// The process opens no session before this time.
@@ -321,7 +320,7 @@ impl RefusalHandler {
             ..
         } = self.clone();
         let write = move || match verdict {
-            Verdict::Stop(refusal) => Err(data_dir::record_refusal(&data_dir, refusal)),
+            Verdict::Stop(refusal) => Err(data_dir.record_refusal(refusal)),
             Verdict::Follow(log) => {
                 tracing::warn!(
                     epoch = log.epoch.counter,
@@ -332,7 +331,7 @@ impl RefusalHandler {
                     epoch: log.epoch,
                     ..identity.record.clone()
                 };
-                Ok(write_record(&data_dir, &record)?)
+                Ok(write_record(data_dir.path(), &record)?)
             }
             Verdict::Rejoin { known } | Verdict::Renumber { known } => {
                 tracing::warn!(

@@ -6,9 +6,10 @@
 //! performs it.
 
 use super::candidate::Candidate;
+use super::data_dir::DataDir;
+use super::format_check;
 use super::reload::Reloader;
-use super::{format_check, recovery};
-use crate::admin::api::command_handler::RestartRequest;
+use crate::admin::api::command_handler::{RestartPurpose, RestartRequest};
 use crate::admin::api::server::{ListenError, check_tcp_listener};
 use crate::checks::bfd::BfdError;
 use crate::cluster::history::Severity;
@@ -100,14 +101,18 @@ pub(super) async fn wait_for_request(
             _ = signal.recv() => None,
         };
 
-        let recover_without = request
-            .as_ref()
-            .and_then(|request| request.recover_without.as_ref());
-        let result = match recover_without {
-            Some(excluded) => recovery::request(&reloader.config.borrow().node.data_dir, excluded)
-                .map(|()| Restart::Daemon)
-                .map_err(Into::into),
-            None => validate(reloader).await.map(|()| Restart::InPlace),
+        let purpose = request.as_ref().map(|request| &request.purpose);
+        let result = match purpose {
+            Some(RestartPurpose::Recover { excluded }) => {
+                let data_dir = DataDir::new(&reloader.config.borrow().node.data_dir);
+                data_dir
+                    .request_recovery(excluded)
+                    .map(|()| Restart::Daemon)
+                    .map_err(Into::into)
+            }
+            Some(RestartPurpose::Upgrade) | None => {
+                validate(reloader).await.map(|()| Restart::InPlace)
+            }
         };
 
         if let Err(error) = &result {

@@ -5,28 +5,24 @@
 //! process begins the new log.
 
 use super::cluster_setup::Cluster;
-use super::data_dir;
-use super::recovery::{NewLog, read_last_state, remove_marker};
+use super::data_dir::{DataDir, Evidence, Marker};
+use super::recovery::LastState;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::power_fencing::record as power_record;
-use crate::failover::{Failover, has_lease_record};
+use crate::failover::Failover;
 use anyhow::{Context, Result};
-use hamesh_config::Config;
 use hamesh_fencing::power::{Record, Stage, takeover_epoch};
-use hamesh_kernel::files::write_atomically;
-use hamesh_mesh::pki::identity::{Identity, NodeRecord, write_record};
+use hamesh_mesh::pki::identity::{NodeRecord, write_record};
 use hamesh_mesh::wall_now;
+use hamesh_raft::Store;
 use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NodeId};
 use hamesh_state::state::State;
 use std::future::pending;
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Exists from a decision of the tie-breaker until the new log is complete.
-const MARKER: &str = "takeover";
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -37,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) async fn follow_tie_breaker(
     cluster: &Cluster,
     failover: &Failover,
-    data_dir: &Path,
+    data_dir: &DataDir,
     history: &History,
 ) {
     let mut takeover = failover.takeover();
@@ -62,8 +58,8 @@ pub(super) async fn follow_tie_breaker(
                 Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
             }
         } else {
-            let marker = data_dir.join(MARKER);
-            let write = spawn_blocking(move || write_atomically(&marker, b"", 0o600));
+            let data_dir = data_dir.clone();
+            let write = spawn_blocking(move || data_dir.request_takeover());
             match write.await.map_err(io::Error::from).flatten() {
                 Ok(()) => return,
                 Err(error) => {
@@ -76,37 +72,16 @@ pub(super) async fn follow_tie_breaker(
     }
 }
 
-/// Why a director may continue without its peer.
-#[derive(Clone, Copy)]
-enum Evidence {
-    /// The record of power fencing is the marker.
-    PowerOff(Record),
-    /// The new log grants no lease without a mandate, so an outdated marker is safe.
-    TieBreaker,
-}
-
-/// Completes a takeover that the previous process has decided on. Returns `None` if there is none,
-/// or it is outdated.
-pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
-    let data_dir = &config.node.data_dir;
-    let evidence = match power_record::load(data_dir)? {
-        Some(stored) if stored.record.stage == Stage::PeerOff => {
-            Evidence::PowerOff(stored.current()?)
-        }
-        _ if data_dir.join(MARKER).exists() => Evidence::TieBreaker,
-        _ => return Ok(None),
-    };
-
-    let identity = Identity::load(data_dir)?;
-    let store = data_dir::open_store(data_dir, &identity.record)?;
-    let last = read_last_state(config, &identity, &store)?;
-    let record = identity.record;
+/// Completes a takeover that the previous process has decided on, and updates `record`. Returns the
+/// event, or `None` if the takeover is outdated.
+pub(super) fn complete(
+    data_dir: &DataDir,
+    store: &Store,
+    record: &mut NodeRecord,
+    last: &LastState,
+    evidence: Evidence,
+) -> Result<Option<NewEvent>> {
     let state = &last.state;
-
-    // The peer's gate is closed. Without a lease record, this process closes the local one.
-    if has_lease_record(config) {
-        sleep(config.longest_promise(state)).await;
-    }
 
     if let Evidence::PowerOff(power) = evidence
         && power.stage != Stage::PeerOff
@@ -114,20 +89,19 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
         // The peer may have taken over while this machine was off. The log may already have been
         // replaced.
         if let Some(cluster) = &state.cluster {
-            let record = NodeRecord {
-                log_origin: cluster.log_origin,
-                epoch: cluster.epoch,
-                ..record
-            };
-            write_record(data_dir, &record)?;
+            record.log_origin = cluster.log_origin;
+            record.epoch = cluster.epoch;
+            write_record(data_dir.path(), record)?;
         }
-        return power_record::store(data_dir, Some(power)).map(|()| None);
+        power_record::store(data_dir.path(), Some(power))?;
+        return Ok(None);
     }
 
     // A log that was lost meanwhile has no tie-breaker, and its successor would serve without a
     // mandate.
     if matches!(evidence, Evidence::TieBreaker) && state.active_tie_breaker().is_none() {
-        return remove_marker(data_dir, MARKER).map(|()| None);
+        data_dir.remove_durably(Marker::Takeover)?;
+        return Ok(None);
     }
 
     let peer = state.peer_of(record.id).unwrap_or(record.id);
@@ -143,24 +117,21 @@ pub(super) async fn complete(config: &Config) -> Result<Option<NewLog>> {
         .context("the state names no cluster")?;
 
     store.replace(continued, epoch.first_token, record.id)?;
-    write_record(data_dir, &record.in_new_log(epoch))?;
+    *record = record.in_new_log(epoch);
+    write_record(data_dir.path(), record)?;
+
     match evidence {
         Evidence::PowerOff(power) => {
             let cleared = Record {
                 stage: Stage::Cleared,
                 ..power
             };
-            power_record::store(data_dir, Some(cleared))?;
+            power_record::store(data_dir.path(), Some(cleared))?;
         }
-        Evidence::TieBreaker => remove_marker(data_dir, MARKER)?,
+        Evidence::TieBreaker => data_dir.remove_durably(Marker::Takeover)?,
     }
 
-    let event = takeover_event(state, record.id, evidence, epoch);
-    Ok(Some(NewLog {
-        store,
-        is_takeover: true,
-        event,
-    }))
+    Ok(Some(takeover_event(state, record.id, evidence, epoch)))
 }
 
 /// Logs a takeover by `node`, and returns its event.
