@@ -7,6 +7,7 @@ use super::action::{Action, SuspectedConflict};
 use super::context::Context;
 use super::event::NeighbourPacket;
 use super::instances::Instances;
+use super::peer_links::PeerLinks;
 use super::peers::Peers;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
@@ -71,12 +72,22 @@ impl Conflicts {
         self.verify_at.get_or_insert(cx.now() + MIN_INTERVAL);
     }
 
-    pub(super) fn defend(&mut self, cx: &mut Context, conflict: SuspectedConflict) {
+    pub(super) fn defend(
+        &mut self,
+        cx: &mut Context,
+        peers: &PeerLinks,
+        conflict: SuspectedConflict,
+    ) {
         let SuspectedConflict {
             instance,
             address,
             mac,
         } = conflict;
+
+        // Gossip may have delivered the MAC address during the verification.
+        if peers.is_member_mac(&instance, mac) {
+            return;
+        }
         if !self.detector.record(cx.now(), &instance, address, mac) {
             return;
         }
@@ -90,6 +101,12 @@ impl Conflicts {
             );
         }
         cx.push_router_event(&instance, router::Event::Announce);
+    }
+
+    /// Drops the conflicts with hosts that have turned out to be members.
+    pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
+        self.detector
+            .retain(|instance, conflict| !peers.is_member_mac(instance, conflict.mac));
     }
 
     pub(super) fn last_conflict(&self, instance: &str) -> Option<Conflict> {

@@ -8,6 +8,7 @@ use super::event::VrrpPacket;
 use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::links::Links;
+use super::peer_links::PeerLinks;
 use super::status::{DirectorWarning, FailoverDurations, InstanceStatus, TransitionCounts};
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -617,6 +618,20 @@ impl Instance {
         }
 
         Ok(advert)
+    }
+
+    /// Drops the records of senders that were taken for external routers, and are members.
+    pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
+        let is_member = |source| peers.is_member_source(&self.name, source);
+        let received = &mut self.received;
+        received
+            .external_masters
+            .retain(|source, _| !is_member(source));
+
+        // The other reasons also apply to a member's packets.
+        received
+            .recent_discards
+            .retain(|source, reason| *reason != Discard::DisjointAddresses || !is_member(source));
     }
 
     fn record_discard(&mut self, now: LeaseInstant, source: IpAddr, reason: Discard) {

@@ -186,11 +186,16 @@ impl Instances {
             return;
         };
 
-        let member = peers
-            .of_instance(instance.name())
-            .any(|(_, peer)| peer.address == Some(source));
+        let member = peers.is_member_source(instance.name(), source);
         if instance.receive(cx, packet, member) {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
+        }
+    }
+
+    /// Drops the records that each instance made of members before it knew their addresses.
+    pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
+        for instance in self.instances.values_mut() {
+            instance.forget_misattributed(peers);
         }
     }
 

@@ -516,6 +516,8 @@ impl Director {
             Event::Message(from, message) => self.on_message(from, message),
             Event::Peers(links) => {
                 peers.update(cx, links, &self.cluster);
+                instances.forget_misattributed(peers.links());
+                self.conflicts.forget_misattributed(peers.links());
                 self.gate_options.invalidate(cx);
             }
             Event::Packet(packet) => instances.receive(cx, &packet, peers.links()),
@@ -527,7 +529,7 @@ impl Director {
                 self.links.update(cx, &interface, link);
                 self.on_link_changed(interface);
             }
-            Event::Conflict(conflict) => self.conflicts.defend(cx, conflict),
+            Event::Conflict(conflict) => self.conflicts.defend(cx, peers.links(), conflict),
             Event::ProbeTargets(targets) => peers.set_probe_targets(targets),
             Event::KeepalivedAdverts(adverts) => instances.follow_keepalived(cx, &adverts),
             Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),

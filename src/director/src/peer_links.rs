@@ -113,6 +113,18 @@ impl PeerLinks {
         self.groups.get(instance)?.get(&node)
     }
 
+    /// Whether a director sends the advertisements of `instance` from `source`.
+    pub(super) fn is_member_source(&self, instance: &str, source: IpAddr) -> bool {
+        self.of_instance(instance)
+            .any(|(_, state)| state.address == Some(source))
+    }
+
+    /// Whether `mac` is a director's address on the LAN of `instance`.
+    pub(super) fn is_member_mac(&self, instance: &str, mac: Mac) -> bool {
+        self.of_instance(instance)
+            .any(|(_, state)| state.mac == Some(mac))
+    }
+
     pub(super) fn of_instance(
         &self,
         instance: &str,

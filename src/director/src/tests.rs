@@ -3,6 +3,7 @@
 
 mod connection_replay;
 mod host_routes;
+mod late_gossip;
 mod off_lan;
 mod outdated;
 

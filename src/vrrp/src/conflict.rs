@@ -85,6 +85,12 @@ impl ConflictDetector {
         self.log_limiter.allow(now, (address, mac))
     }
 
+    /// Removes the conflicts for which `keep` returns false. Their counts restart at zero.
+    pub fn retain(&mut self, mut keep: impl FnMut(&str, &Conflict) -> bool) {
+        self.conflicts
+            .retain(|instance, conflict| keep(instance, conflict));
+    }
+
     /// The most recent conflict for a VIP of `instance`.
     pub fn last_conflict(&self, instance: &str) -> Option<Conflict> {
         self.conflicts.get(instance).copied()

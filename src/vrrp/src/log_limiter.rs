@@ -64,6 +64,11 @@ impl<T> RecentSenders<T> {
         self.0.insert(source, (now, value));
     }
 
+    /// Removes the entries for which `keep` returns false.
+    pub fn retain(&mut self, mut keep: impl FnMut(IpAddr, &T) -> bool) {
+        self.0.retain(|source, (_, value)| keep(*source, value));
+    }
+
     /// The entries that are younger than `max_age`.
     pub fn within(
         &self,

@@ -1,0 +1,106 @@
+//! Packets of a member that arrive before gossip has delivered its addresses.
+
+use super::*;
+use crate::action::SuspectedConflict;
+use hamesh_fencing::grantor::LanReachability;
+use hamesh_vrrp::advert::Discard;
+use hamesh_vrrp::log_limiter::RecentSenders;
+
+const MEMBER: u8 = 77;
+const STRANGER: u8 = 78;
+
+fn gossip() -> Event {
+    let state = PeerLinkState {
+        interface: "eth0".into(),
+        up: true,
+        address: Some(address(MEMBER)),
+        probe_address: None,
+        mac: Some([MEMBER; 6]),
+        in_vip_subnet: Some(true),
+        reachability: LanReachability::Unknown,
+        lease: None,
+        rejected: None,
+    };
+    Event::Peers(PeerLinks {
+        groups: [("a".to_owned(), [(NodeId(2), state)].into())].into(),
+    })
+}
+
+/// An advertisement with a low priority from the host `sender`, which lists the host `listed`.
+fn advert(sender: u8, listed: u8, ttl: u8) -> Event {
+    let codec = config(&vip("a", 1, &[listed])).instances["a"].advert_format();
+    let header = IpHeader {
+        source: address(sender),
+        destination: [224, 0, 0, 18].into(),
+        ttl,
+    };
+    let payload = codec.encode(1, header.source, header.destination);
+
+    Event::Packet(VrrpPacket {
+        interface: "eth0".into(),
+        header,
+        ah_ip_header: None,
+        payload,
+    })
+}
+
+fn conflict(sender: u8) -> Event {
+    Event::Conflict(SuspectedConflict {
+        instance: "a".into(),
+        address: address(1),
+        mac: [sender; 6],
+    })
+}
+
+fn senders<T>(test: &Fixture, records: &RecentSenders<T>) -> Vec<IpAddr> {
+    let all = records.within(test.now, Duration::MAX);
+    all.map(|(sender, _)| sender).collect()
+}
+
+#[test]
+fn gossip_ends_the_records_of_a_member_as_an_external_router() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    for sender in [MEMBER, STRANGER] {
+        test.send(advert(sender, 1, 255));
+        // After a change of addresses, a MASTER also advertises its previous list.
+        test.send(advert(sender, 2, 255));
+    }
+
+    let status = test.status("a");
+    let both = [address(MEMBER), address(STRANGER)];
+    assert_eq!(senders(&test, &status.external_masters), both);
+    assert_eq!(senders(&test, &status.recent_discards), both);
+
+    test.send(gossip());
+    let status = test.status("a");
+    let stranger = [address(STRANGER)];
+    assert_eq!(senders(&test, &status.external_masters), stranger);
+    assert_eq!(senders(&test, &status.recent_discards), stranger);
+}
+
+#[test]
+fn invalid_packet_of_a_member_stays_on_record() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    test.send(advert(MEMBER, 1, 64));
+    test.send(gossip());
+
+    let discards = test.status("a").recent_discards;
+    let discards: Vec<_> = discards.within(test.now, Duration::MAX).collect();
+    assert_eq!(discards, [(address(MEMBER), &Discard::Ttl(64))]);
+}
+
+#[test]
+fn gossip_ends_only_a_conflict_with_a_member() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    test.send(conflict(MEMBER));
+    assert!(test.status("a").conflict.is_some());
+
+    test.send(gossip());
+    assert_eq!(test.status("a").conflict, None);
+    test.send(conflict(MEMBER));
+    assert_eq!(test.status("a").conflict, None);
+
+    test.send(conflict(STRANGER));
+    test.send(gossip());
+    assert!(test.status("a").conflict.is_some());
+}
