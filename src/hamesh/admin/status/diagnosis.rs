@@ -21,11 +21,11 @@ use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::lease_address;
 use hamesh_mesh::wall_now;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::state::Grant;
 use hamesh_vrrp::router::StateKind;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -77,9 +77,16 @@ fn check_quorum(snapshot: &Snapshot, warnings: &mut WarningSet) {
 
 fn check_members(snapshot: &Snapshot, warnings: &mut WarningSet) {
     let state = &snapshot.state;
+    let is_joining = |node: &NodeId| {
+        let member = state.members.get(node);
+        member.is_none_or(|member| member.incarnation == 0)
+    };
     for (node, member) in &state.members {
         if !snapshot.reachable.contains(node) {
-            warnings.add(Warning::NodeUnreachable(member.name.clone()));
+            warnings.add(Warning::NodeUnreachable {
+                node: member.name.clone(),
+                is_joining: is_joining(node) || is_joining(&snapshot.local),
+            });
         }
     }
 
@@ -442,18 +449,8 @@ fn check_packets(
         });
     }
 
-    // A member's packets count as external until gossip has delivered its addresses.
-    let members = || {
-        snapshot
-            .peer_links()
-            .groups
-            .get(name)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-    };
     if let Some(conflict) = instance.conflict
         && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
-        && members().all(|member| member.mac != Some(conflict.mac))
     {
         warnings.push(Warning::AddressConflict {
             mac: conflict.mac,
@@ -466,7 +463,13 @@ fn check_packets(
         .external_masters
         .within(now, PACKET_WARNING_DURATION);
     for (sender, master) in senders {
-        if members().any(|member| member.address == Some(sender)) {
+        let members = find_unidentified_directors(snapshot, name);
+        if !members.is_empty() {
+            warnings.push(Warning::UnidentifiedMaster {
+                sender,
+                priority: master.priority,
+                members,
+            });
             continue;
         }
 
@@ -477,6 +480,22 @@ fn check_packets(
             accepted: master.accepted,
         });
     }
+}
+
+/// Returns the directors that may be advertising `vip`, and whose source addresses gossip has not
+/// delivered. A node that starts without a connection to them cannot recognise their packets.
+fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
+    let holder = snapshot.state.holder_node(&snapshot.group_of(vip));
+
+    let mut names = Vec::new();
+    for (&node, member) in &snapshot.state.members {
+        // Without a quorum, the replicated state may not show the current holder.
+        let may_hold = member.role == Role::Director && (!snapshot.quorum || holder == Some(node));
+        if may_hold && node != snapshot.local && !snapshot.facts.contains_key(&node) {
+            names.push(member.name.clone());
+        }
+    }
+    names
 }
 
 /// Adds the problems of the members and their configurations.
@@ -873,5 +892,44 @@ mod tests {
             problems[1].message,
             "its holder lb2 is unreachable, and too few voters are in service for a failover"
         );
+    }
+
+    #[test]
+    fn unknown_sender_may_be_the_holder_or_without_a_quorum_any_director() {
+        let suspects =
+            |cluster: &TestCluster| find_unidentified_directors(&cluster.snapshot(), VIP);
+        assert!(suspects(&TestCluster::without_holder()).is_empty());
+        assert_eq!(suspects(&TestCluster::with_holder(LB2)), ["lb2"]);
+
+        let mut cluster = TestCluster::with_holder(LB1);
+        assert!(suspects(&cluster).is_empty());
+
+        cluster.disconnect(LB2);
+        cluster.disconnect(LB3);
+        assert_eq!(suspects(&cluster), ["lb2", "lb3"]);
+    }
+
+    #[test]
+    fn member_is_joining_until_it_has_registered() {
+        let is_joining = |snapshot: &Snapshot| {
+            let mut warnings = WarningSet::default();
+            check_members(snapshot, &mut warnings);
+            let warning = warnings.by_summary().next().unwrap().warning;
+            matches!(
+                warning,
+                Warning::NodeUnreachable {
+                    is_joining: true,
+                    ..
+                }
+            )
+        };
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.disconnect(LB3);
+        let mut snapshot = cluster.snapshot();
+        assert!(!is_joining(&snapshot));
+
+        let state = std::sync::Arc::make_mut(&mut snapshot.state);
+        state.members.get_mut(&LB3).unwrap().incarnation = 0;
+        assert!(is_joining(&snapshot));
     }
 }

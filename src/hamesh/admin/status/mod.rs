@@ -1,7 +1,9 @@
 //! Collects the state of this node and its peers, and finds their problems.
 
 pub mod collector;
+pub mod counters;
 mod diagnosis;
+mod ending;
 pub mod explain;
 #[cfg(test)]
 mod fixtures;

@@ -1,9 +1,11 @@
 //! Samples this node's problems, publishes them to the peers, and records when they begin and end.
 
+use super::ending::Ending;
 use super::snapshot::Snapshot;
-use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, WarningSet};
+use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, Warning, WarningSet};
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::publish_lagging;
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
     EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity,
     summarize_names,
@@ -25,6 +27,8 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Problems that are normal during an election or a restart become events only if they last this
 /// long.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+/// A node becomes a member before its daemon starts, and gets this long for its first connections.
+const FIRST_START_TIME: Duration = Duration::from_secs(30);
 /// A member that has just connected gets this long to catch up with the log.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// A timer that fires this late shows that the process did not run.
@@ -33,14 +37,15 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 /// Runs until it is aborted. `follows_crash` is true if the previous process ended without a stop.
 pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let StatusCollector {
+        cluster,
         history,
-        raft,
-        mesh,
-        gossip,
         failover,
         config,
         ..
     } = &*collector;
+    let ClusterHandle {
+        raft, mesh, gossip, ..
+    } = cluster;
     let mut view = raft.view();
     let mut connectivity = mesh.connectivity();
     let mut interfaces = failover.interface_states();
@@ -62,7 +67,10 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             publish_lagging(gossip, lagging);
         }
 
-        for event in tracker.update(now, time, history.node_name(), &warnings) {
+        let find_ending = |occurrence: &Occurrence| {
+            Ending::find(occurrence, &snapshot, |vip| collector.trackers.status(vip))
+        };
+        for event in tracker.update(now, time, history.node_name(), &warnings, find_ending) {
             history.record(event);
         }
         for event in interruptions.update(now, time, sample_leases(&snapshot)) {
@@ -191,71 +199,97 @@ impl LagTracker {
 /// Turns successive sets of warnings into events, without I/O.
 #[derive(Default)]
 struct ProblemTracker {
-    /// By [`Warning::summary`](super::warning::Warning::summary).
+    /// By [`Warning::summary`].
     active: BTreeMap<String, ActiveProblem>,
 }
 
 struct ActiveProblem {
     /// As it was last seen.
-    problem: Problem,
-    resolution: String,
-    first_seen: (LeaseInstant, DateTime<Utc>),
-    is_recorded: bool,
+    occurrence: Occurrence,
+    first_seen: DateTime<Utc>,
+    /// When it becomes an event. `None` once it has.
+    record_at: Option<LeaseInstant>,
 }
 
 impl ProblemTracker {
+    /// `find_ending` is called for each recorded problem that `warnings` lacks.
     fn update(
         &mut self,
         now: LeaseInstant,
         time: DateTime<Utc>,
         node: &str,
         warnings: &WarningSet,
+        find_ending: impl Fn(&Occurrence) -> Ending,
     ) -> Vec<NewEvent> {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
 
         for occurrence in warnings.by_summary() {
-            let Occurrence {
-                summary,
-                resolution,
-                problem,
-            } = occurrence;
-            if !is_notable(&problem) {
+            if !is_notable(&occurrence.problem) {
                 continue;
             }
 
-            let (first_seen, was_recorded) = match previous.remove(&summary) {
-                Some(old) => (old.first_seen, old.is_recorded),
-                None => ((now, time), false),
+            let summary = occurrence.warning.summary();
+            let deadline = now + confirmation_time(&occurrence);
+            let mut active = match previous.remove(&summary) {
+                Some(old) => ActiveProblem {
+                    occurrence,
+                    first_seen: old.first_seen,
+                    record_at: old.record_at.map(|at| at.earlier(deadline)),
+                },
+                None => ActiveProblem {
+                    occurrence,
+                    first_seen: time,
+                    record_at: Some(deadline),
+                },
             };
-            let is_certain = problem.fault || problem.code == Problem::TRACKER_DOWN;
-            let is_recorded =
-                was_recorded || is_certain || now.since(first_seen.0) >= CONFIRMATION_TIME;
-            if is_recorded && !was_recorded {
-                events.push(began(node, &problem).at(first_seen.1));
-            }
 
-            let active = ActiveProblem {
-                problem,
-                resolution,
-                first_seen,
-                is_recorded,
-            };
+            if active.record_at.is_some_and(|at| now.reached(at)) {
+                active.record_at = None;
+                events.push(began(node, &active.occurrence.problem).at(active.first_seen));
+            }
             self.active.insert(summary, active);
         }
 
-        for old in previous.into_values().filter(|old| old.is_recorded) {
-            let ActiveProblem {
-                problem,
-                resolution,
-                ..
-            } = old;
+        for (summary, old) in previous {
+            if old.record_at.is_some() {
+                continue;
+            }
+
+            let message = match find_ending(&old.occurrence) {
+                Ending::Resolved => old.occurrence.warning.resolution(),
+                Ending::Obsolete => format!("no longer checks for this problem: {summary}"),
+                Ending::Hidden => {
+                    self.active.insert(summary, old);
+                    continue;
+                }
+            };
+
+            let problem = old.occurrence.problem;
             let code = format!("{}_resolved", problem.code);
-            let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, resolution);
+            let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, message);
             events.push(event.with_vips(problem.vips).at(time));
         }
 
         events
+    }
+}
+
+/// How long a problem must last to become an event.
+fn confirmation_time(occurrence: &Occurrence) -> Duration {
+    let Occurrence { warning, problem } = occurrence;
+    if problem.fault || problem.code == Problem::TRACKER_DOWN {
+        Duration::ZERO
+    } else if matches!(
+        warning,
+        Warning::NodeUnreachable {
+            is_joining: true,
+            ..
+        }
+    ) {
+        FIRST_START_TIME
+    } else {
+        CONFIRMATION_TIME
     }
 }
 
@@ -294,13 +328,20 @@ fn kind_of(problem: &Problem) -> EventKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::warning::Warning;
     use crate::checks::track::{TrackState, TrackStatus};
     use crate::cluster::history::{EventFilter, History};
 
     /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all
     /// events.
     fn messages<const N: usize>(samples: [(u64, Vec<(Warning, &str)>); N]) -> Vec<String> {
+        messages_with(Ending::Resolved, samples)
+    }
+
+    /// Like [`messages`], with `ending` as the reason for each problem that disappears.
+    fn messages_with<const N: usize>(
+        ending: Ending,
+        samples: [(u64, Vec<(Warning, &str)>); N],
+    ) -> Vec<String> {
         let (history, mut tracker) = (
             History::detached(NodeId(1), "lb1"),
             ProblemTracker::default(),
@@ -311,16 +352,28 @@ mod tests {
                 warnings.add_for(vips.split_whitespace().map(str::to_owned), warning);
             }
             let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
-            tracker
-                .update(now, Utc::now(), "lb1", &warnings)
-                .into_iter()
-                .for_each(|event| history.record(event));
+            for event in tracker.update(now, Utc::now(), "lb1", &warnings, |_| ending) {
+                history.record(event);
+            }
         }
         history
             .query(&EventFilter::default())
             .iter()
             .map(|event| event.message.clone())
             .collect()
+    }
+
+    fn unreachable(is_joining: bool) -> Vec<(Warning, &'static str)> {
+        let node = "lb2".to_owned();
+        vec![(Warning::NodeUnreachable { node, is_joining }, "")]
+    }
+
+    fn lost() -> Vec<(Warning, &'static str)> {
+        unreachable(false)
+    }
+
+    fn joining() -> Vec<(Warning, &'static str)> {
+        unreachable(true)
     }
 
     fn script(output: &str) -> Warning {
@@ -368,11 +421,60 @@ mod tests {
 
     #[test]
     fn connection_loss_is_recorded_only_if_it_lasts() {
-        let lost = || vec![(Warning::NodeUnreachable("lb2".to_owned()), "")];
         assert!(messages([(0, lost()), (900, lost()), (1100, vec![]), (1200, lost())]).is_empty());
         assert_eq!(
             messages([(0, lost()), (1000, lost()), (2000, lost())]),
             ["cannot reach lb2"]
+        );
+    }
+
+    #[test]
+    fn faultless_join_is_no_outage() {
+        // The node registers with the leader shortly before it connects to this node.
+        let samples = [
+            (0, joining()),
+            (5000, joining()),
+            (5100, lost()),
+            (5200, vec![]),
+        ];
+        assert!(messages(samples).is_empty());
+    }
+
+    #[test]
+    fn new_member_that_fails_or_never_starts_is_recorded() {
+        assert_eq!(
+            messages([(0, joining()), (2000, lost()), (3000, lost())]),
+            ["cannot reach lb2"]
+        );
+        assert_eq!(
+            messages([(0, joining()), (30_000, joining())]),
+            ["cannot reach lb2"]
+        );
+    }
+
+    #[test]
+    fn hidden_problem_neither_ends_nor_begins_again() {
+        let samples = [
+            (0, lost()),
+            (1000, lost()),
+            (2000, vec![]),
+            (3000, lost()),
+            (4000, lost()),
+        ];
+        assert_eq!(messages_with(Ending::Hidden, samples), ["cannot reach lb2"]);
+    }
+
+    #[test]
+    fn removed_member_is_not_reached_again() {
+        assert_eq!(
+            messages_with(
+                Ending::Obsolete,
+                [(0, lost()), (1000, lost()), (2000, vec![])]
+            ),
+            [
+                "cannot reach lb2",
+                "no longer checks for this problem: cannot reach lb2"
+            ]
         );
     }
 }

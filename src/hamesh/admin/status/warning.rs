@@ -26,7 +26,7 @@ const MAX_LISTED_SETTINGS: usize = 8;
 
 /// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by
 /// name.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum Warning {
     // The cluster.
     #[error("Raft has stopped on {node}, so it cannot vote: {cause}")]
@@ -152,8 +152,12 @@ pub enum Warning {
     NoMeshAddress,
     #[error("no interface has the address {0} of node.listen")]
     ListenAddressMissing(IpAddr),
-    #[error("cannot reach {0}")]
-    NodeUnreachable(String),
+    #[error("cannot reach {node}")]
+    NodeUnreachable {
+        node: String,
+        /// Whether that member or the local node has joined and not registered yet.
+        is_joining: bool,
+    },
     #[error(
         "{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses \
          level {level}"
@@ -276,6 +280,15 @@ pub enum Warning {
         has_holder: bool,
         accepted: bool,
     },
+    #[error(
+        "{sender} advertises priority {priority}, and may be an external router or the member {}",
+        members.join(" or ")
+    )]
+    UnidentifiedMaster {
+        sender: IpAddr,
+        priority: u8,
+        members: Vec<String>,
+    },
 
     // One node's host.
     #[error("THE GATE IS OFF: its VIPs are not fenced")]
@@ -356,7 +369,7 @@ impl Warning {
             | Self::NoQuorum { .. }
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress => (NO_QUORUM, Critical),
-            Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
+            Self::NodeUnreachable { .. } => (Problem::NODE_UNREACHABLE, Warning),
             Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
             Self::LinkDown { .. } => ("link_down", Warning),
             Self::NoLeaseQuorum { .. } => (NO_LEASE_QUORUM, Warning),
@@ -400,6 +413,7 @@ impl Warning {
             Self::ExternalMaster {
                 has_holder: false, ..
             } => (Problem::EXTERNAL_MASTER, Info),
+            Self::UnidentifiedMaster { .. } => ("unidentified_master", Info),
             Self::GateDisabled => ("gate_disabled", Warning),
             Self::GateFlushable | Self::AnnouncementsNotGated => ("old_kernel", Info),
             Self::IpvsDisabled => ("ipvs_disabled", Info),
@@ -523,7 +537,7 @@ impl Warning {
                 "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one \
                  director"
             ),
-            Self::NodeUnreachable(_) => {
+            Self::NodeUnreachable { .. } => {
                 "Start hamesh there if it is stopped, or check that UDP is not blocked"
             }
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
@@ -607,13 +621,13 @@ impl Warning {
         clippy::wildcard_enum_match_arm,
         reason = "the other problems are rare"
     )]
-    fn resolution(&self) -> String {
+    pub(super) fn resolution(&self) -> String {
         match self {
             Self::NoLeader
             | Self::NoQuorum { .. }
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress => "has a quorum again".to_owned(),
-            Self::NodeUnreachable(node) => format!("reaches {node} again"),
+            Self::NodeUnreachable { node, .. } => format!("reaches {node} again"),
             Self::LeasePortBlocked { nodes, .. } => {
                 format!(
                     "no longer lacks a connection to the lease port of {}",
@@ -641,7 +655,9 @@ impl Warning {
             }
             Self::TieBreakerSilent(address) => format!("the tie-breaker {address} answers again"),
             Self::PoweringOff(peer) => format!("no longer tries to power off {peer}"),
-            Self::PathDegraded => "reaches the real servers again".to_owned(),
+            Self::PathDegraded => {
+                "no longer counts its path to the real servers as degraded".to_owned()
+            }
             _ => format!("no longer has this problem: {}", self.summary()),
         }
     }
@@ -697,10 +713,9 @@ pub(super) const NO_HOLDER: &str = "no_holder";
 #[derive(Default)]
 pub(super) struct WarningSet(BTreeMap<(String, bool), (Warning, BTreeSet<InstanceName>)>);
 
-/// A problem with its [`Warning::summary`] and [`Warning::resolution`].
+/// A problem with the warning that it was made from.
 pub(super) struct Occurrence {
-    pub(super) summary: String,
-    pub(super) resolution: String,
+    pub(super) warning: Warning,
     pub(super) problem: Problem,
 }
 
@@ -748,8 +763,7 @@ impl WarningSet {
                 .is_none_or(|known| problem.fault && !known.problem.fault);
             if is_preferred {
                 let occurrence = Occurrence {
-                    summary: summary.clone(),
-                    resolution: warning.resolution(),
+                    warning: warning.clone(),
                     problem,
                 };
                 found.insert(summary, occurrence);

@@ -20,7 +20,7 @@ const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 pub struct LeaseSample {
     /// By group.
     pub groups: BTreeMap<GroupName, HeldGroup>,
-    /// The time until the leases run out.
+    /// The time until the leases run out. Zero if they are not valid.
     pub remaining: Duration,
     /// The lease duration.
     pub ttl: Duration,
@@ -30,7 +30,7 @@ pub struct LeaseSample {
 pub struct HeldGroup {
     /// Its fencing token.
     pub token: u64,
-    /// Whether the gate is open.
+    /// Whether this node serves the VIPs. With `quorum_loss = "serve"`, that needs no valid lease.
     pub is_served: bool,
     /// How its VIPs are announced.
     pub mode: VipMode,
@@ -101,6 +101,7 @@ impl InterruptionTracker {
                 node: &self.node,
                 group: &key.0,
                 held: &held,
+                is_valid: !sample.remaining.is_zero(),
             };
             let served =
                 Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
@@ -150,12 +151,17 @@ struct OwnLease<'a> {
     node: &'a str,
     group: &'a str,
     held: &'a HeldGroup,
+    is_valid: bool,
 }
 
 impl OwnLease<'_> {
     fn describe_resumption(&self) -> NewEvent {
         let node = self.node;
-        let reason = format!("{node} renewed its lease and serves again");
+        let reason = if self.is_valid {
+            format!("{node} renewed its lease and serves again")
+        } else {
+            format!("{node} serves again, without a lease")
+        };
 
         let transfer = Transfer::new(
             None,
@@ -169,9 +175,14 @@ impl OwnLease<'_> {
 
     fn describe_crash_recovery(&self) -> NewEvent {
         let node = self.node;
-        let reason = format!(
-            "{node} resumed its lease after a crash, which was an outage if it outlasted the lease"
-        );
+        let reason = if self.is_valid {
+            format!(
+                "{node} resumed its lease after a crash, which was an outage if it outlasted the \
+                 lease"
+            )
+        } else {
+            format!("{node} serves again after a crash, without a lease")
+        };
 
         let transfer = Transfer::new(
             Some(node.to_owned()),
@@ -185,14 +196,23 @@ impl OwnLease<'_> {
 
     fn describe_interruption(&self, is_inherited: bool) -> NewEvent {
         let node = self.node;
-        let reason = if is_inherited {
-            format!(
-                "{node} restarted and cannot renew its lease; the outage may have begun earlier"
-            )
-        } else {
-            format!(
-                "{node} stopped serving, and cannot reach a quorum to renew or hand over its lease"
-            )
+        let (cause, reason) = match (is_inherited, self.is_valid) {
+            (true, true) => (
+                TransferCause::Restarted,
+                "restarted and does not serve yet; the outage may have begun earlier",
+            ),
+            (true, false) => (
+                TransferCause::LeaseExpired,
+                "restarted and cannot renew its lease; the outage may have begun earlier",
+            ),
+            (false, true) => (
+                TransferCause::Released,
+                "stopped serving, and has not handed over its lease yet",
+            ),
+            (false, false) => (
+                TransferCause::LeaseExpired,
+                "stopped serving, and can neither renew nor hand over its lease",
+            ),
         };
         let (code, severity) = if self.held.has_other_holder {
             (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)
@@ -204,8 +224,8 @@ impl OwnLease<'_> {
             Some(node.to_owned()),
             None,
             self.held.token,
-            TransferCause::LeaseExpired,
-            reason,
+            cause,
+            format!("{node} {reason}"),
         );
         self.describe(code, severity, transfer)
     }
@@ -348,6 +368,69 @@ mod tests {
         assert_eq!(
             events(true, &without_quorum),
             [(0, "lb1 -> none".into()), (9, "none -> lb1".into())]
+        );
+    }
+
+    /// Returns the reasons of the events. Each sample is a time in seconds, whether the VIP is
+    /// served, and the remaining time of the lease.
+    fn reasons(follows_crash: bool, samples: &[(u32, bool, Duration)]) -> Vec<String> {
+        let mut tracker = InterruptionTracker::new("lb1", follows_crash);
+        let mut reasons = Vec::new();
+        for &(seconds, is_served, remaining) in samples {
+            let held = HeldGroup {
+                token: 7,
+                is_served,
+                mode: VipMode::Anycast,
+                has_other_holder: false,
+                vips: Vec::new(),
+            };
+            let sample = LeaseSample {
+                groups: [("web@lb1".into(), held)].into(),
+                remaining,
+                ttl: VALID,
+            };
+
+            let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
+            for NewEvent(event) in tracker.update(now, DateTime::UNIX_EPOCH, sample) {
+                reasons.push(event.transfer.unwrap().reason);
+            }
+        }
+        reasons
+    }
+
+    const VALID: Duration = Duration::from_secs(1);
+    const EXPIRED: Duration = Duration::ZERO;
+
+    #[test]
+    fn service_without_a_lease_is_no_renewal() {
+        let samples = [(0, false, EXPIRED), (1, false, EXPIRED), (2, true, EXPIRED)];
+        assert_eq!(
+            reasons(false, &samples)[1],
+            "lb1 serves again, without a lease"
+        );
+        assert_eq!(
+            reasons(true, &[(0, false, EXPIRED), (1, true, EXPIRED)]),
+            ["lb1 serves again after a crash, without a lease"]
+        );
+    }
+
+    #[test]
+    fn interruption_blames_the_renewal_only_if_the_lease_has_expired() {
+        let stop_with = |remaining| {
+            let samples = [
+                (0, true, VALID),
+                (1, false, remaining),
+                (2, false, remaining),
+            ];
+            reasons(false, &samples)
+        };
+        assert_eq!(
+            stop_with(VALID),
+            ["lb1 stopped serving, and has not handed over its lease yet"]
+        );
+        assert_eq!(
+            stop_with(EXPIRED),
+            ["lb1 stopped serving, and can neither renew nor hand over its lease"]
         );
     }
 }

@@ -1,0 +1,193 @@
+//! Decides whether a problem that the diagnosis no longer reports has ended.
+//!
+//! The diagnosis omits a problem that a worse one explains, or whose subject is gone. Its absence
+//! is therefore no evidence of a recovery.
+
+use super::snapshot::Snapshot;
+use super::warning::{Occurrence, Warning};
+use crate::checks::track::{TrackState, TrackStatus};
+use hamesh_config::InstanceConfig;
+use hamesh_director::InterfaceStatus;
+use hamesh_state::command::NodeId;
+
+/// The reason why a problem is no longer reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// The condition has ended.
+    Resolved,
+    /// The condition may last, but another problem hides it.
+    Hidden,
+    /// The member, VIP, tracker or tie-breaker has been removed.
+    Obsolete,
+}
+
+impl Ending {
+    /// Finds the reason for `occurrence`. `tracks_of` returns the trackers of a VIP.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "no other problem hides the remaining ones"
+    )]
+    pub(super) fn find(
+        occurrence: &Occurrence,
+        snapshot: &Snapshot,
+        tracks_of: impl Fn(&str) -> Vec<TrackStatus>,
+    ) -> Self {
+        let vips = &occurrence.problem.vips;
+        let is_configured = |vip: &String| snapshot.config.instances.contains_key(vip);
+        if !vips.is_empty() && !vips.iter().any(is_configured) {
+            return Self::Obsolete;
+        }
+
+        match &occurrence.warning {
+            Warning::NoLeader
+            | Warning::NoQuorum { .. }
+            | Warning::SoleVoterAbsent(_)
+            | Warning::NoMeshAddress
+            | Warning::NoAdverts(_) => Self::resolved_if(snapshot.quorum),
+            Warning::NoLeaseQuorum { .. } => Self::resolved_if(snapshot.has_lease_quorum()),
+            Warning::WaitingForPeer { .. } | Warning::NoTakeover { .. } => {
+                Self::resolved_if(!snapshot.waits_for_peer())
+            }
+            Warning::NodeUnreachable { node, .. } => {
+                Self::of_members(snapshot, std::slice::from_ref(node), |node| {
+                    snapshot.reachable.contains(&node)
+                })
+            }
+            Warning::LeasePortBlocked { nodes, .. } => Self::of_members(snapshot, nodes, |node| {
+                snapshot.failover.lease_peers.contains(&node)
+            }),
+            Warning::LinkDown { number, nodes, .. } => Self::of_members(snapshot, nodes, |node| {
+                let links = snapshot.links.get(&node);
+                let link = links.and_then(|links| links.get(number - 1));
+                link.is_some_and(|link| link.up)
+            }),
+            Warning::TieBreakerSilent(address) => match snapshot.failover.tie_breaker {
+                Some(status) if snapshot.state.tie_breaker == Some(*address) => {
+                    Self::resolved_if(status.is_answering)
+                }
+                Some(_) | None => Self::Obsolete,
+            },
+            Warning::InterfaceDown { name, family } => Self::of_interface(snapshot, |config| {
+                config.interface == *name && config.family == *family
+            }),
+            Warning::Tracker(failed) => {
+                let mut tracks = vips.iter().flat_map(|vip| tracks_of(vip));
+                match tracks.find(|track| track.object == failed.object) {
+                    Some(track) => Self::resolved_if(track.state != TrackState::Unknown),
+                    None => Self::Obsolete,
+                }
+            }
+            _ => Self::Resolved,
+        }
+    }
+
+    /// The ending of a problem with the connections to the members `names`.
+    fn of_members(snapshot: &Snapshot, names: &[String], is_up: impl Fn(NodeId) -> bool) -> Self {
+        let state = &snapshot.state;
+        let nodes: Option<Vec<_>> = names.iter().map(|name| state.member_named(name)).collect();
+        match nodes {
+            Some(nodes) => Self::resolved_if(nodes.into_iter().all(is_up)),
+            None => Self::Obsolete,
+        }
+    }
+
+    /// The ending of a problem with the primary interface of the instances that `is_user` selects.
+    fn of_interface(snapshot: &Snapshot, is_user: impl Fn(&InstanceConfig) -> bool) -> Self {
+        for (name, instance) in &snapshot.failover.director.instances {
+            if let Some(config) = snapshot.config.instances.get(name)
+                && is_user(config)
+            {
+                return Self::resolved_if(instance.interface == InterfaceStatus::Up);
+            }
+        }
+        Self::Obsolete
+    }
+
+    fn resolved_if(has_recovered: bool) -> Self {
+        if has_recovered {
+            Self::Resolved
+        } else {
+            Self::Hidden
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::fixtures::{LB2, LB3, TestCluster, VIP};
+    use crate::admin::status::warning::WarningSet;
+
+    fn occurrence(warning: Warning, vips: &[&str]) -> Occurrence {
+        let mut warnings = WarningSet::default();
+        warnings.add_for(vips.iter().copied().map(str::to_owned), warning);
+        warnings.by_summary().next().unwrap()
+    }
+
+    fn ending(cluster: &TestCluster, warning: Warning) -> Ending {
+        Ending::find(&occurrence(warning, &[]), &cluster.snapshot(), |_| {
+            Vec::new()
+        })
+    }
+
+    fn unreachable(node: &str) -> Warning {
+        Warning::NodeUnreachable {
+            node: node.to_owned(),
+            is_joining: false,
+        }
+    }
+
+    #[test]
+    fn connection_problems_do_not_end_with_the_loss_of_all_peers() {
+        let healthy = TestCluster::with_holder(LB2);
+        let mut isolated = TestCluster::with_holder(LB2);
+        isolated.disconnect(LB2);
+        isolated.disconnect(LB3);
+
+        for warning in [
+            Warning::NoLeader,
+            Warning::NoAdverts("lb2".to_owned()),
+            Warning::NoLeaseQuorum { port: 7113 },
+            Warning::LeasePortBlocked {
+                nodes: vec!["lb2".to_owned()],
+                port: 7113,
+            },
+            unreachable("lb2"),
+        ] {
+            assert_eq!(ending(&isolated, warning.clone()), Ending::Hidden);
+            assert_eq!(ending(&healthy, warning), Ending::Resolved);
+        }
+    }
+
+    #[test]
+    fn removed_member_or_tie_breaker_has_not_recovered() {
+        let cluster = TestCluster::with_holder(LB2);
+        let tie_breaker = Warning::TieBreakerSilent([10, 0, 0, 1].into());
+        assert_eq!(ending(&cluster, unreachable("lb4")), Ending::Obsolete);
+        assert_eq!(ending(&cluster, tie_breaker), Ending::Obsolete);
+    }
+
+    #[test]
+    fn tracker_recovers_only_with_a_new_result() {
+        let script = |state| TrackStatus {
+            object: "script check".to_owned(),
+            state,
+            priority_delta: 0,
+            fault: false,
+            failing: false,
+            reason: None,
+        };
+        let snapshot = TestCluster::with_holder(LB2).snapshot();
+        let ending = |vip: &str, state: Option<TrackState>| {
+            let failed = occurrence(Warning::Tracker(script(TrackState::Down)), &[vip]);
+            Ending::find(&failed, &snapshot, |_| {
+                state.into_iter().map(script).collect()
+            })
+        };
+
+        assert_eq!(ending(VIP, Some(TrackState::Up)), Ending::Resolved);
+        assert_eq!(ending(VIP, Some(TrackState::Unknown)), Ending::Hidden);
+        assert_eq!(ending(VIP, None), Ending::Obsolete);
+        assert_eq!(ending("removed", Some(TrackState::Up)), Ending::Obsolete);
+    }
+}
