@@ -1,6 +1,7 @@
 //! Creates join tokens, and gives the join protocol access to the replicated state.
 
 use super::certificate::{CertificateError, Certificates};
+use super::handle::ClusterHandle;
 use super::proposer::Proposer;
 use super::rpc::RpcError;
 use futures_util::future::BoxFuture;
@@ -8,10 +9,9 @@ use hamesh_config::Config;
 use hamesh_mesh::join::{JoinToken, Registrar};
 use hamesh_mesh::pki::authority::{Authority, KeyHash};
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::{ConnectError, HandlerError, Mesh};
+use hamesh_mesh::transport::{ConnectError, HandlerError};
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::sha256;
-use hamesh_raft::Raft;
 use hamesh_state::command::{Command, InvitationId, NewMember, NodeId, Outcome, Role, WallTime};
 use hamesh_state::state::State;
 use std::net::SocketAddr;
@@ -28,8 +28,7 @@ const MAX_TOKEN_DIRECTORS: usize = 3;
 pub struct Admission {
     pub identity: Arc<Identity>,
     pub config: watch::Receiver<Arc<Config>>,
-    pub raft: Raft,
-    pub mesh: Mesh,
+    pub cluster: ClusterHandle,
     pub proposer: Proposer,
     pub certificates: Certificates,
 }
@@ -50,18 +49,18 @@ impl Admission {
         if is_director {
             let config = self.config.borrow().clone();
             let links = config.node.address.links();
-            addresses.extend(links.iter().map(|link| self.mesh.address_of(link)));
+            addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
             keys.push(self.identity.credentials().key.hash());
         }
 
         for (node, member) in &self.state().members {
             // With a key from the state, a witness could make the joining node send the secret to
             // it.
-            if let Some((Role::Director, key)) = self.mesh.certified(*node)
+            if let Some((Role::Director, key)) = self.cluster.mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
                 let links = member.address.links();
-                addresses.extend(links.iter().map(|link| self.mesh.address_of(link)));
+                addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
                 keys.push(key);
             }
         }
@@ -89,7 +88,7 @@ impl Admission {
 
 impl Registrar for Admission {
     fn state(&self) -> Arc<State> {
-        self.raft.view().borrow().state.clone()
+        self.cluster.state()
     }
 
     fn is_running(&self, node: NodeId) -> bool {
@@ -106,7 +105,7 @@ impl Registrar for Admission {
         address: SocketAddr,
         key: KeyHash,
     ) -> BoxFuture<'_, Result<(), ConnectError>> {
-        Box::pin(self.mesh.probe_joiner(link, address, key))
+        Box::pin(self.cluster.mesh.probe_joiner(link, address, key))
     }
 
     fn propose(
@@ -126,7 +125,7 @@ impl Registrar for Admission {
                 return Err(RpcError::UnexpectedMessage.into());
             };
 
-            let mut view = self.raft.view();
+            let mut view = self.cluster.raft.view();
             let applied = view.wait_for(|view| view.state.members.contains_key(&node));
             timeout(QUORUM_TIMEOUT, applied).await??;
             Ok(node)

@@ -4,7 +4,7 @@
 //! from a director.
 
 use super::certificate::{CertificateError, Certificates};
-use super::rpc::{CaRotationRequest, Reply, Request, RpcError};
+use super::rpc::{self, RotateCa};
 use futures_util::future::join_all;
 use hamesh_mesh::pki::authority::Authority;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
@@ -44,7 +44,13 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
     let now = wall_now();
     let authority = Authority::create(certificates.identity.record.cluster, now)
         .map_err(CertificateError::from)?;
-    let mut members: BTreeSet<_> = certificates.state().members.keys().copied().collect();
+    let mut members: BTreeSet<_> = certificates
+        .cluster
+        .state()
+        .members
+        .keys()
+        .copied()
+        .collect();
     members.insert(certificates.identity.record.id);
     let rotation = Rotation {
         certificates,
@@ -88,9 +94,9 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
 /// Applies and stores a step from a director, and returns a signing request for this node's key.
 pub(super) async fn handle_step(
     certificates: &Certificates,
-    CaRotationRequest { ca, members, step }: CaRotationRequest,
+    RotateCa { ca, members, step }: RotateCa,
 ) -> Result<Vec<u8>, CertificateError> {
-    let state = certificates.state();
+    let state = certificates.cluster.state();
     let cluster = certificates.identity.record.cluster;
     if let Some((_, member)) = state
         .members
@@ -133,7 +139,7 @@ impl Rotation<'_> {
                     replies.insert(node, reply);
                 }
                 Err(error) => {
-                    let name = self.certificates.state().node_name(node);
+                    let name = self.certificates.cluster.state().node_name(node);
                     failures.push(format!("{name} ({error})"));
                 }
             }
@@ -151,7 +157,7 @@ impl Rotation<'_> {
         node: NodeId,
         step: Result<RotationStep, CertificateError>,
     ) -> Result<Vec<u8>, CertificateError> {
-        let request = CaRotationRequest {
+        let request = RotateCa {
             ca: self.ca.clone(),
             members: self.members.clone(),
             step: step?,
@@ -166,24 +172,12 @@ impl Rotation<'_> {
         }
     }
 
-    async fn send(
-        &self,
-        node: NodeId,
-        request: CaRotationRequest,
-    ) -> Result<Vec<u8>, CertificateError> {
+    async fn send(&self, node: NodeId, request: RotateCa) -> Result<Vec<u8>, CertificateError> {
         if node == self.certificates.identity.record.id {
             return handle_step(self.certificates, request).await;
         }
 
-        let reply = self
-            .certificates
-            .rpc
-            .request(node, &Request::RotateCa(request), STEP_TIMEOUT)
-            .await?;
-        if let Reply::CaRotated(signing_request) = reply {
-            Ok(signing_request)
-        } else {
-            Err(RpcError::UnexpectedMessage.into())
-        }
+        let mesh = &self.certificates.cluster.mesh;
+        Ok(rpc::call(mesh, node, request, STEP_TIMEOUT).await?)
     }
 }

@@ -5,16 +5,15 @@
 //! identity and a role: the replicated state decides whether that identity is a member, and with
 //! which key.
 
+use super::handle::ClusterHandle;
 use super::proposer::{ProposalError, Proposer};
-use super::rpc::{Reply, Request, RpcClient, RpcError};
+use super::rpc::{self, RpcError, SignCertificate};
 use hamesh_mesh::pki::authority::{Authority, AuthorityError, LIFETIME, PrivateKey, expires_at};
 use hamesh_mesh::pki::ca_rotation::RotationError;
 use hamesh_mesh::pki::credentials::Credentials;
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_mesh::wall_now;
-use hamesh_raft::Raft;
 use hamesh_state::command::{Command, NodeId, Role, WallTime};
-use hamesh_state::state::State;
 use rustls_pki_types::CertificateDer;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -76,20 +75,18 @@ pub enum KeyRotationError {
 #[derive(Clone)]
 pub struct Certificates {
     pub(super) identity: Arc<Identity>,
-    pub(super) rpc: RpcClient,
+    pub(super) cluster: ClusterHandle,
     data_dir: PathBuf,
-    raft: Raft,
     /// Held during a key rotation, so that keys are registered in the order of their creation.
     rotating_key: Arc<Mutex<()>>,
 }
 
 impl Certificates {
-    pub fn new(identity: Arc<Identity>, data_dir: PathBuf, raft: Raft, rpc: RpcClient) -> Self {
+    pub fn new(identity: Arc<Identity>, data_dir: PathBuf, cluster: ClusterHandle) -> Self {
         Self {
             identity,
+            cluster,
             data_dir,
-            raft,
-            rpc,
             rotating_key: Arc::default(),
         }
     }
@@ -123,8 +120,8 @@ impl Certificates {
             return Ok(self.identity.record.role);
         }
 
-        let role = self.rpc.mesh.certified(node).map(|(role, _)| role);
-        role.ok_or_else(|| CertificateError::NotConnected(self.state().node_name(node)))
+        let role = self.cluster.mesh.certified(node).map(|(role, _)| role);
+        role.ok_or_else(|| CertificateError::NotConnected(self.cluster.state().node_name(node)))
     }
 
     /// Issues a certificate for the key in `request`, which must come from `node`.
@@ -136,7 +133,7 @@ impl Certificates {
         let certificate =
             self.authority()?
                 .sign(request, node, self.certified_role(node)?, wall_now())?;
-        tracing::info!(node = %self.state().node_name(node), "certificate issued");
+        tracing::info!(node = %self.cluster.state().node_name(node), "certificate issued");
         Ok(certificate)
     }
 
@@ -206,17 +203,17 @@ impl Certificates {
             return self.sign(self.identity.record.id, &request);
         }
 
-        let request = Request::Certificate(request);
-        let state = self.state();
+        let request = SignCertificate(request);
+        let mesh = &self.cluster.mesh;
+        let state = self.cluster.state();
         let mut last_error = CertificateError::NoDirector;
         for &director in state.members.keys() {
-            if !self.rpc.mesh.is_director(director) {
+            if !mesh.is_director(director) {
                 continue;
             }
 
-            match self.rpc.request(director, &request, SIGNING_TIMEOUT).await {
-                Ok(Reply::Certificate(certificate)) => return Ok(certificate.into()),
-                Ok(_) => last_error = RpcError::UnexpectedMessage.into(),
+            match rpc::call(mesh, director, request.clone(), SIGNING_TIMEOUT).await {
+                Ok(certificate) => return Ok(certificate.into()),
                 Err(error) => last_error = error.into(),
             }
         }
@@ -232,10 +229,6 @@ impl Certificates {
         let identity = self.identity.clone();
         let data_dir = self.data_dir.clone();
         spawn_blocking(move || identity.update(&data_dir, change)).await?
-    }
-
-    pub(super) fn state(&self) -> Arc<State> {
-        self.raft.view().borrow().state.clone()
     }
 }
 

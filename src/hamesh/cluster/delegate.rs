@@ -1,6 +1,6 @@
 //! Passes a member's request to another thread, so that answering it cannot delay Raft.
 
-use super::rpc::RpcError;
+use super::rpc::{Call, ExchangeHistory, GetCounters, GetReport, RolloutRequest, RpcError};
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::NodeId;
 use std::sync::{Arc, OnceLock};
@@ -11,6 +11,19 @@ use tokio::task::JoinHandle;
 /// Further requests fail, and their senders retry.
 const MAX_PENDING_REQUESTS: usize = 64;
 
+/// The handlers that run on other threads.
+#[derive(Default)]
+pub struct Delegates {
+    /// Runs on the history thread.
+    pub history: Delegate<ExchangeHistory>,
+    /// Runs on the history thread.
+    pub report: Delegate<GetReport>,
+    /// Runs on the admin thread.
+    pub rollout: Delegate<RolloutRequest>,
+    /// Runs on the admin thread.
+    pub counters: Delegate<GetCounters>,
+}
+
 type Spawner<Request, Reply> = Box<
     dyn Fn(NodeId, Request, OwnedSemaphorePermit) -> JoinHandle<Result<Reply, HandlerError>>
         + Send
@@ -18,12 +31,12 @@ type Spawner<Request, Reply> = Box<
 >;
 
 /// The handler of one kind of request. It belongs to a component that starts after the mesh.
-pub struct Delegate<Request, Reply> {
-    spawner: OnceLock<Spawner<Request, Reply>>,
+pub struct Delegate<Request: Call> {
+    spawner: OnceLock<Spawner<Request, Request::Reply>>,
     slots: Arc<Semaphore>,
 }
 
-impl<Request, Reply> Default for Delegate<Request, Reply> {
+impl<Request: Call> Default for Delegate<Request> {
     fn default() -> Self {
         Self {
             spawner: OnceLock::new(),
@@ -32,16 +45,20 @@ impl<Request, Reply> Default for Delegate<Request, Reply> {
     }
 }
 
-impl<Request: Send + 'static, Reply: Send + 'static> Delegate<Request, Reply> {
+impl<Request> Delegate<Request>
+where
+    Request: Call + Send + 'static,
+    Request::Reply: Send + 'static,
+{
     /// Answers all later requests on `runtime`. `handler` receives a clone of `context`, the sender
     /// and the request.
     pub fn serve<C, F>(&self, runtime: &Handle, context: C, handler: fn(C, NodeId, Request) -> F)
     where
         C: Clone + Send + Sync + 'static,
-        F: Future<Output = Result<Reply, HandlerError>> + Send + 'static,
+        F: Future<Output = Result<Request::Reply, HandlerError>> + Send + 'static,
     {
         let runtime = runtime.clone();
-        let spawner: Spawner<Request, Reply> = Box::new(move |from, request, slot| {
+        let spawner: Spawner<Request, Request::Reply> = Box::new(move |from, request, slot| {
             let context = context.clone();
             runtime.spawn(async move {
                 let _slot = slot;
@@ -53,7 +70,11 @@ impl<Request: Send + 'static, Reply: Send + 'static> Delegate<Request, Reply> {
     }
 
     /// Fails at once before [`Self::serve`], or if too many requests are pending.
-    pub(super) async fn call(&self, from: NodeId, request: Request) -> Result<Reply, HandlerError> {
+    pub(super) async fn call(
+        &self,
+        from: NodeId,
+        request: Request,
+    ) -> Result<Request::Reply, HandlerError> {
         let spawn = self.spawner.get().ok_or(RpcError::Starting)?;
         let slot = self
             .slots

@@ -7,6 +7,7 @@ pub(crate) mod certificate;
 pub(crate) mod delegate;
 pub(crate) mod facts;
 pub(crate) mod formats;
+pub(crate) mod handle;
 pub mod history;
 pub(crate) mod leases;
 pub(crate) mod log_observer;
@@ -20,3 +21,4 @@ pub(crate) mod report;
 #[doc(hidden)]
 pub mod rpc;
 pub(crate) mod rpc_server;
+pub(crate) mod settings;

@@ -1,13 +1,14 @@
 //! Delivers commands to the Raft leader, and authorises them there.
 
 use super::formats::{check_raise, supported_levels};
-use super::rpc::{Reply, Request, RpcClient, RpcError};
+use super::handle::ClusterHandle;
+use super::rpc::{self, Forward, ProposalReply, Propose, RpcError};
 use hamesh_config::MAX_LEASE_TTL;
 use hamesh_director::membership::planner::is_demoted;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::PeerConnectivity;
-use hamesh_raft::{Applied, ProposeError, Raft};
+use hamesh_raft::{Applied, ProposeError};
 use hamesh_state::codec::{LEVELS, WIRE};
 use hamesh_state::command::{Command, GroupName, Leadership, NodeId, Outcome, Role, SessionId};
 use hamesh_state::state::State;
@@ -55,28 +56,13 @@ pub enum ProposalError {
 
 #[derive(Clone)]
 pub struct Proposer {
-    node: NodeId,
-    incarnation: u64,
-    raft: Raft,
-    rpc: RpcClient,
+    cluster: ClusterHandle,
     grantor: Arc<Mutex<Grantor>>,
 }
 
 impl Proposer {
-    pub fn new(
-        node: NodeId,
-        incarnation: u64,
-        raft: Raft,
-        rpc: RpcClient,
-        grantor: Arc<Mutex<Grantor>>,
-    ) -> Self {
-        Self {
-            node,
-            incarnation,
-            raft,
-            rpc,
-            grantor,
-        }
+    pub fn new(cluster: ClusterHandle, grantor: Arc<Mutex<Grantor>>) -> Self {
+        Self { cluster, grantor }
     }
 
     /// Waits until the leader has applied `command`, and retries failed attempts for `retry_for`.
@@ -93,8 +79,8 @@ impl Proposer {
 
         loop {
             // A rejoining node receives no heartbeats, so its last known leader may be long gone.
-            let leader = self.raft.status().borrow().leader;
-            let leader = if self.rpc.mesh.log().fault.is_none() {
+            let leader = self.cluster.raft.status().borrow().leader;
+            let leader = if self.cluster.mesh.log().fault.is_none() {
                 leader
             } else {
                 None
@@ -107,17 +93,13 @@ impl Proposer {
             if let Some(target) = target {
                 match self.send(target, command.clone()).await {
                     Ok(
-                        Reply::Refused(reason)
-                        | Reply::Applied {
-                            outcome: Outcome::Refused(reason),
-                            ..
-                        },
+                        ProposalReply::Refused(reason)
+                        | ProposalReply::Applied(Outcome::Refused(reason)),
                     ) => {
                         return Err(ProposalError::Refused(reason));
                     }
-                    Ok(Reply::Applied { outcome, .. }) => return Ok(outcome),
-                    Ok(Reply::NotLeader(leader)) => redirect = leader,
-                    Ok(_) => last_error = RpcError::UnexpectedMessage.into(),
+                    Ok(ProposalReply::Applied(outcome)) => return Ok(outcome),
+                    Ok(ProposalReply::NotLeader(leader)) => redirect = leader,
                     Err(error @ ProposalError::Rpc(RpcError::Call(_))) => {
                         // Another voter may still reach the leader.
                         redirect = self.next_voter(&mut cursor);
@@ -147,7 +129,7 @@ impl Proposer {
     async fn submit(self, (leadership, command): QueuedProposal) {
         let result = if let Some(leadership) = leadership {
             self.log_grantor_command(&command);
-            let proposal = self.raft.propose_under(leadership, command.clone());
+            let proposal = self.cluster.raft.propose_under(leadership, command.clone());
             timeout(GRANTOR_PROPOSAL_TIMEOUT, async {
                 Ok(proposal.await?.outcome)
             })
@@ -171,7 +153,7 @@ impl Proposer {
         reason = "other commands do not move a VIP"
     )]
     fn log_grantor_command(&self, command: &Command) {
-        let state = self.raft.view().borrow().state.clone();
+        let state = self.cluster.state();
         let owner = |sid: &SessionId| state.session_owner(*sid);
         let list = |grants: &[(GroupName, SessionId)]| {
             let pairs: Vec<_> = grants
@@ -201,11 +183,11 @@ impl Proposer {
     /// Selects the other voters in round-robin order. A node with an empty or outdated log tries
     /// all members.
     fn next_voter(&self, cursor: &mut usize) -> Option<NodeId> {
-        let mut voters = self.raft.view().borrow().effective.voters();
-        if voters.is_empty() || self.rpc.mesh.log().fault.is_some() {
-            voters = PeerConnectivity::connected_peers(&self.rpc.mesh.connectivity().borrow());
+        let mut voters = self.cluster.raft.view().borrow().effective.voters();
+        if voters.is_empty() || self.cluster.mesh.log().fault.is_some() {
+            voters = PeerConnectivity::connected_peers(&self.cluster.mesh.connectivity().borrow());
         }
-        voters.remove(&self.node);
+        voters.remove(&self.cluster.node);
 
         *cursor += 1;
         voters
@@ -214,20 +196,18 @@ impl Proposer {
             .copied()
     }
 
-    async fn send(&self, target: NodeId, command: Command) -> Result<Reply, ProposalError> {
-        if target == self.node {
-            return self.propose_as_leader(self.node, command).await;
+    async fn send(&self, target: NodeId, command: Command) -> Result<ProposalReply, ProposalError> {
+        if target == self.cluster.node {
+            return self.propose_as_leader(self.cluster.node, command).await;
         }
 
-        Ok(self
-            .rpc
-            .request(target, &Request::Propose(command), self.attempt_timeout())
-            .await?)
+        let limit = self.attempt_timeout();
+        Ok(rpc::call(&self.cluster.mesh, target, Propose(command), limit).await?)
     }
 
     /// Grows while this node's disk is slow, because the voters' disks are probably slow too.
     fn attempt_timeout(&self) -> Duration {
-        let disk = self.raft.disk_health();
+        let disk = self.cluster.raft.disk_health();
         if disk.fault.is_some() {
             ATTEMPT_TIMEOUT
         } else {
@@ -240,21 +220,19 @@ impl Proposer {
         &self,
         origin: NodeId,
         command: Command,
-    ) -> Result<Reply, ProposalError> {
+    ) -> Result<ProposalReply, ProposalError> {
         let reply = self.propose_as_leader(origin, command.clone()).await?;
 
         // The leader accepts forwarded proposals only from voters.
-        let is_voter = self.raft.view().borrow().membership.is_voter(self.node);
-        if let Reply::NotLeader(Some(leader)) = reply
+        let view = self.cluster.raft.view();
+        let is_voter = view.borrow().membership.is_voter(self.cluster.node);
+        if let ProposalReply::NotLeader(Some(leader)) = reply
             && leader != origin
             && is_voter
         {
-            let request = Request::Forwarded { origin, command };
-            return match self
-                .rpc
-                .request(leader, &request, self.attempt_timeout())
-                .await
-            {
+            let request = Forward { origin, command };
+            let limit = self.attempt_timeout();
+            return match rpc::call(&self.cluster.mesh, leader, request, limit).await {
                 Err(error @ RpcError::Remote(_)) => Err(error.into()),
                 forwarded => Ok(forwarded.unwrap_or(reply)),
             };
@@ -268,16 +246,16 @@ impl Proposer {
         &self,
         origin: NodeId,
         command: Command,
-    ) -> Result<Reply, ProposalError> {
+    ) -> Result<ProposalReply, ProposalError> {
         tracing::trace!(%origin, ?command, "proposal received");
-        let status = self.raft.status().borrow().clone();
+        let status = self.cluster.raft.status().borrow().clone();
         let Some(leadership) = status.leading else {
-            return Ok(Reply::NotLeader(
-                status.leader.filter(|leader| *leader != self.node),
+            return Ok(ProposalReply::NotLeader(
+                status.leader.filter(|leader| *leader != self.cluster.node),
             ));
         };
 
-        let view = self.raft.view().borrow().clone();
+        let view = self.cluster.raft.view().borrow().clone();
         let state = view.state.clone();
         if !self.is_authorised(&state, origin, &command) {
             return Err(ProposalError::Unauthorised(state.node_name(origin)));
@@ -286,11 +264,11 @@ impl Proposer {
             return Err(ProposalError::StillConnected(state.node_name(origin)));
         }
         if let Some(reason) = self.find_refusal(&state, origin, &command) {
-            return Ok(Reply::Refused(reason));
+            return Ok(ProposalReply::Refused(reason));
         }
 
         let command = lock(&self.grantor).assign_successors(command);
-        let proposal = self.raft.propose_under(leadership, command);
+        let proposal = self.cluster.raft.propose_under(leadership, command);
         match timeout(self.attempt_timeout(), proposal).await {
             // Only an entry that follows the demotion allows the node to discard its log.
             Ok(Ok(Applied {
@@ -299,13 +277,10 @@ impl Proposer {
             })) if !is_demoted(&view, origin) => {
                 Err(ProposalError::NotDemoted(state.node_name(origin)))
             }
-            Ok(Ok(applied)) => Ok(Reply::Applied {
-                index: applied.index,
-                outcome: applied.outcome,
-            }),
-            Ok(Err(ProposeError::NotLeader(leader))) => Ok(Reply::NotLeader(leader)),
+            Ok(Ok(applied)) => Ok(ProposalReply::Applied(applied.outcome)),
+            Ok(Err(ProposeError::NotLeader(leader))) => Ok(ProposalReply::NotLeader(leader)),
             Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => {
-                Ok(Reply::Refused(error.to_string()))
+                Ok(ProposalReply::Refused(error.to_string()))
             }
             Ok(Err(error)) => Err(error.into()),
             Err(_) => Err(ProposalError::Timeout),
@@ -316,8 +291,8 @@ impl Proposer {
     fn find_refusal(&self, state: &State, origin: NodeId, command: &Command) -> Option<String> {
         // A stopping follower may remove itself. The state refuses that while the node has a
         // session.
-        let is_leaving =
-            origin != self.node && matches!(*command, Command::Remove { node } if node == origin);
+        let is_leaving = origin != self.cluster.node
+            && matches!(*command, Command::Remove { node } if node == origin);
         if let Command::Remove { node } = *command
             && let Some(member) = state.members.get(&node)
             && self.is_running(node)
@@ -338,7 +313,10 @@ impl Proposer {
         }
 
         if let Command::RaiseFormatLevel(level) = *command {
-            let supported = supported_levels(self.node, &self.rpc.mesh.connectivity().borrow());
+            let supported = supported_levels(
+                self.cluster.node,
+                &self.cluster.mesh.connectivity().borrow(),
+            );
             if let Err(error) = check_raise(state, &supported, level) {
                 return Some(error.to_string());
             }
@@ -397,13 +375,13 @@ impl Proposer {
                 .is_some_and(|member| member.role == Role::Director),
             // The leader ends a trial, even if it is a witness.
             Command::EndTrial { .. } => {
-                origin == self.node
+                origin == self.cluster.node
                     || state
                         .members
                         .get(&origin)
                         .is_some_and(|member| member.role == Role::Director)
             }
-            Command::Bootstrap { .. } => origin == self.node,
+            Command::Bootstrap { .. } => origin == self.cluster.node,
             // Reserved for the leader's grantor.
             Command::Fence { .. } | Command::Expire { .. } | Command::Grant { .. } => false,
         }
@@ -428,11 +406,11 @@ impl Proposer {
         else {
             return false;
         };
-        let running = if *node == self.node {
-            Some(self.incarnation)
+        let running = if *node == self.cluster.node {
+            Some(self.cluster.incarnation)
         } else {
             let connection = self
-                .rpc
+                .cluster
                 .mesh
                 .connectivity()
                 .borrow()
@@ -449,9 +427,9 @@ impl Proposer {
 
     /// Whether `node` is this node or is connected to it.
     pub fn is_running(&self, node: NodeId) -> bool {
-        node == self.node
+        node == self.cluster.node
             || self
-                .rpc
+                .cluster
                 .mesh
                 .connectivity()
                 .borrow()

@@ -1,10 +1,10 @@
 //! Records a starting or rejoining node in the replicated state, and removes a leaving one.
 
+use super::handle::ClusterHandle;
 use super::proposer::{ProposalError, Proposer};
 use super::rpc::MemberList;
 use hamesh_config::NodeConfig;
 use hamesh_mesh::pki::identity::{Identity, Peer};
-use hamesh_mesh::transport::Mesh;
 use hamesh_mesh::{peers, wall_now};
 use hamesh_raft::{BootstrapError, ProposeError, Raft, Store};
 use hamesh_state::address::MeshAddress;
@@ -153,13 +153,9 @@ pub async fn advance_epoch(
 }
 
 /// Removes this node from the cluster. It must have closed its session and must not be the leader.
-pub async fn deregister(
-    raft: &Raft,
-    proposer: &Proposer,
-    mesh: &Mesh,
-    node: NodeId,
-) -> Result<(), ProposalError> {
-    if raft.view().borrow().effective.voters() == [node].into() {
+pub async fn deregister(cluster: &ClusterHandle, proposer: &Proposer) -> Result<(), ProposalError> {
+    let node = cluster.node;
+    if cluster.raft.view().borrow().effective.voters() == [node].into() {
         return Err(ProposalError::Refused(
             "this node is the only voter".to_owned(),
         ));
@@ -182,7 +178,7 @@ pub async fn deregister(
     tokio::select! {
         result = propose => result,
         // The leader disconnects a removed node, often before its reply is sent.
-        () = mesh.refused_as_non_member() => Ok(()),
+        () = cluster.mesh.refused_as_non_member() => Ok(()),
     }
 }
 

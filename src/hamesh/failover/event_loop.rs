@@ -4,7 +4,7 @@
 use super::error::FailoverError;
 use super::executor::Executor;
 use super::gate_driver::GateStatus;
-use super::lease_service::{ClusterHandles, LeaseService};
+use super::lease_service::{LeaseInputs, LeaseService};
 use crate::host::privsep::ReportWriter;
 use futures_util::future::OptionFuture;
 use hamesh_config::Config;
@@ -76,20 +76,20 @@ pub(super) struct EventLoop {
 impl EventLoop {
     /// Binds the lease port.
     pub(super) fn new(
-        handles: ClusterHandles,
+        inputs: LeaseInputs,
         executor: Option<Executor>,
         reports: ReportWriter,
         commands: mpsc::UnboundedReceiver<Command>,
         lease_peers: watch::Sender<BTreeSet<NodeId>>,
     ) -> Result<Self, FailoverError> {
-        let address = handles.config.borrow().node.address.clone();
+        let address = inputs.config.borrow().node.address.clone();
         let (endpoint, datagrams) = LeaseEndpoint::bind(
             &address,
-            handles.identity.clone(),
-            handles.incarnation,
+            inputs.identity.clone(),
+            inputs.cluster.incarnation,
             ConnectionTiming::LEASE,
         )?;
-        handles.mesh.attach(&endpoint);
+        inputs.cluster.mesh.attach(&endpoint);
 
         Ok(Self {
             lease_connectivity: endpoint.connectivity(),
@@ -98,10 +98,10 @@ impl EventLoop {
             watchdog: None,
             commands,
             datagrams,
-            view: handles.raft.view(),
-            raft_status: handles.raft.status(),
-            replication: handles.raft.replication(),
-            leases: LeaseService::new(endpoint, handles),
+            view: inputs.cluster.raft.view(),
+            raft_status: inputs.cluster.raft.status(),
+            replication: inputs.cluster.raft.replication(),
+            leases: LeaseService::new(endpoint, inputs),
             lease_peers,
             next_view_at: LeaseInstant::default(),
         })

@@ -5,7 +5,7 @@ use super::cpu_budget::CpuBudget;
 use super::error::FailoverError;
 use super::fault_injection::kill_point;
 use super::gate_driver::{GateDriver, GateStatus};
-use super::lease_service::{ClusterHandles, LeaseService};
+use super::lease_service::{LeaseInputs, LeaseService};
 use super::netlink::{Netlink, Request, Response};
 use super::off_lan_file;
 use super::recovery::{self, AddressListFile, PreparedHost};
@@ -78,7 +78,7 @@ impl Executor {
         host: PreparedHost,
         config: Arc<Config>,
         mode: StartMode,
-        handles: &ClusterHandles,
+        inputs: &LeaseInputs,
         outputs: Outputs,
     ) -> Result<Self, FailoverError> {
         let (response_sender, responses) = mpsc::unbounded_channel();
@@ -91,12 +91,12 @@ impl Executor {
         let ttl = config.lease.ttl;
         let gate = host.gate.as_ref();
         let off_lan = off_lan_file::open(&config.node.data_dir);
-        let tie_breaker = TieBreakerDriver::new(handles, config.clone(), outputs.takeover.clone());
+        let tie_breaker = TieBreakerDriver::new(inputs, config.clone(), outputs.takeover.clone());
 
         let setup = Setup {
             identity: Identity {
-                node: handles.node,
-                incarnation: handles.incarnation,
+                node: inputs.cluster.node,
+                incarnation: inputs.cluster.incarnation,
                 process: u64::from_be_bytes(recovery::random_bytes()?),
                 gate: recovery::gate_id(gate.map(Gate::id))?,
             },

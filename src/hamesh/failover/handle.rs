@@ -4,9 +4,10 @@ use super::cleanup::remove_own_gate;
 use super::error::FailoverError;
 use super::event_loop::{Command, EventLoop, FailoverStatus};
 use super::executor::{Executor, Outputs};
-use super::lease_service::ClusterHandles;
+use super::lease_service::LeaseInputs;
 use super::probe_targets::Scanner;
 use super::recovery::prepare_host;
+use crate::cluster::facts::{LINK_STATES, peer_links};
 use crate::host::lvs::Lvs;
 use crate::host::privsep::{self, ReportWriter};
 use hamesh_config::Config;
@@ -33,9 +34,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// load from clients.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(50);
-/// The pause after parsing the link states of all directors, as a multiple of the time that it
-/// took.
-const PEER_LINKS_IDLE_RATIO: u32 = 50;
+/// The pause after collecting the link states of all directors, per link state.
+const PAUSE_PER_PEER_LINK: Duration = Duration::from_micros(100);
 const MAX_PEER_LINKS_PAUSE: Duration = Duration::from_millis(200);
 
 /// Starts the lease thread. On a director, also installs or adopts the gate and removes the
@@ -82,16 +82,16 @@ pub async fn recover(
             Role::Witness => None,
         };
 
-        let (handles_sender, handles) = oneshot::channel();
-        prepared_sender.send(handles_sender).ok();
-        let Ok(handles) = handles.await else {
+        let (inputs_sender, inputs) = oneshot::channel();
+        prepared_sender.send(inputs_sender).ok();
+        let Ok(inputs) = inputs.await else {
             return Ok(());
         };
 
         let executor = host
-            .map(|host| Executor::new(host, config, mode, &handles, outputs))
+            .map(|host| Executor::new(host, config, mode, &inputs, outputs))
             .transpose()?;
-        EventLoop::new(handles, executor, reports, command_receiver, lease_peers)?
+        EventLoop::new(inputs, executor, reports, command_receiver, lease_peers)?
             .run()
             .await;
         Ok(())
@@ -99,9 +99,9 @@ pub async fn recover(
     let exit = spawn_lease_thread(run)?;
 
     match prepared.await {
-        Ok(handles) => Ok(Recovered {
+        Ok(inputs) => Ok(Recovered {
             failover,
-            handles,
+            inputs,
             exit,
             link_states,
             scan_requests,
@@ -138,7 +138,7 @@ fn spawn_lease_thread(
 /// A lease thread that has prepared the host and is waiting for Raft to start.
 pub struct Recovered {
     failover: Failover,
-    handles: oneshot::Sender<ClusterHandles>,
+    inputs: oneshot::Sender<LeaseInputs>,
     exit: oneshot::Receiver<FailoverError>,
     link_states: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
     scan_requests: Arc<Notify>,
@@ -152,22 +152,26 @@ impl Recovered {
 
     /// Starts the event loop, and its gossip tasks on the current runtime. The future resolves if
     /// the thread exits.
-    pub fn start(self, handles: ClusterHandles) -> (Failover, impl Future<Output = FailoverError>) {
+    pub fn start(self, inputs: LeaseInputs) -> (Failover, impl Future<Output = FailoverError>) {
         let failover = self.failover.clone();
-        let scanner = Scanner::new(handles.node, handles.config.clone(), handles.gossip.clone());
+        let scanner = Scanner::new(
+            inputs.cluster.node,
+            inputs.config.clone(),
+            inputs.cluster.gossip.clone(),
+        );
         tokio::spawn(scanner.run(self.scan_requests, move |targets| {
             failover.send_event(Event::ProbeTargets(targets));
         }));
         tokio::spawn(publish_link_states(
-            handles.gossip.clone(),
+            inputs.cluster.gossip.clone(),
             self.link_states,
         ));
         tokio::spawn(forward_peer_links(
-            handles.gossip.clone(),
+            inputs.cluster.gossip.clone(),
             self.failover.clone(),
         ));
 
-        self.handles.send(handles).ok();
+        self.inputs.send(inputs).ok();
         let exited = async move { self.exit.await.unwrap_or(FailoverError::Stopped) };
         (self.failover, exited)
     }
@@ -178,36 +182,36 @@ async fn publish_link_states(
     mut updates: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
 ) {
     while let Some((instance, state)) = updates.recv().await {
-        let key = format!("{}{instance}", PeerLinkState::KEY_PREFIX);
-        match state.and_then(|state| serde_json::to_string(&state).ok()) {
-            Some(value) => gossip.set_fact(key, value),
-            None => gossip.remove_fact(key),
+        match state {
+            Some(state) => LINK_STATES.publish(&gossip, &instance, &state),
+            None => LINK_STATES.remove(&gossip, &instance),
         }
     }
 }
 
 async fn forward_peer_links(gossip: Gossip, failover: Failover) {
-    let mut parsed = BTreeMap::new();
+    let mut previous = BTreeMap::new();
     let mut forwarded = PeerLinks::default();
     let mut facts = gossip.facts();
     facts.mark_changed();
 
     while facts.changed().await.is_ok() {
         let live = live_facts(&facts.borrow_and_update());
-        if live == parsed {
+        if live == previous {
             continue;
         }
 
-        let started = Instant::now();
-        let links = PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)));
+        let links = peer_links(&live);
         if links != forwarded {
             failover.send_event(Event::Peers(links.clone()));
         }
-        parsed = live;
+        previous = live;
         forwarded = links;
 
         // With a thousand instances, each pass costs milliseconds here and on the lease thread.
-        sleep((started.elapsed() * PEER_LINKS_IDLE_RATIO).min(MAX_PEER_LINKS_PAUSE)).await;
+        let count: usize = forwarded.groups.values().map(BTreeMap::len).sum();
+        let pause = PAUSE_PER_PEER_LINK.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        sleep(pause.min(MAX_PEER_LINKS_PAUSE)).await;
     }
 }
 

@@ -1,5 +1,6 @@
 //! The lease port, and the two roles behind it that every node has: the voter and the grantor.
 
+use crate::cluster::handle::ClusterHandle;
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
@@ -7,11 +8,9 @@ use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message;
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_gate::lease_now;
-use hamesh_gossip::Gossip;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, Mesh, SendError};
-use hamesh_raft::Raft;
+use hamesh_mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, SendError};
 use hamesh_state::ClusterView;
 use hamesh_state::codec::WIRE;
 use hamesh_state::command::{Command, GroupName, Leadership, NodeId};
@@ -21,17 +20,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// The handles that the lease thread needs once Raft is running.
-pub struct ClusterHandles {
-    pub node: NodeId,
-    pub incarnation: u64,
+pub struct LeaseInputs {
+    pub cluster: ClusterHandle,
     pub identity: Arc<Identity>,
     /// Shared with the Raft log, so that a promise and a Fence entry are strictly ordered.
     pub voter: Arc<Mutex<Voter>>,
     /// Shared with the proposer, which uses it to choose successors.
     pub grantor: Arc<Mutex<Grantor>>,
-    pub raft: Raft,
-    pub mesh: Mesh,
-    pub gossip: Gossip,
     pub config: watch::Receiver<Arc<Config>>,
     /// Commands for the leader. A command with a leadership may only be proposed under that
     /// leadership.
@@ -40,26 +35,26 @@ pub struct ClusterHandles {
 
 pub(super) struct LeaseService {
     endpoint: LeaseEndpoint,
-    cluster: ClusterHandles,
+    inputs: LeaseInputs,
     grantor_deadline: Option<LeaseInstant>,
 }
 
 impl LeaseService {
-    pub(super) fn new(endpoint: LeaseEndpoint, cluster: ClusterHandles) -> Self {
+    pub(super) fn new(endpoint: LeaseEndpoint, inputs: LeaseInputs) -> Self {
         Self {
             endpoint,
-            cluster,
+            inputs,
             grantor_deadline: None,
         }
     }
 
     pub(super) fn node(&self) -> NodeId {
-        self.cluster.node
+        self.inputs.cluster.node
     }
 
     pub(super) fn propose(&self, leadership: Option<Leadership>, command: Command) {
         // The proposer stops only when the node does.
-        self.cluster.proposals.send((leadership, command)).ok();
+        self.inputs.proposals.send((leadership, command)).ok();
     }
 
     /// Handles a datagram for the voter or the grantor, or returns the message if it is for the
@@ -92,19 +87,19 @@ impl LeaseService {
 
     /// Sends a message. If this node is among the recipients, returns the reply of its own voter.
     pub(super) fn send(&self, recipients: &BTreeSet<NodeId>, message: &Message) -> Option<Message> {
-        for node in recipients.iter().filter(|node| **node != self.cluster.node) {
+        for node in recipients.iter().filter(|node| **node != self.node()) {
             let bytes = WIRE.encode(self.endpoint.format_level(*node), message);
             log_send_error(self.endpoint.send(*node, bytes.into()));
         }
 
-        if !recipients.contains(&self.cluster.node) {
+        if !recipients.contains(&self.node()) {
             return None;
         }
-        self.run_voter(self.cluster.node, message)
+        self.run_voter(self.inputs.cluster.node, message)
     }
 
     fn run_voter(&self, from: NodeId, message: &Message) -> Option<Message> {
-        let mut voter = lock(&self.cluster.voter);
+        let mut voter = lock(&self.inputs.voter);
         // The clock is read under the lock, after the message was received (rule "atomic promise").
         let actions = voter.handle(lease_now(), voter::Event::Received(from, message));
         actions
@@ -115,12 +110,13 @@ impl LeaseService {
 
     /// See [`voter::Event::PromisesUntil`].
     pub(super) fn limit_promises(&self, deadline: LeaseInstant) {
-        lock(&self.cluster.voter).handle(lease_now(), voter::Event::PromisesUntil(deadline));
+        lock(&self.inputs.voter).handle(lease_now(), voter::Event::PromisesUntil(deadline));
     }
 
     /// Whether this node is connected to `node` on the mesh port.
     pub(super) fn is_on_mesh(&self, node: NodeId) -> bool {
-        self.cluster
+        self.inputs
+            .cluster
             .mesh
             .connectivity()
             .borrow()
@@ -130,7 +126,7 @@ impl LeaseService {
 
     /// Whether the node could store a new epoch.
     pub(super) fn has_working_disk(&self) -> bool {
-        self.cluster.raft.disk_health().fault.is_none()
+        self.inputs.cluster.raft.disk_health().fault.is_none()
     }
 
     pub(super) fn apply(&mut self, view: &ClusterView) {
@@ -144,7 +140,7 @@ impl LeaseService {
     pub(super) fn run_grantor(&mut self, event: grantor::Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            let actions = lock(&self.cluster.grantor).handle(lease_now(), event);
+            let actions = lock(&self.inputs.grantor).handle(lease_now(), event);
             for action in actions {
                 match action {
                     grantor::Action::Propose(leadership, command) => {
@@ -160,7 +156,7 @@ impl LeaseService {
             }
         }
 
-        self.grantor_deadline = lock(&self.cluster.grantor).next_deadline(lease_now());
+        self.grantor_deadline = lock(&self.inputs.grantor).next_deadline(lease_now());
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -171,7 +167,7 @@ impl LeaseService {
         if let Some(deadline) = self.grantor_deadline
             && now.reached(deadline)
         {
-            let activities = lock(&self.cluster.voter).activities(lease_now());
+            let activities = lock(&self.inputs.voter).activities(lease_now());
             self.run_grantor(grantor::Event::Tick(activities));
         }
     }
@@ -180,7 +176,7 @@ impl LeaseService {
         &self,
         now: LeaseInstant,
     ) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
-        lock(&self.cluster.grantor).all_losses(now)
+        lock(&self.inputs.grantor).all_losses(now)
     }
 }
 

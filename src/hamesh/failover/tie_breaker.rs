@@ -4,7 +4,7 @@
 //! It runs beside the director, because the voter needs its mandate until the node has handed over
 //! its vote.
 
-use super::lease_service::{ClusterHandles, LeaseService};
+use super::lease_service::{LeaseInputs, LeaseService};
 use super::tx::Transmitter;
 use crate::host::privsep;
 use hamesh_config::Config;
@@ -59,14 +59,14 @@ struct Active {
 
 impl TieBreakerDriver {
     pub(super) fn new(
-        handles: &ClusterHandles,
+        inputs: &LeaseInputs,
         config: Arc<Config>,
         takeover: watch::Sender<Option<ClusterEpoch>>,
     ) -> Self {
         Self {
-            node: handles.node,
-            incarnation: handles.incarnation,
-            cluster: handles.identity.record.cluster,
+            node: inputs.cluster.node,
+            incarnation: inputs.cluster.incarnation,
+            cluster: inputs.identity.record.cluster,
             file: MandateFile::open(&config),
             config,
             view: None,

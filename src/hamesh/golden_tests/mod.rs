@@ -3,11 +3,11 @@
 mod sampler;
 
 use crate::admin::rollout;
+use crate::cluster::facts::{self, KindVisitor};
 use crate::cluster::history;
 use crate::cluster::power_fencing::record::StoredRecord;
 use crate::cluster::rpc;
 use crate::commands::setup::backup::Backup;
-use hamesh_director::PeerLinkState;
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_mesh::join::{JoinRequest, JoinResponse, JoinToken};
@@ -113,20 +113,7 @@ fn wire_format_matches_golden_files() {
             ("Raft request", section::<RaftRequest>),
             ("Raft response", section::<RaftResponse>),
             ("cluster request", section::<rpc::Request>),
-            ("cluster reply", section::<rpc::Reply>),
-            ("rollout request", section::<rollout::message::Request>),
-            (
-                "rollout reply: check",
-                section::<rollout::message::NodeCheck>,
-            ),
-            (
-                "rollout reply: running",
-                section::<rollout::message::RunningText>,
-            ),
-            (
-                "rollout reply: report",
-                section::<rollout::message::NodeReport>,
-            ),
+            ("cluster response", section::<rpc::Response>),
         ],
     );
 }
@@ -182,39 +169,59 @@ fn token_section(_: Format, _: u8) -> String {
     token.encode() + "\n"
 }
 
-/// JSON has no versions. Fields may be added, but the golden values must stay readable and must be
-/// written again.
 #[test]
 fn json_of_golden_files_is_still_read() {
-    fn check<T: Serialize + DeserializeOwned>(name: &str) -> bool {
-        let lines = samples::<T>(FIRST_LEVEL)
+    let mut files = JsonFiles::default();
+    files.check::<history::Message>("history");
+    files.check::<rollout::Store>("revisions");
+    files.check::<StoredRecord>("power-fencing");
+    files.check::<Backup>("backup");
+    facts::visit_kinds(&mut files);
+
+    assert!(
+        files.changed.is_empty(),
+        "a JSON enum has changed, or a file is missing: {:?}; {ADVICE}",
+        files.changed
+    );
+}
+
+/// Compares types with their `.jsonl` files.
+#[derive(Default)]
+struct JsonFiles {
+    /// The files that do not have one line per sample.
+    changed: Vec<String>,
+}
+
+impl JsonFiles {
+    /// JSON has no versions. Fields may be added, but the golden values must stay readable and must
+    /// be written again.
+    fn check<T: Serialize + DeserializeOwned>(&mut self, name: &str) {
+        let name = format!("{name}.jsonl");
+        let actual: String = samples::<T>(FIRST_LEVEL)
             .into_iter()
-            .map(|(_, value)| serde_json::to_string(&value).unwrap() + "\n");
-        let (name, actual) = (format!("{name}.jsonl"), lines.collect::<String>());
+            .map(|(_, value)| serde_json::to_string(&value).unwrap() + "\n")
+            .collect();
         let golden = golden_file(&name, &actual);
+
         for line in golden.lines() {
             let value: T = serde_json::from_str(line)
                 .unwrap_or_else(|error| panic!("{name}: {error}; {ADVICE}"));
-            let (new, old) = (
-                serde_json::to_value(value).unwrap(),
-                serde_json::from_str(line).unwrap(),
-            );
+            let new = serde_json::to_value(value).unwrap();
+            let old: Value = serde_json::from_str(line).unwrap();
             assert!(extends(&new, &old), "{name}: {old} became {new}; {ADVICE}");
         }
+
         // Older builds reject a new variant, which has a sample of its own.
-        golden.lines().count() == actual.lines().count()
+        if golden.lines().count() != actual.lines().count() {
+            self.changed.push(name);
+        }
     }
-    let has_same_variants = [
-        check::<history::Message>("history"),
-        check::<rollout::Store>("revisions"),
-        check::<StoredRecord>("power-fencing"),
-        check::<Backup>("backup"),
-        check::<PeerLinkState>("gossip-link"),
-    ];
-    assert_eq!(
-        has_same_variants, [true; 5],
-        "a JSON enum has changed; {ADVICE}"
-    );
+}
+
+impl KindVisitor for JsonFiles {
+    fn visit<T: Serialize + DeserializeOwned>(&mut self, key: &'static str) {
+        self.check::<T>(&format!("gossip-{}", key.trim_end_matches('/')));
+    }
 }
 
 /// Whether `new` equals `old` except for additional fields.

@@ -113,7 +113,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         deserialize_i64 visit_i64 i64 10_000;
     }
 
-    serde::forward_to_deserialize_any!(i8 i128 f32 f64 char bytes byte_buf unit_struct identifier ignored_any);
+    serde::forward_to_deserialize_any!(i8 i128 f32 f64 char bytes byte_buf identifier ignored_any);
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
         Err(de::Error::custom("the sampler does not support this type"))
@@ -142,6 +142,14 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_unit()
     }
 

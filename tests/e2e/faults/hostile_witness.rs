@@ -7,9 +7,12 @@ use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, ensure_contains};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::BoxFuture;
-use hamesh::cluster::rpc::{CaRotationRequest, MAX_MESSAGE_BYTES, Reply, Request, RpcClient};
+use hamesh::cluster::rpc::{
+    self, Call, CheckText, GetStoredText, MAX_MESSAGE_BYTES, Propose, Reply, Request, Response,
+    RolloutReply, RotateCa, SignCertificate, StageText,
+};
 use hamesh_config::Config;
-use hamesh_director::rollout::message::{self as rollout, RunningText};
+use hamesh_director::rollout::message::RunningText;
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_mesh::join::{JoinError, JoinRefusal, JoinToken, Joiner, join};
@@ -89,54 +92,33 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
     let ca = Authority::create(record.cluster, wall_now())?
         .certificate()
         .to_vec();
-    let trust = CaRotationRequest {
+    let trust = RotateCa {
         ca,
         members: state.members.keys().copied().collect(),
         step: RotationStep::Trust,
     };
-    let about_revision =
-        |request: rollout::Request| Request::Rollout(WIRE.encode(FIRST_LEVEL, &request));
-    let refusals = [
-        (
-            Request::Propose(start_trial(&state, text)),
-            "not authorised",
-        ),
-        (
-            about_revision(rollout::Request::Check(text.to_owned())),
-            "not a director",
-        ),
-        (
-            about_revision(rollout::Request::Stage(text.to_owned())),
-            "not a director",
-        ),
-        (
-            about_revision(rollout::Request::Stored(digest_of(text))),
-            "not a director",
-        ),
-        (Request::RotateCa(trust), "not a director"),
-    ];
     for director in state
         .members
         .keys()
         .copied()
         .filter(|node| *node != record.id)
     {
-        for (request, phrase) in &refusals {
-            // The first requests can precede the connection.
-            wait_for(
-                &format!("{director} to refuse a request with `{phrase}`"),
-                || {
-                    ensure_contains(
-                        &format!("{:?}", attacker.request(director, request)),
-                        &[phrase],
-                    )
-                },
-            )?;
-        }
-        let request = Request::Certificate(attacker.identity.credentials().key.signing_request()?);
-        let Reply::Certificate(certificate) = attacker.request(director, &request)? else {
-            bail!("no certificate")
-        };
+        attacker.expect_refusal(director, "not authorised", || {
+            Propose(start_trial(&state, text))
+        })?;
+        attacker.expect_refusal(director, "not a director", || {
+            CheckText(text.to_owned()).into_request()
+        })?;
+        attacker.expect_refusal(director, "not a director", || {
+            StageText(text.to_owned()).into_request()
+        })?;
+        attacker.expect_refusal(director, "not a director", || {
+            GetStoredText(digest_of(text)).into_request()
+        })?;
+        attacker.expect_refusal(director, "not a director", || trust.clone())?;
+
+        let request = SignCertificate(attacker.identity.credentials().key.signing_request()?);
+        let certificate = attacker.request(director, request)?;
         ensure!(
             role_of(&certificate)? == Role::Witness,
             "{director} issued a director's certificate"
@@ -280,7 +262,7 @@ struct Attacker {
     config: Config,
     identity: Arc<Identity>,
     incarnation: u64,
-    rpc: RpcClient,
+    mesh: Mesh,
     raft: Raft,
     runtime: Runtime,
 }
@@ -303,7 +285,7 @@ impl Attacker {
             raft: OnceLock::new(),
             text: text.to_owned(),
         });
-        let (rpc, raft) = runtime.block_on(async {
+        let (mesh, raft) = runtime.block_on(async {
             let timing = ConnectionTiming::MESH;
             let mesh = Mesh::bind(
                 &config.node.address,
@@ -313,10 +295,9 @@ impl Attacker {
                 handler.clone(),
             )?;
             mesh.set_members(members);
-            let rpc = RpcClient { mesh };
-            let (node, transport) = (identity.record.id, Arc::new(rpc.clone()));
+            let (node, transport) = (identity.record.id, Arc::new(mesh.clone()));
             anyhow::Ok((
-                rpc,
+                mesh,
                 Raft::start(node, store, config.lease.raft, transport, handler.clone()).await?,
             ))
         })?;
@@ -331,7 +312,7 @@ impl Attacker {
             config,
             identity,
             incarnation,
-            rpc,
+            mesh,
             raft,
             runtime,
         })
@@ -354,10 +335,25 @@ impl Attacker {
         self.raft.view().borrow().state.clone()
     }
 
-    fn request(&self, to: NodeId, request: &Request) -> Result<Reply> {
+    fn request<C: Call>(&self, to: NodeId, request: C) -> Result<C::Reply> {
         Ok(self
             .runtime
-            .block_on(self.rpc.request(to, request, TIMEOUT))?)
+            .block_on(rpc::call(&self.mesh, to, request, TIMEOUT))?)
+    }
+
+    /// Repeats a request until it fails with `phrase`. The first ones can precede the connection.
+    fn expect_refusal<C: Call>(
+        &self,
+        to: NodeId,
+        phrase: &str,
+        request: impl Fn() -> C,
+    ) -> Result<()> {
+        wait_for(&format!("{to} to refuse a request with `{phrase}`"), || {
+            let Err(error) = self.request(to, request()) else {
+                bail!("the request was accepted")
+            };
+            ensure_contains(&error.to_string(), &[phrase])
+        })
     }
 
     /// Writes to the log without any authorisation, and waits for the attacker's own state to show
@@ -381,7 +377,7 @@ impl Attacker {
     fn stop(self) {
         self.runtime.block_on(async {
             self.raft.stop().await;
-            self.rpc.mesh.close().await;
+            self.mesh.close().await;
         });
     }
 }
@@ -406,10 +402,9 @@ impl MeshHandler for Handler {
             let Request::Rollout(_) = WIRE.decode(&body, MAX_MESSAGE_BYTES)? else {
                 return Err("ignored".into());
             };
-            Ok(WIRE.encode(
-                FIRST_LEVEL,
-                &Reply::Rollout(WIRE.encode(FIRST_LEVEL, &RunningText { text, installed: 0 })),
-            ))
+            let running = RolloutReply::Running(RunningText { text, installed: 0 });
+            let response: Response = Ok(Reply::Rollout(running));
+            Ok(WIRE.encode(FIRST_LEVEL, &response))
         })
     }
 

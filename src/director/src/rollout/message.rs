@@ -1,4 +1,4 @@
-//! The requests that nodes exchange about revisions, and their replies.
+//! The replies of a director to requests about revisions.
 
 use super::progress::Progress;
 use crate::{DirectorStatus, InstanceStatus};
@@ -9,21 +9,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
-
-/// A request to a director.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Request {
-    /// Validates a text without keeping it. The reply is a [`NodeCheck`].
-    Check(String),
-    /// Delivers the text of the revision that the sender is about to propose. The reply is `()`.
-    Stage(String),
-    /// Requests the running text if it has this digest. The reply is a [`RunningText`].
-    Running(ConfigDigest),
-    /// Requests the text of any revision. The reply is an `Option<String>`.
-    Stored(ConfigDigest),
-    /// The reply is a [`NodeReport`].
-    Report,
-}
 
 /// The effect that a valid text would have on one director.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -71,13 +56,13 @@ pub struct VipCheck {
     pub had_priority: bool,
     /// Includes the current weights of the trackers that remain.
     pub priority: Option<u8>,
+    /// Whether the director would leave the VIP with a holder of lower priority.
     pub nopreempt: bool,
     /// Why the instance would be in FAULT.
     pub fault: Option<String>,
 }
 
 impl VipCheck {
-    /// Whether the director could serve the instance.
     /// Whether the director can hold the VIP: it has a priority and no fault.
     pub fn is_eligible(&self) -> bool {
         self.priority.is_some() && self.fault.is_none()

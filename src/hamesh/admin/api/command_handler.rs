@@ -11,6 +11,7 @@ use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::admission::Admission;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::summarize_names;
 use crate::cluster::leases::public_name;
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
@@ -20,7 +21,7 @@ use axum::http::StatusCode;
 use hamesh_config::{Config, VipMode};
 use hamesh_mesh::wall_now;
 use hamesh_model::ipvs::MAX_WEIGHT;
-use hamesh_raft::{Raft, RaftStatus};
+use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::codec::LEVELS;
 use hamesh_state::command::{Command, GroupName, InvitationId, NodeId, RealServerOverride, Role};
@@ -141,7 +142,7 @@ impl AdminError {
 
 pub struct CommandHandler {
     pub config: watch::Receiver<Arc<Config>>,
-    pub raft: Raft,
+    pub cluster: ClusterHandle,
     pub proposer: Proposer,
     pub admission: Admission,
     pub relocations: Relocations,
@@ -175,7 +176,7 @@ impl CommandHandler {
                 Ok("restarting as the only voter".to_owned())
             }
             AdminCommand::ExportState => {
-                let view = self.raft.view().borrow().clone();
+                let view = self.cluster.raft.view().borrow().clone();
                 Ok(recovery::export_state(view.applied, &view.state))
             }
             AdminCommand::MoveVip { vip, to } => self.move_vip(vip, &to).await,
@@ -198,7 +199,7 @@ impl CommandHandler {
                 let own = self.config.borrow().node.address.clone();
                 let name = self
                     .relocations
-                    .connect(&self.collector.rpc, address, &own)
+                    .connect(&self.cluster.mesh, address, &own)
                     .await?;
                 Ok(format!("connected to {name} at {address}"))
             }
@@ -251,7 +252,7 @@ impl CommandHandler {
     }
 
     async fn revoke_token(&self, text: &str) -> Result<String, AdminError> {
-        let state = self.state();
+        let state = self.cluster.state();
         let Some((&id, invitation)) = state
             .invitations
             .iter()
@@ -298,6 +299,7 @@ impl CommandHandler {
 
         // The secrets of director tokens are derived from the old CA key.
         let open: Vec<_> = self
+            .cluster
             .state()
             .open_invitations(wall_now())
             .map(|(id, _)| *id)
@@ -343,7 +345,7 @@ impl CommandHandler {
 
     async fn finalize_upgrade(&self) -> Result<String, AdminError> {
         let level = LEVELS.newest;
-        if self.state().format_level() >= level {
+        if self.cluster.state().format_level() >= level {
             return Ok(format!("the cluster already uses format level {level}"));
         }
 
@@ -377,7 +379,7 @@ impl CommandHandler {
             return Ok(format!("{vip} is on {to}{suffix}"));
         }
 
-        let state = self.state();
+        let state = self.cluster.state();
         let reason = match state.candidate_on(&group, node) {
             Some(sid) => match state.ineligible_reason(&group, sid) {
                 Some(reason) => reason.to_string(),
@@ -430,7 +432,7 @@ impl CommandHandler {
             ));
         }
 
-        let held = summarize_names(&held_groups(&self.state(), node));
+        let held = summarize_names(&held_groups(&self.cluster.state(), node));
         let reason = if held.is_empty() {
             "it is still the leader or the only voter, because no other node is ready".to_owned()
         } else if self.config.borrow().node.guard {
@@ -448,7 +450,7 @@ impl CommandHandler {
         let node = self.find_node(&name)?;
 
         // The leader would take this for the request of a node that is stopping.
-        if node == self.admission.identity.record.id {
+        if node == self.cluster.node {
             let reason = format!("{name} is running; drain and stop it before removing it");
             return Err(ProposalError::Refused(reason).into());
         }
@@ -463,13 +465,14 @@ impl CommandHandler {
         }
 
         let is_director = self
+            .cluster
             .state()
             .members
             .get(&node)
             .is_some_and(|member| member.role == Role::Director);
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.
-        if self.state().members.contains_key(&node) {
+        if self.cluster.state().members.contains_key(&node) {
             result?;
         }
 
@@ -502,7 +505,7 @@ impl CommandHandler {
 
         self.replace_tie_breaker(Some(address), force).await?;
 
-        let condition = if self.state().is_pair() {
+        let condition = if self.cluster.state().is_pair() {
             ""
         } else {
             ", but has no effect until the cluster has exactly two members, both directors"
@@ -574,8 +577,8 @@ impl CommandHandler {
 
     /// Returns whether `condition` became true before the timeout.
     async fn wait_until(&self, condition: impl Fn(&ClusterView, &RaftStatus) -> bool) -> bool {
-        let mut views = self.raft.view();
-        let mut statuses = self.raft.status();
+        let mut views = self.cluster.raft.view();
+        let mut statuses = self.cluster.raft.status();
         let satisfied = async {
             loop {
                 // A borrow blocks Raft, so the condition is evaluated on copies.
@@ -595,6 +598,7 @@ impl CommandHandler {
 
         // Replacing a holder that cannot follow the log takes up to two lease durations.
         let lease = self
+            .cluster
             .state()
             .sessions
             .values()
@@ -614,7 +618,7 @@ impl CommandHandler {
     }
 
     fn find_node(&self, name: &str) -> Result<NodeId, AdminError> {
-        let state = self.state();
+        let state = self.cluster.state();
         let names = state.members.values().map(|member| &member.name);
         state
             .member_named(name)
@@ -623,7 +627,7 @@ impl CommandHandler {
 
     /// Returns the lease that moves with `name`. A member of a sync group resolves to that group.
     fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
-        let state = self.state();
+        let state = self.cluster.state();
         let config = self.config.borrow().clone();
         let vip = public_name(name);
 
@@ -646,10 +650,6 @@ impl CommandHandler {
         }
 
         Ok(group)
-    }
-
-    fn state(&self) -> Arc<State> {
-        self.raft.view().borrow().state.clone()
     }
 }
 

@@ -5,17 +5,17 @@ use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
 use super::store::{Store, check_writable};
 use crate::cluster::history::{EventKind, NewEvent, Severity};
-use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcError};
+use crate::cluster::rpc::{
+    self, Call, CheckText, GetRunningText, GetStoredText, RolloutReply, RolloutRequest, StageText,
+};
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
-use hamesh_director::rollout::message::{NodeCheck, NodeReport, Request, RunningText};
+use hamesh_director::rollout::message::{NodeCheck, NodeReport, RunningText};
 use hamesh_director::rollout::reconciler::Reconciler;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
-use hamesh_state::codec::WIRE;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::State;
-use serde::de::DeserializeOwned;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -72,33 +72,36 @@ impl Rollout {
     pub async fn respond(
         self: Arc<Self>,
         from: NodeId,
-        body: Vec<u8>,
-    ) -> Result<Vec<u8>, HandlerError> {
-        self.serve(from, body).await
+        request: RolloutRequest,
+    ) -> Result<RolloutReply, HandlerError> {
+        self.serve(from, request).await
     }
 
-    async fn serve(&self, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
-        let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
-
+    async fn serve(
+        &self,
+        from: NodeId,
+        request: RolloutRequest,
+    ) -> Result<RolloutReply, HandlerError> {
         Ok(match request {
-            Request::Check(_) | Request::Stage(_) | Request::Stored(_)
+            RolloutRequest::Check(_) | RolloutRequest::Stage(_) | RolloutRequest::Stored(_)
                 if !self.is_director(from) =>
             {
                 return Err(format!("{} is not a director", self.state().node_name(from)).into());
             }
-            Request::Check(text) => WIRE.encode(level, &self.check(text).await?),
-            Request::Stage(text) => {
+            RolloutRequest::Check(CheckText(text)) => RolloutReply::Check(self.check(text).await?),
+            RolloutRequest::Stage(StageText(text)) => {
                 lock(&self.reconciler).stage(text);
-                WIRE.encode(level, &())
+                RolloutReply::Stage(())
             }
-            Request::Running(digest) => {
+            RolloutRequest::Running(GetRunningText(digest)) => {
                 // The text is read last, so that it is at least as new as the revision.
                 let progress = self.store().progress.within(&self.state().revisions);
-                let reply = RunningText::new(progress, &self.running_text(), digest);
-                WIRE.encode(level, &reply)
+                RolloutReply::Running(RunningText::new(progress, &self.running_text(), digest))
             }
-            Request::Stored(digest) => WIRE.encode(level, &self.store().text(digest)),
-            Request::Report => WIRE.encode(level, &self.report().await),
+            RolloutRequest::Stored(GetStoredText(digest)) => {
+                RolloutReply::Stored(self.store().text(digest).cloned())
+            }
+            RolloutRequest::Report(_) => RolloutReply::Report(self.report().await),
         })
     }
 
@@ -128,37 +131,32 @@ impl Rollout {
     }
 
     /// Sends `request` to a director, which may be this node. Nothing that a witness sends is used.
-    pub(super) async fn call<T: DeserializeOwned>(
+    pub(super) async fn call<C: Call<RolloutRequest, RolloutReply>>(
         &self,
         to: NodeId,
-        request: &Request,
+        request: C,
         timeout: Duration,
-    ) -> Result<T, HandlerError> {
+    ) -> Result<C::Reply, HandlerError> {
         if !self.is_director(to) {
             return Err("it is not connected as a director".into());
         }
 
-        let body = WIRE.encode(self.inputs.rpc.mesh.format_level(to), request);
-        let reply = if to == self.inputs.node {
-            self.serve(to, body).await?
+        let request = request.into_request();
+        let reply = if to == self.inputs.cluster.node {
+            self.serve(to, request).await?
         } else {
-            let request = rpc::Request::Rollout(body);
-            let Reply::Rollout(reply) = self.inputs.rpc.request(to, &request, timeout).await?
-            else {
-                return Err(RpcError::UnexpectedMessage.into());
-            };
-            reply
+            rpc::call(&self.inputs.cluster.mesh, to, request, timeout).await?
         };
 
-        Ok(WIRE.decode(&reply, MAX_MESSAGE_BYTES)?)
+        Ok(C::extract_reply(reply)?)
     }
 
     pub(super) fn is_director(&self, node: NodeId) -> bool {
-        if node == self.inputs.node {
+        if node == self.inputs.cluster.node {
             return self.config().node.role == Role::Director;
         }
 
-        self.inputs.rpc.mesh.is_director(node)
+        self.inputs.cluster.mesh.is_director(node)
     }
 
     /// Includes this node if it is a director.
@@ -174,7 +172,7 @@ impl Rollout {
     }
 
     pub fn state(&self) -> Arc<State> {
-        self.inputs.raft.view().borrow().state.clone()
+        self.inputs.cluster.state()
     }
 
     pub(super) fn config(&self) -> Arc<Config> {

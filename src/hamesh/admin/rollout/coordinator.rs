@@ -4,15 +4,16 @@ use super::context::Rollout;
 use super::plan::{Checks, Plan, define_trial};
 use crate::cluster::history::Severity;
 use crate::cluster::proposer::ProposalError;
+use crate::cluster::rpc::{
+    Call, CheckText, GetStoredText, GetTrialReport, RolloutReply, RolloutRequest, StageText,
+};
 use futures_util::future::join_all;
 use hamesh_config::sections::priority_names;
-use hamesh_director::rollout::message::Request;
 use hamesh_director::rollout::trial::{Condition, Reports};
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Trial};
 use hamesh_state::state::{CommandError, Revision, RevisionStatus, Revisions};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,7 +100,7 @@ impl Rollout {
         }
 
         let checks: Checks = self
-            .call_each(&directors, &Request::Check(text.clone()), TRANSFER_TIMEOUT)
+            .call_each(&directors, CheckText(text.clone()), TRANSFER_TIMEOUT)
             .await;
         let is_return = revisions
             .iter()
@@ -148,7 +149,7 @@ impl Rollout {
 
     async fn stage(&self, directors: &[NodeId], text: String) -> Result<(), RolloutError> {
         let replies = self
-            .call_each::<()>(directors, &Request::Stage(text), TRANSFER_TIMEOUT)
+            .call_each(directors, StageText(text), TRANSFER_TIMEOUT)
             .await;
 
         let state = self.state();
@@ -235,7 +236,7 @@ impl Rollout {
             .propose(command, QUORUM_TIMEOUT)
             .await?;
 
-        let mut views = self.inputs.raft.view();
+        let mut views = self.inputs.cluster.raft.view();
         let applied = views.wait_for(|view| {
             view.state
                 .revisions
@@ -269,7 +270,7 @@ impl Rollout {
     pub(super) async fn find_text(&self, digest: ConfigDigest) -> Option<String> {
         for director in self.reachable_directors() {
             let reply = self
-                .call::<Option<String>>(director, &Request::Stored(digest), TRANSFER_TIMEOUT)
+                .call(director, GetStoredText(digest), TRANSFER_TIMEOUT)
                 .await;
             if let Ok(Some(text)) = reply
                 && digest_of(&text) == digest
@@ -291,7 +292,7 @@ impl Rollout {
 
     pub(super) async fn assess(&self, revision: u64, trial: &Trial) -> Condition {
         let replies = self
-            .call_each(&trial.directors, &Request::Report, REPORT_TIMEOUT)
+            .call_each(&trial.directors, GetTrialReport, REPORT_TIMEOUT)
             .await;
 
         let state = self.state();
@@ -303,15 +304,15 @@ impl Rollout {
         Condition::assess(revision, trial, &reports)
     }
 
-    async fn call_each<T: DeserializeOwned>(
+    async fn call_each<C: Call<RolloutRequest, RolloutReply> + Clone>(
         &self,
         directors: &[NodeId],
-        request: &Request,
+        request: C,
         timeout: Duration,
-    ) -> BTreeMap<NodeId, Result<T, String>> {
+    ) -> BTreeMap<NodeId, Result<C::Reply, String>> {
         let calls = directors
             .iter()
-            .map(|node| self.call(*node, request, timeout));
+            .map(|node| self.call(*node, request.clone(), timeout));
         let replies = join_all(calls).await;
 
         let results = replies
@@ -321,7 +322,7 @@ impl Rollout {
     }
 
     fn ensure_director(&self) -> Result<(), RolloutError> {
-        if self.is_director(self.inputs.node) {
+        if self.is_director(self.inputs.cluster.node) {
             Ok(())
         } else {
             Err(RolloutError::Witness)

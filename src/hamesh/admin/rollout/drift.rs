@@ -2,7 +2,7 @@
 //! reloaded.
 
 use super::context::Rollout;
-use crate::cluster::facts::publish_digests;
+use crate::cluster::settings::publish_digests;
 use crate::host::privsep::{self, Request};
 use hamesh_kernel::main_thread;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub async fn run(rollout: &Rollout) {
-    if !rollout.is_director(rollout.inputs.node) {
+    if !rollout.is_director(rollout.inputs.cluster.node) {
         return;
     }
 
@@ -24,7 +24,7 @@ pub async fn run(rollout: &Rollout) {
             .status
             .send_modify(|status| status.edited_file = None);
 
-        let gossip = rollout.inputs.gossip.clone();
+        let gossip = rollout.inputs.cluster.gossip.clone();
         main_thread::run(move || publish_digests(&gossip, &config))
             .await
             .ok();

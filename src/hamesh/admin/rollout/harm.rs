@@ -4,8 +4,9 @@
 use super::inputs::RolloutInputs;
 use crate::checks::health::{NodeNames, ServiceStatus};
 use crate::checks::track::TrackHandle;
+use crate::cluster::facts::peer_links;
 use hamesh_config::{Config, TrackTarget, missing_interfaces};
-use hamesh_director::{DirectorStatus, PeerLinks};
+use hamesh_director::DirectorStatus;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
 use hamesh_gossip::live_facts;
@@ -117,8 +118,8 @@ fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
 /// The director mistakes a member for a stranger until gossip has delivered that member's link
 /// state for a new instance.
 fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
-    let facts = live_facts(&inputs.gossip.facts().borrow());
-    let links = PeerLinks::from_gossip(facts.iter().map(|(node, values)| (*node, &**values)));
+    let facts = live_facts(&inputs.cluster.gossip.facts().borrow());
+    let links = peer_links(&facts);
 
     links
         .groups

@@ -3,16 +3,13 @@
 use super::rehearsal::Outcome;
 use crate::checks::health::HealthChecker;
 use crate::checks::track::TrackHandle;
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::History;
 use crate::cluster::proposer::Proposer;
-use crate::cluster::rpc::RpcClient;
 use crate::failover::Failover;
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
-use hamesh_gossip::Gossip;
 use hamesh_mesh::transport::HandlerError;
-use hamesh_raft::Raft;
-use hamesh_state::command::NodeId;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,13 +34,9 @@ pub struct Checked {
 
 /// The connections of a rollout to the rest of the daemon.
 pub struct RolloutInputs {
-    pub node: NodeId,
-    pub incarnation: u64,
+    pub cluster: ClusterHandle,
     pub config: watch::Receiver<Arc<Config>>,
-    pub raft: Raft,
-    pub rpc: RpcClient,
     pub proposer: Proposer,
-    pub gossip: Gossip,
     pub failover: Failover,
     pub trackers: TrackHandle,
     /// `None` on a witness.

@@ -4,7 +4,8 @@ use super::context::Rollout;
 use super::harm::Baseline;
 use super::store::{Store, check_writable, write_cluster_file};
 use crate::cluster::history::Severity;
-use hamesh_director::rollout::message::{Request, RunningText};
+use crate::cluster::rpc::GetRunningText;
+use hamesh_director::rollout::message::RunningText;
 use hamesh_director::rollout::progress::Progress;
 use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Task};
 use hamesh_kernel::thread::lock;
@@ -25,7 +26,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MIN_REPORTED_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn run(rollout: &Rollout) {
-    let mut views = rollout.inputs.raft.view();
+    let mut views = rollout.inputs.cluster.raft.view();
     let start = Instant::now();
     let mut retry_delay = MIN_RETRY_DELAY;
 
@@ -46,14 +47,14 @@ pub async fn run(rollout: &Rollout) {
         let registered = view
             .state
             .members
-            .get(&rollout.inputs.node)
+            .get(&rollout.inputs.cluster.node)
             .map(|member| member.incarnation);
         let node = NodeState {
             revisions,
             progress,
             running: config.cluster_text().unwrap_or_default(),
             replaced: replaced.as_deref(),
-            is_registered: registered == Some(rollout.inputs.incarnation),
+            is_registered: registered == Some(rollout.inputs.cluster.incarnation),
             has_quorum: view.effective.is_quorum(&reachable.collect()),
         };
 
@@ -143,14 +144,14 @@ impl Installer<'_> {
     }
 
     async fn fetch(&self, revision: &Revision) -> Result<(), String> {
-        let request = Request::Running(revision.digest);
         let mut replies = Vec::<RunningText>::new();
         for director in self.rollout.reachable_directors() {
             if replies.iter().any(|reply| reply.text.is_some()) {
                 break;
             }
 
-            if let Ok(reply) = self.rollout.call(director, &request, FETCH_TIMEOUT).await {
+            let request = GetRunningText(revision.digest);
+            if let Ok(reply) = self.rollout.call(director, request, FETCH_TIMEOUT).await {
                 replies.push(reply);
             }
         }
@@ -196,7 +197,8 @@ impl Installer<'_> {
     /// Returns the summary of a reload.
     async fn perform(&self, operation: Operation) -> Result<Option<String>, HandlerError> {
         match operation {
-            Operation::CheckWritable if !self.rollout.is_director(self.rollout.inputs.node) => {}
+            Operation::CheckWritable
+                if !self.rollout.is_director(self.rollout.inputs.cluster.node) => {}
             Operation::CheckWritable => check_writable(&self.rollout.config()).await?,
             Operation::Reload(text) => {
                 return self.rollout.inputs.reload.apply(text).await.map(Some);

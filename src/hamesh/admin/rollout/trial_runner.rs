@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn run(rollout: &Rollout) {
-    let mut views = rollout.inputs.raft.view();
+    let mut views = rollout.inputs.cluster.raft.view();
     while views
         .wait_for(|view| view.state.revisions.pending().is_some())
         .await
@@ -32,7 +32,14 @@ async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
         .pending()
         .is_some_and(|(pending, _)| pending.number == revision)
     {
-        let is_leader = rollout.inputs.raft.status().borrow().leading.is_some();
+        let is_leader = rollout
+            .inputs
+            .cluster
+            .raft
+            .status()
+            .borrow()
+            .leading
+            .is_some();
         if is_leader {
             let condition = rollout.assess(revision, trial).await;
             if let Some(verdict) = timer.observe(trial, start.elapsed(), condition) {

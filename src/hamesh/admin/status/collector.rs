@@ -16,10 +16,10 @@ use crate::checks::health::{
     HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
 };
 use crate::checks::track::TrackHandle;
-use crate::cluster::facts::VERSION_KEY;
+use crate::cluster::facts::{LINK_STATES, VERSION};
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{History, Problem, Severity, Transfer};
 use crate::cluster::power_fencing::task::PowerHandle;
-use crate::cluster::rpc::RpcClient;
 use crate::failover::{Failover, GateStatus};
 use crate::host::lvs::Lvs;
 use crate::host::privsep;
@@ -27,11 +27,8 @@ use chrono::{DateTime, Utc};
 use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_director::PeerLinkState;
 use hamesh_gate::lease_now;
-use hamesh_gossip::Gossip;
 use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::Mesh;
-use hamesh_raft::Raft;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::NodeId;
 use hamesh_state::state::{Grant, Member};
@@ -43,12 +40,8 @@ use tokio::sync::watch;
 
 pub struct StatusCollector {
     pub identity: Arc<Identity>,
-    pub incarnation: u64,
+    pub cluster: ClusterHandle,
     pub config: watch::Receiver<Arc<Config>>,
-    pub raft: Raft,
-    pub mesh: Mesh,
-    pub rpc: RpcClient,
-    pub gossip: Gossip,
     pub failover: Failover,
     pub lvs: Lvs,
     /// `None` on a witness.
@@ -74,7 +67,7 @@ impl StatusCollector {
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.identity.record.name.clone(),
-            incarnation: self.incarnation,
+            incarnation: self.cluster.incarnation,
             guard: snapshot.config.node.guard,
             health: Health::of(&problems),
             cluster: builder.cluster(),
@@ -103,7 +96,7 @@ impl StatusCollector {
                 .unwrap_or_default(),
             ca_certificate_expiry: self.identity.credentials().ca_expiry(),
             ipvs_repairs: self.lvs.status().repaired,
-            disk: self.raft.disk_health(),
+            disk: self.cluster.raft.disk_health(),
             reload_rejected: *self.reload_rejected.borrow(),
             check_durations: self
                 .health
@@ -167,16 +160,16 @@ impl StatusCollector {
 
         // Each borrow blocks its sender, so none is held while another is taken.
         let config = self.config.borrow().clone();
-        let raft = self.raft.status().borrow().clone();
-        let view = self.raft.view().borrow().clone();
-        let facts = self.gossip.facts().borrow().clone();
+        let raft = self.cluster.raft.status().borrow().clone();
+        let view = self.cluster.raft.view().borrow().clone();
+        let facts = self.cluster.gossip.facts().borrow().clone();
 
         Snapshot::new(
-            self.identity.record.id,
+            self.cluster.node,
             config,
             &raft,
             view,
-            MeshStatus::read(&self.mesh),
+            MeshStatus::read(&self.cluster.mesh),
             facts,
             failover,
         )
@@ -196,11 +189,11 @@ impl StatusCollector {
     /// A witness runs no checks, so it lists the services in their initial state.
     fn idle_monitor(&self) -> HealthMonitor {
         let config = self.config.borrow().clone();
-        HealthMonitor::new(lease_now(), self.identity.record.id, config)
+        HealthMonitor::new(lease_now(), self.cluster.node, config)
     }
 
     fn node_names(&self) -> NodeNames {
-        let state = self.raft.view().borrow().state.clone();
+        let state = self.cluster.state();
         state
             .members
             .iter()
@@ -212,13 +205,13 @@ impl StatusCollector {
     pub(super) fn check_node(&self, snapshot: &Snapshot) -> WarningSet {
         let mut warnings = WarningSet::default();
         diagnosis::check_connections(snapshot, &mut warnings);
-        diagnosis::check_disk(self.raft.disk_health(), &mut warnings);
+        diagnosis::check_disk(self.cluster.raft.disk_health(), &mut warnings);
         diagnosis::check_power_fencing(snapshot, &mut warnings);
         diagnosis::check_tie_breaker(snapshot, &mut warnings);
         diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
         diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
 
-        for (node, address) in self.mesh.recent_clones() {
+        for (node, address) in self.cluster.mesh.recent_clones() {
             warnings.add(Warning::CloneRefused {
                 node: snapshot.state.node_name(node),
                 address,
@@ -402,9 +395,9 @@ impl<'a> StatusBuilder<'a> {
             .get(&id)
             .map(|facts| facts.values.clone())
             .unwrap_or_default();
-        let interfaces = facts
-            .iter()
-            .filter_map(|(key, value)| describe_interface(key, value));
+        let interfaces = LINK_STATES
+            .read_all(&facts)
+            .map(|(instance, link)| describe_interface(instance, link));
         let faults = self
             .problems
             .iter()
@@ -420,7 +413,7 @@ impl<'a> StatusBuilder<'a> {
             address: if id == snapshot.local {
                 first_link.listen
             } else {
-                self.sources.mesh.address_of(first_link)
+                self.sources.cluster.mesh.address_of(first_link)
             },
             links: links
                 .map(|link| LinkStatus {
@@ -435,7 +428,7 @@ impl<'a> StatusBuilder<'a> {
             voter,
             drained: member.drained,
             reason,
-            version: facts.get(VERSION_KEY).map(ToString::to_string),
+            version: VERSION.read(&facts).cloned(),
             formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
                 oldest_level: levels.oldest,
                 newest_level: levels.newest,
@@ -607,14 +600,10 @@ impl<'a> StatusBuilder<'a> {
     }
 }
 
-/// Returns `None` unless the fact is the state of a link.
-fn describe_interface(key: &str, value: &str) -> Option<String> {
-    let instance = key.strip_prefix(PeerLinkState::KEY_PREFIX)?;
-    let link: PeerLinkState = serde_json::from_str(value).ok()?;
-
+fn describe_interface(instance: &str, link: &PeerLinkState) -> String {
     let state = if link.up { "up" } else { "FAULT" };
     let address = link
         .address
         .map_or_else(|| "no address".to_owned(), |address| address.to_string());
-    Some(format!("{} {state} {address} ({instance})", link.interface))
+    format!("{} {state} {address} ({instance})", link.interface)
 }

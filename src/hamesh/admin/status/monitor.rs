@@ -4,7 +4,7 @@ use super::ending::Ending;
 use super::snapshot::Snapshot;
 use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, Warning, WarningSet};
 use crate::admin::status::collector::StatusCollector;
-use crate::cluster::facts::publish_lagging;
+use crate::cluster::facts::LAGGING;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
     EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity,
@@ -64,7 +64,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         let followers = raft.lagging_followers();
         let report = lag.update(now, &snapshot.reachable, followers, own_fault);
         if let Some(lagging) = report {
-            publish_lagging(gossip, lagging);
+            LAGGING.publish(gossip, lagging);
         }
 
         let find_ending = |occurrence: &Occurrence| {

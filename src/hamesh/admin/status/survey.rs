@@ -2,7 +2,7 @@
 
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::report::{InstanceReport, NodeReport, PeerReport};
-use crate::cluster::rpc::{Reply, Request, RpcError};
+use crate::cluster::rpc::{self, GetReport, RpcError};
 use chrono::{DateTime, Utc};
 use futures_util::future::join_all;
 use hamesh_config::{Disk, FileSource, InstanceConfig, InterfaceAddress};
@@ -66,7 +66,7 @@ impl Survey {
 
 /// Requests all reports in parallel. Needs no quorum.
 pub async fn collect(sources: &StatusCollector) -> Survey {
-    let state = sources.raft.view().borrow().state.clone();
+    let state = sources.cluster.state();
     let nodes = state.members.iter().map(async |(node, member)| {
         let requested = Utc::now();
         let result = request_report(sources, *node).await;
@@ -86,26 +86,18 @@ pub async fn collect(sources: &StatusCollector) -> Survey {
 }
 
 async fn request_report(sources: &StatusCollector, node: NodeId) -> Result<NodeReport, RpcError> {
-    if node == sources.identity.record.id {
+    if node == sources.cluster.node {
         return Ok(local_report(sources).await);
     }
 
-    let reply = sources
-        .rpc
-        .request(node, &Request::Report, REPORT_TIMEOUT)
-        .await?;
-    if let Reply::Report(report) = reply {
-        Ok(report)
-    } else {
-        Err(RpcError::UnexpectedMessage)
-    }
+    rpc::call(&sources.cluster.mesh, node, GetReport, REPORT_TIMEOUT).await
 }
 
 /// Answers the request of another member.
 pub async fn respond(
     sources: Arc<StatusCollector>,
     _from: NodeId,
-    (): (),
+    _: GetReport,
 ) -> Result<NodeReport, HandlerError> {
     Ok(local_report(&sources).await)
 }
@@ -113,8 +105,8 @@ pub async fn respond(
 async fn local_report(sources: &StatusCollector) -> NodeReport {
     let failover = sources.failover.status().await;
     let config = sources.config.borrow().clone();
-    let state = sources.raft.view().borrow().state.clone();
-    let connectivity = sources.mesh.connectivity().borrow().clone();
+    let state = sources.cluster.state();
+    let connectivity = sources.cluster.mesh.connectivity().borrow().clone();
 
     let peers = connectivity.into_iter().map(|(node, peer)| {
         let report = PeerReport {

@@ -6,15 +6,14 @@
 
 use super::handle::{History, ProblemReport};
 use super::log::{Record, VersionVector};
-use crate::cluster::rpc::{Reply, Request, RpcClient, RpcError};
+use crate::cluster::handle::ClusterHandle;
+use crate::cluster::rpc::{self, ExchangeHistory, RpcError};
 use futures_util::future::join_all;
-use hamesh_state::ClusterView;
 use hamesh_state::command::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -52,14 +51,13 @@ enum ExchangeError {
 #[derive(Clone)]
 pub(super) struct Replicator {
     pub(super) history: History,
-    pub(super) rpc: RpcClient,
-    pub(super) view: watch::Receiver<ClusterView>,
+    pub(super) cluster: ClusterHandle,
 }
 
 impl Replicator {
     /// Keeps all current and future members up to date.
     pub(super) async fn run(self) {
-        let mut connectivity = self.rpc.mesh.connectivity();
+        let mut connectivity = self.cluster.mesh.connectivity();
         let mut workers = JoinSet::new();
         let mut peers = BTreeSet::new();
 
@@ -81,7 +79,7 @@ impl Replicator {
 
     /// Exchanges with `peer` whenever that is due. Returns it when it is no longer a member.
     async fn follow(self, peer: NodeId) -> NodeId {
-        let mut connectivity = self.rpc.mesh.connectivity();
+        let mut connectivity = self.cluster.mesh.connectivity();
         let mut changes = self.history.local_changes();
 
         loop {
@@ -115,7 +113,7 @@ impl Replicator {
 
     /// Exchanges with all connected peers. Failures are left to [`Self::run`].
     pub(super) async fn exchange_with_all(&self) {
-        let connectivity = self.rpc.mesh.connectivity().borrow().clone();
+        let connectivity = self.cluster.mesh.connectivity().borrow().clone();
         let connected = connectivity
             .iter()
             .filter(|(_, state)| state.outgoing.is_some());
@@ -124,11 +122,8 @@ impl Replicator {
 
     async fn exchange(&self, peer: NodeId) -> Result<(), ExchangeError> {
         let send = |request: Message| async move {
-            let request = Request::History(serde_json::to_vec(&request)?);
-            let Reply::History(reply) = self.rpc.request(peer, &request, REQUEST_TIMEOUT).await?
-            else {
-                return Err(RpcError::UnexpectedMessage.into());
-            };
+            let request = ExchangeHistory(serde_json::to_vec(&request)?);
+            let reply = rpc::call(&self.cluster.mesh, peer, request, REQUEST_TIMEOUT).await?;
             Ok(serde_json::from_slice(&reply)?)
         };
 
@@ -145,7 +140,7 @@ impl Replicator {
     }
 
     fn name_of(&self, node: NodeId) -> String {
-        self.view.borrow().state.node_name(node)
+        self.cluster.state().node_name(node)
     }
 }
 

@@ -7,17 +7,15 @@ use super::handle::History;
 use super::members::membership_events;
 use super::replication::Replicator;
 use super::transfers::{Circumstances, HolderChange, RecentPreemptors, find_changes};
+use crate::cluster::delegate::Delegates;
+use crate::cluster::handle::ClusterHandle;
+use crate::cluster::facts::peer_links;
 use crate::cluster::leases::public_name;
-use crate::cluster::rpc::RpcClient;
-use crate::cluster::rpc_server::Delegates;
 use chrono::{TimeDelta, Utc};
 use hamesh_config::Config;
-use hamesh_director::PeerLinks;
-use hamesh_gossip::{Gossip, live_facts};
+use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};
-use hamesh_raft::Raft;
 use hamesh_state::ClusterView;
-use hamesh_state::command::NodeId;
 use std::cell::LazyCell;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -47,20 +45,12 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The connections of the history thread to the rest of the daemon.
 pub struct HistoryInputs {
-    /// This node.
-    pub node: NodeId,
+    /// Provides the replicated state, the peers and their sync groups.
+    pub cluster: ClusterHandle,
     /// The name of this node.
     pub name: String,
-    /// The start counter of this process.
-    pub incarnation: u64,
     /// Provides the data directory and the sync groups.
     pub config: watch::Receiver<Arc<Config>>,
-    /// Provides the replicated state and the leader.
-    pub raft: Raft,
-    /// Provides the sync groups that are not in this node's configuration.
-    pub gossip: Gossip,
-    /// Sends requests to the peers.
-    pub rpc: RpcClient,
     /// Provides the requests from the peers.
     pub delegates: Arc<Delegates>,
 }
@@ -78,35 +68,28 @@ impl HistoryTask {
     /// Loads the stored history, records the start of this process, and starts the thread.
     pub async fn start(inputs: HistoryInputs) -> io::Result<Self> {
         let HistoryInputs {
-            node,
+            cluster,
             name,
-            incarnation,
             config,
-            raft,
-            gossip,
-            rpc,
             delegates,
         } = inputs;
 
         let directory = config.borrow().node.data_dir.clone();
         let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
         let file = Arc::new(Mutex::new(file));
-        let history = History::new(node, &name, incarnation, log);
+        let history = History::new(cluster.node, &name, cluster.incarnation, log);
         let follows_crash = history.record_start();
 
         let replicator = Replicator {
             history: history.clone(),
-            rpc,
-            view: raft.view(),
+            cluster: cluster.clone(),
         };
-        let view = raft.view().borrow().clone();
+        let view = cluster.raft.view().borrow().clone();
         let recorder = Recorder {
             history: history.clone(),
             replicator: replicator.clone(),
-            incarnation,
+            cluster,
             config,
-            raft,
-            gossip,
             view,
             pending: Vec::new(),
             preemptors: RecentPreemptors::default(),
@@ -118,7 +101,7 @@ impl HistoryTask {
         delegates.history.serve(
             &runtime,
             replicator.clone(),
-            |replicator, from, request| async move { Ok(replicator.respond(from, &request)?) },
+            |replicator, from, request| async move { Ok(replicator.respond(from, &request.0)?) },
         );
         runtime.spawn(replicator.run());
 
@@ -205,10 +188,8 @@ async fn keep_saved(file: Arc<Mutex<HistoryFile>>, history: History) {
 struct Recorder {
     history: History,
     replicator: Replicator,
-    incarnation: u64,
+    cluster: ClusterHandle,
     config: watch::Receiver<Arc<Config>>,
-    raft: Raft,
-    gossip: Gossip,
     /// The last view that was examined.
     view: ClusterView,
     pending: Vec<HolderChange>,
@@ -217,8 +198,8 @@ struct Recorder {
 
 impl Recorder {
     async fn run(mut self, mut flushes: mpsc::Receiver<oneshot::Sender<()>>) {
-        let mut views = self.raft.view();
-        let mut status = self.raft.status();
+        let mut views = self.cluster.raft.view();
+        let mut status = self.cluster.raft.status();
         let replicator = self.replicator.clone();
         views.mark_changed();
         status.mark_changed();
@@ -274,7 +255,7 @@ impl Recorder {
     }
 
     fn is_leader(&self) -> bool {
-        self.raft.status().borrow().leader == Some(self.history.node())
+        self.cluster.raft.status().borrow().leader == Some(self.history.node())
     }
 
     fn recording_delay(&self) -> Duration {
@@ -302,7 +283,7 @@ impl Recorder {
 
         // The entries before this process registered may be old, and their times are unknown.
         let own = before.state.members.get(&self.history.node());
-        if own.is_none_or(|member| member.incarnation < self.incarnation) {
+        if own.is_none_or(|member| member.incarnation < self.cluster.incarnation) {
             return;
         }
 
@@ -326,11 +307,8 @@ impl Recorder {
     /// Logs the oldest `count` pending changes, and records those that the history lacks.
     fn record_transfers(&mut self, count: usize) {
         let config = self.config.borrow().clone();
-        let facts = self.gossip.facts().borrow().clone();
-        let links = LazyCell::new(|| {
-            let live = live_facts(&facts);
-            PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)))
-        });
+        let facts = self.cluster.gossip.facts().borrow().clone();
+        let links = LazyCell::new(|| peer_links(&live_facts(&facts)));
         let reloads = self.history.query(&EventFilter {
             kind: Some(EventKind::Config),
             ..EventFilter::default()

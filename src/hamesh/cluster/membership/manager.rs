@@ -1,11 +1,12 @@
 //! Runs the membership planner against Raft.
 
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::proposer::Proposer;
 use hamesh_director::membership::departure::{Departure, DepartureStep, successor_deadline};
 use hamesh_director::membership::planner::{Action, ClusterSnapshot, Planner, REACHABLE_WINDOW};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
-use hamesh_mesh::transport::{Mesh, PeerConnectivity};
+use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Raft, RaftStatus, ReplicationStatus};
 use hamesh_state::ClusterView;
 use hamesh_state::command::{Command, NodeId};
@@ -33,23 +34,14 @@ pub struct MembershipManager {
 }
 
 impl MembershipManager {
-    pub fn new(
-        node: NodeId,
-        raft: Raft,
-        mesh: &Mesh,
-        lease_peers: watch::Receiver<BTreeSet<NodeId>>,
-    ) -> Self {
-        let view = raft.view();
-        let status = raft.status();
-        let replication = raft.replication();
-
+    pub fn new(cluster: &ClusterHandle, lease_peers: watch::Receiver<BTreeSet<NodeId>>) -> Self {
         Self {
-            node,
-            raft,
-            view,
-            status,
-            replication,
-            connectivity: mesh.connectivity(),
+            node: cluster.node,
+            raft: cluster.raft.clone(),
+            view: cluster.raft.view(),
+            status: cluster.raft.status(),
+            replication: cluster.raft.replication(),
+            connectivity: cluster.mesh.connectivity(),
             lease_peers,
         }
     }

@@ -9,8 +9,8 @@
 //! has joined later.
 
 use super::relocation::Relocations;
-use crate::cluster::rpc::{MemberList, Reply, Request, RpcClient};
-use hamesh_gossip::Gossip;
+use crate::cluster::handle::ClusterHandle;
+use crate::cluster::rpc::{self, GetMembers, MemberList};
 use hamesh_mesh::peers;
 use hamesh_mesh::pki::identity::{Peer, write_members};
 use hamesh_mesh::transport::{HandshakeRefusal, Mesh, PeerConnectivity, RefusedPeer};
@@ -30,16 +30,13 @@ const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// `received` is used until the local state is at least as new.
 pub async fn maintain(
-    node: NodeId,
-    raft: Raft,
-    rpc: RpcClient,
-    gossip: Gossip,
+    cluster: ClusterHandle,
     data_dir: PathBuf,
     relocations: Relocations,
     mut received: MemberList,
 ) {
-    let mut views = raft.view();
-    let mut refusals = rpc.mesh.refused();
+    let mut views = cluster.raft.view();
+    let mut refusals = cluster.mesh.refused();
     let (unsaved, lists) = watch::channel(BTreeMap::new());
     tokio::spawn(save_lists(data_dir, lists));
     let mut relocated = relocations.subscribe();
@@ -52,7 +49,7 @@ pub async fn maintain(
     loop {
         let view = views.borrow_and_update().clone();
         let refused = refusals.borrow_and_update().clone();
-        let log = rpc.mesh.log();
+        let log = cluster.mesh.log();
         let local = if log.fault == Some(LogFault::Reverted) {
             add_later_directors(&mut received, &refused, log.last_node);
             received.clone()
@@ -63,12 +60,14 @@ pub async fn maintain(
             }
         };
 
-        let newest = newer_list(node, &local, &received).members.clone();
+        let newest = newer_list(cluster.node, &local, &received).members.clone();
         let previous = std::mem::replace(&mut registered, newest);
         let members = &relocations.apply(&previous, &registered);
         if *members != installed && !members.is_empty() {
-            rpc.mesh.set_members(members.clone());
-            gossip.set_members(members.keys().copied().collect());
+            cluster.mesh.set_members(members.clone());
+            cluster
+                .gossip
+                .set_members(members.keys().copied().collect());
             installed.clone_from(members);
             unsaved.send_replace(members.clone());
         }
@@ -101,7 +100,8 @@ pub async fn maintain(
             Ok(()) = relocated.changed() => {}
             () = sleep_until(next_request), if has_unknown_peer => {
                 next_request = Instant::now() + REQUEST_INTERVAL;
-                if let Some(list) = request_list(&rpc, local.applied.max(received.applied)).await {
+                let applied = local.applied.max(received.applied);
+                if let Some(list) = request_list(&cluster.mesh, applied).await {
                     tracing::info!(members = list.members.len(), "received a newer member list");
                     received = list;
                 }
@@ -177,12 +177,11 @@ fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList)
     }
 }
 
-async fn request_list(rpc: &RpcClient, newer_than: u64) -> Option<MemberList> {
-    let connectivity = rpc.mesh.connectivity().borrow().clone();
+async fn request_list(mesh: &Mesh, newer_than: u64) -> Option<MemberList> {
+    let connectivity = mesh.connectivity().borrow().clone();
     for (node, peer) in connectivity {
         if peer.outgoing.is_some()
-            && let Ok(Reply::Members(list)) =
-                rpc.request(node, &Request::Members, REQUEST_TIMEOUT).await
+            && let Ok(list) = rpc::call(mesh, node, GetMembers, REQUEST_TIMEOUT).await
             && list.applied > newer_than
         {
             return Some(list);

@@ -4,9 +4,9 @@
 //! An operator names one new address. The certificate there identifies the member, and the two
 //! nodes then dial each other at their new addresses until these are in the log.
 
-use crate::cluster::rpc::{Reply, Request, RpcClient};
+use crate::cluster::rpc::{self, GetRelocations, Relocate};
 use hamesh_mesh::pki::identity::Peer;
-use hamesh_mesh::transport::PeerConnectivity;
+use hamesh_mesh::transport::{Mesh, PeerConnectivity};
 use hamesh_state::address::MeshAddress;
 use hamesh_state::command::NodeId;
 use std::collections::BTreeMap;
@@ -41,57 +41,52 @@ impl Relocations {
     /// Connects to the member at `address`, and to those that it has found. Returns its name.
     pub async fn connect(
         &self,
-        rpc: &RpcClient,
+        mesh: &Mesh,
         address: SocketAddr,
         own: &MeshAddress,
     ) -> Result<String, RelocationError> {
-        let node = rpc
-            .mesh
+        let node = mesh
             .identify(address)
             .await
             .ok_or(RelocationError::NoMember(address))?;
 
-        let is_connected = rpc
-            .mesh
+        let is_connected = mesh
             .connectivity()
             .borrow()
             .get(&node)
             .is_some_and(PeerConnectivity::is_up);
         if !is_connected {
-            self.introduce(rpc, node, address.into(), own).await?;
+            self.introduce(mesh, node, address.into(), own).await?;
         }
 
         // The member with the longest log may be any of them, and must reach a majority.
-        if let Ok(Reply::Relocations(others)) = rpc
-            .request(node, &Request::Relocations, REQUEST_TIMEOUT)
-            .await
-        {
-            let peers = rpc.mesh.connectivity().borrow().clone();
+        if let Ok(others) = rpc::call(mesh, node, GetRelocations, REQUEST_TIMEOUT).await {
+            let peers = mesh.connectivity().borrow().clone();
             for (other, address) in others {
                 if peers.get(&other).is_some_and(|peer| !peer.is_up()) {
-                    self.introduce(rpc, other, address, own).await.ok();
+                    self.introduce(mesh, other, address, own).await.ok();
                 }
             }
         }
 
-        Ok(rpc.mesh.node_name(node))
+        Ok(mesh.node_name(node))
     }
 
     async fn introduce(
         &self,
-        rpc: &RpcClient,
+        mesh: &Mesh,
         node: NodeId,
         address: MeshAddress,
         own: &MeshAddress,
     ) -> Result<(), RelocationError> {
         self.insert(node, address);
-        wait_for_peer(rpc, node, CONNECT_TIMEOUT, |peer| peer.outgoing.is_some()).await?;
+        wait_for_peer(mesh, node, CONNECT_TIMEOUT, |peer| peer.outgoing.is_some()).await?;
 
         // The member reconnects when it has the address, so its reply may be lost.
-        rpc.request(node, &Request::Relocate(own.clone()), REQUEST_TIMEOUT)
+        rpc::call(mesh, node, Relocate(own.clone()), REQUEST_TIMEOUT)
             .await
             .ok();
-        wait_for_peer(rpc, node, CONNECT_TIMEOUT, PeerConnectivity::is_up).await
+        wait_for_peer(mesh, node, CONNECT_TIMEOUT, PeerConnectivity::is_up).await
     }
 
     pub fn insert(&self, node: NodeId, address: MeshAddress) {
@@ -134,12 +129,12 @@ impl Relocations {
 }
 
 async fn wait_for_peer(
-    rpc: &RpcClient,
+    mesh: &Mesh,
     node: NodeId,
     limit: Duration,
     condition: fn(&PeerConnectivity) -> bool,
 ) -> Result<(), RelocationError> {
-    let mut connectivity = rpc.mesh.connectivity();
+    let mut connectivity = mesh.connectivity();
     let reached = connectivity.wait_for(|peers| peers.get(&node).is_some_and(condition));
     if timeout(limit, reached).await.is_ok() {
         return Ok(());
@@ -150,7 +145,7 @@ async fn wait_for_peer(
         .get(&node)
         .and_then(|peer| peer.last_error.clone());
     Err(RelocationError::NotConnected {
-        node: rpc.mesh.node_name(node),
+        node: mesh.node_name(node),
         reason: reason.unwrap_or_else(|| "timed out".to_owned()),
     })
 }

@@ -2,14 +2,14 @@
 
 use super::agent::{self, AgentError};
 use super::record;
-use crate::cluster::rpc::{Reply, Request, RpcClient};
+use crate::cluster::handle::ClusterHandle;
+use crate::cluster::rpc::{self, Heartbeat};
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use hamesh_config::{Config, PowerFencingConfig};
 use hamesh_fencing::power::{
     AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage,
 };
-use hamesh_raft::Raft;
 use hamesh_state::ClusterView;
 use hamesh_state::command::NodeId;
 use std::future::pending;
@@ -51,10 +51,8 @@ pub struct PowerHandle {
 impl PowerHandle {
     /// Reads the record and starts the task, which runs on every node.
     pub fn start(
-        node: NodeId,
+        cluster: ClusterHandle,
         config: watch::Receiver<Arc<Config>>,
-        raft: Raft,
-        rpc: RpcClient,
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let data_dir = config.borrow().node.data_dir.clone();
@@ -68,14 +66,12 @@ impl PowerHandle {
         });
         let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let task = PowerTask {
-            node,
             config,
-            view: raft.view(),
-            raft,
-            rpc,
+            view: cluster.raft.view(),
             could_restore_vip,
             status: status_sender,
-            fencing: stored.map(|record| PowerFencing::new(node, record)),
+            fencing: stored.map(|record| PowerFencing::new(cluster.node, record)),
+            cluster,
             stored,
             agent: None,
             agent_error: None,
@@ -117,11 +113,9 @@ impl PowerHandle {
 }
 
 struct PowerTask {
-    node: NodeId,
+    cluster: ClusterHandle,
     config: watch::Receiver<Arc<Config>>,
     view: watch::Receiver<ClusterView>,
-    raft: Raft,
-    rpc: RpcClient,
     could_restore_vip: VipCheck,
     status: watch::Sender<PowerStatus>,
     /// `None` while power fencing is inactive.
@@ -160,7 +154,7 @@ impl PowerTask {
                 .and_then(|settings| Some((settings, self.find_peer(settings)?)));
             if let Some((_, peer)) = active {
                 self.fencing
-                    .get_or_insert_with(|| PowerFencing::new(self.node, Record::NEW));
+                    .get_or_insert_with(|| PowerFencing::new(self.cluster.node, Record::NEW));
                 if heartbeat.is_none() {
                     let send_at = next_heartbeat.max(Instant::now());
                     heartbeat = Some(self.send_heartbeat(peer, send_at));
@@ -202,8 +196,8 @@ impl PowerTask {
     /// Returns the configured peer, if it and this node are a pair. A tie-breaker replaces power
     /// fencing on both.
     fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
-        let state = self.view.borrow().state.clone();
-        let peer = state.peer_of(self.node)?;
+        let state = self.cluster.state();
+        let peer = state.peer_of(self.cluster.node)?;
         if state.tie_breaker.is_some() {
             return None;
         }
@@ -216,19 +210,16 @@ impl PowerTask {
         peer: NodeId,
         send_at: Instant,
     ) -> BoxFuture<'static, HeartbeatResult> {
-        let rpc = self.rpc.clone();
+        let mesh = self.cluster.mesh.clone();
         let view = self.view.clone();
         let could_restore_vip = self.could_restore_vip.clone();
 
         Box::pin(async move {
             sleep_until(send_at).await;
             let membership = view.borrow().effective.index;
-            match rpc
-                .request(peer, &Request::Heartbeat, HEARTBEAT_INTERVAL)
-                .await
-            {
-                Ok(Reply::Heartbeat(answer)) => HeartbeatResult::Answered { answer, membership },
-                Ok(_) | Err(_) => HeartbeatResult::Missed {
+            match rpc::call(&mesh, peer, Heartbeat, HEARTBEAT_INTERVAL).await {
+                Ok(answer) => HeartbeatResult::Answered { answer, membership },
+                Err(_) => HeartbeatResult::Missed {
                     peer,
                     could_restore_vip: could_restore_vip().await,
                 },
@@ -254,10 +245,10 @@ impl PowerTask {
                 } = self.view.borrow().clone();
                 let is_in_service = state
                     .members
-                    .get(&self.node)
+                    .get(&self.cluster.node)
                     .is_some_and(|own| !own.drained && !own.stopping);
                 let has_peer_stopped = state.members.get(&peer).is_some_and(|peer| peer.stopping);
-                let can_begin_epoch = self.raft.disk_health().fault.is_none();
+                let can_begin_epoch = self.cluster.raft.disk_health().fault.is_none();
 
                 let is_useful =
                     could_restore_vip && is_in_service && can_begin_epoch && !has_peer_stopped;

@@ -5,17 +5,18 @@ use super::rejoin::{DIAL_WAIT, RefusalHandler};
 use super::restart;
 use crate::cluster::admission::Admission;
 use crate::cluster::certificate::Certificates;
+use crate::cluster::delegate::Delegates;
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::HistoryInputs;
 use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
 use crate::cluster::membership::relocation::Relocations;
 use crate::cluster::power_fencing::task::{PowerHandle, VipCheck};
 use crate::cluster::proposer::Proposer;
-use crate::cluster::rpc::{MemberList, RpcClient};
-use crate::cluster::rpc_server::{Delegates, RpcHandlers, RpcServer};
-use crate::cluster::{facts, registration};
-use crate::failover::{ClusterHandles, has_lease_record};
-use crate::host::lvs::Lvs;
+use crate::cluster::rpc::MemberList;
+use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
+use crate::cluster::{facts, registration, settings};
+use crate::failover::{LeaseInputs, has_lease_record};
 use anyhow::{Context, Result};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -26,7 +27,6 @@ use hamesh_mesh::pki::identity::{Identity, read_members};
 use hamesh_mesh::pki::incarnation;
 use hamesh_mesh::transport::{ConnectionTiming, Mesh};
 use hamesh_raft::{Raft, Store};
-use hamesh_state::command::NodeId;
 use hamesh_state::state::State;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -36,18 +36,13 @@ use tokio::time::Instant;
 
 /// The components that make this node a member of the cluster.
 pub struct Cluster {
-    pub node: NodeId,
-    pub incarnation: u64,
+    pub handle: ClusterHandle,
     pub identity: Arc<Identity>,
-    pub mesh: Mesh,
-    pub raft: Raft,
-    pub gossip: Gossip,
     pub proposer: Proposer,
     pub admission: Admission,
     pub power: PowerHandle,
     pub relocations: Relocations,
     pub delegates: Arc<Delegates>,
-    pub rpc: RpcClient,
     pub(super) refusals: RefusalHandler,
     voter: Arc<Mutex<Voter>>,
     grantor: Arc<Mutex<Grantor>>,
@@ -60,7 +55,6 @@ impl Cluster {
         identity: Arc<Identity>,
         store: Store,
         config_updates: watch::Receiver<Arc<Config>>,
-        lvs: Lvs,
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
@@ -100,100 +94,70 @@ impl Cluster {
             refusals.check_start(&config.node, &known.members).await?;
         }
 
-        let rpc = RpcClient { mesh: mesh.clone() };
         let voter = Arc::new(Mutex::new(Voter::new(node, started)));
         let grantor = Arc::new(Mutex::new(Grantor::new(started, config.lease.damping)));
         let observer = Arc::new(VoterObserver(voter.clone()));
-        let raft = Raft::start(
-            node,
-            store,
-            config.lease.raft,
-            Arc::new(rpc.clone()),
-            observer,
-        )
-        .await?;
+        let transport = Arc::new(mesh.clone());
+        let raft = Raft::start(node, store, config.lease.raft, transport, observer).await?;
 
         let gossip = start_gossip(&identity, incarnation, &config, &mesh, &raft).await?;
-
-        let proposer = Proposer::new(
+        let handle = ClusterHandle {
             node,
             incarnation,
-            raft.clone(),
-            rpc.clone(),
-            grantor.clone(),
-        );
-        let certificates =
-            Certificates::new(identity.clone(), dir.clone(), raft.clone(), rpc.clone());
+            raft,
+            mesh,
+            gossip,
+        };
+
+        let proposer = Proposer::new(handle.clone(), grantor.clone());
+        let certificates = Certificates::new(identity.clone(), dir.clone(), handle.clone());
         let admission = Admission {
             identity: identity.clone(),
             config: config_updates.clone(),
-            raft: raft.clone(),
-            mesh: mesh.clone(),
+            cluster: handle.clone(),
             proposer: proposer.clone(),
             certificates: certificates.clone(),
         };
-        let power = PowerHandle::start(
-            node,
-            config_updates.clone(),
-            raft.clone(),
-            rpc.clone(),
-            could_restore_vip,
-        )?;
+        let power = PowerHandle::start(handle.clone(), config_updates, could_restore_vip)?;
 
         let cluster = Self {
-            node,
-            incarnation,
+            handle,
             identity,
-            mesh,
-            raft,
-            gossip,
             proposer,
             admission,
             power,
             relocations: Relocations::default(),
             delegates: Arc::default(),
-            rpc,
             refusals,
             voter,
             grantor,
         };
-        server.enable(cluster.rpc_handlers(certificates.clone(), config_updates, lvs));
+        server.enable(cluster.rpc_handlers(certificates.clone()));
         cluster.bootstrap_if_requested(&config.node).await?;
         cluster.spawn_maintenance_tasks(dir, known, certificates);
 
         Ok(cluster)
     }
 
-    fn rpc_handlers(
-        &self,
-        certificates: Certificates,
-        config: watch::Receiver<Arc<Config>>,
-        lvs: Lvs,
-    ) -> RpcHandlers {
+    fn rpc_handlers(&self, certificates: Certificates) -> RpcHandlers {
         RpcHandlers {
-            raft: self.raft.clone(),
-            rpc: self.rpc.clone(),
-            gossip: self.gossip.clone(),
+            cluster: self.handle.clone(),
             proposer: self.proposer.clone(),
             certificates,
             admission: self.admission.clone(),
             power: self.power.clone(),
             relocations: self.relocations.clone(),
-            read_counters: Arc::new(move |service| {
-                let config = config.borrow().clone();
-                lvs.counters(config.services.get(service)?)
-            }),
             delegates: self.delegates.clone(),
         }
     }
 
     async fn bootstrap_if_requested(&self, config: &NodeConfig) -> Result<()> {
         let data_dir = DataDir::new(&config.data_dir);
-        if !data_dir.needs_bootstrap(self.node) {
+        if !data_dir.needs_bootstrap(self.handle.node) {
             return Ok(());
         }
 
-        registration::bootstrap(&self.raft, &self.identity, config)
+        registration::bootstrap(&self.handle.raft, &self.identity, config)
             .await
             .context("cannot bootstrap the cluster")?;
         data_dir.remove(Marker::Bootstrap)
@@ -201,17 +165,14 @@ impl Cluster {
 
     fn spawn_maintenance_tasks(&self, dir: &Path, known: MemberList, certificates: Certificates) {
         tokio::spawn(peer_list::maintain(
-            self.node,
-            self.raft.clone(),
-            self.rpc.clone(),
-            self.gossip.clone(),
+            self.handle.clone(),
             dir.to_owned(),
             self.relocations.clone(),
             known,
         ));
         tokio::spawn(peer_list::reset_backoff_on_reconnect(
-            self.mesh.clone(),
-            self.raft.clone(),
+            self.handle.mesh.clone(),
+            self.handle.raft.clone(),
         ));
         tokio::spawn(certificates.renew_when_due());
     }
@@ -219,32 +180,24 @@ impl Cluster {
     /// Returns the handles for the history thread.
     pub fn connect_history(&self, config: watch::Receiver<Arc<Config>>) -> HistoryInputs {
         HistoryInputs {
-            node: self.node,
+            cluster: self.handle.clone(),
             name: self.identity.record.name.clone(),
-            incarnation: self.incarnation,
             config,
-            raft: self.raft.clone(),
-            gossip: self.gossip.clone(),
-            rpc: self.rpc.clone(),
             delegates: self.delegates.clone(),
         }
     }
 
     /// Starts the task that submits the lease thread's proposals, and returns the handles for that
     /// thread.
-    pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>) -> ClusterHandles {
+    pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>) -> LeaseInputs {
         let (proposals, queue) = mpsc::unbounded_channel();
         tokio::spawn(self.proposer.clone().serve_queue(queue));
 
-        ClusterHandles {
-            node: self.node,
-            incarnation: self.incarnation,
+        LeaseInputs {
+            cluster: self.handle.clone(),
             identity: self.identity.clone(),
             voter: self.voter.clone(),
             grantor: self.grantor.clone(),
-            raft: self.raft.clone(),
-            mesh: self.mesh.clone(),
-            gossip: self.gossip.clone(),
             config,
             proposals,
         }
@@ -295,7 +248,8 @@ async fn start_gossip(
     )
     .await?;
 
-    gossip.set_fact(facts::VERSION_KEY, env!("CARGO_PKG_VERSION"));
-    facts::publish_config(&gossip, config, None);
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    facts::VERSION.publish(&gossip, &version);
+    settings::publish_config(&gossip, config, None);
     Ok(gossip)
 }

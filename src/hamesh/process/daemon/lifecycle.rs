@@ -15,11 +15,12 @@ use crate::admin::api::server::ApiServer;
 use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::admin::status::collector::StatusCollector;
 use crate::admin::status::host_check::Finding;
-use crate::admin::status::{host_check, monitor, survey};
+use crate::admin::status::{counters, host_check, monitor, survey};
 use crate::checks::bfd::Bfd;
 use crate::checks::health::{HealthChecker, HealthHandles};
 use crate::checks::track::{self, TrackHandle, TrackInputs};
-use crate::cluster::facts::RAFT_ERROR_KEY;
+use crate::cluster::facts::RAFT_ERROR;
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{History, HistoryTask};
 use crate::cluster::membership::manager::MembershipManager;
 use crate::cluster::power_fencing::task::VipCheck;
@@ -300,25 +301,13 @@ impl Daemon {
             Some(log) => log.store.clone(),
             None => DataDir::new(&initial.node.data_dir).open_store(&identity.record)?,
         };
-        let cluster = Cluster::start(
-            started,
-            identity,
-            store,
-            config.clone(),
-            lvs.clone(),
-            could_restore_vip,
-        )
-        .await?;
+        let cluster =
+            Cluster::start(started, identity, store, config.clone(), could_restore_vip).await?;
 
         let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
-        let membership = MembershipManager::new(
-            cluster.node,
-            cluster.raft.clone(),
-            &cluster.mesh,
-            failover.lease_peers(),
-        );
+        let membership = MembershipManager::new(&cluster.handle, failover.lease_peers());
 
         // Reading the stored events takes time, so the lease thread is already running.
         let history_task = HistoryTask::start(cluster.connect_history(config.clone()));
@@ -367,7 +356,7 @@ impl Daemon {
         let (restarts, restart_requests) = mpsc::channel(1);
         let commands = Arc::new(CommandHandler {
             config: config.clone(),
-            raft: cluster.raft.clone(),
+            cluster: cluster.handle.clone(),
             proposer: cluster.proposer.clone(),
             admission: cluster.admission.clone(),
             relocations: cluster.relocations.clone(),
@@ -379,10 +368,13 @@ impl Daemon {
 
         let admin_thread =
             thread::spawn("admin", pending).context("cannot start the admin thread")?;
-        cluster
-            .delegates
+        let delegates = &cluster.delegates;
+        delegates
             .rollout
             .serve(&admin_thread, rollout.clone(), Rollout::respond);
+        delegates
+            .counters
+            .serve(&admin_thread, collector.clone(), counters::respond);
         let api = ApiServer::start(&admin_thread, collector, commands)?;
 
         // This must be the last fallible step: exiting with an armed watchdog would reset the
@@ -419,18 +411,17 @@ impl Daemon {
     /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
     async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
         let Cluster {
-            node,
-            incarnation,
-            ref raft,
-            ref proposer,
-            ref power,
-            ref refusals,
+            handle,
+            proposer,
+            power,
+            refusals,
             ..
-        } = self.cluster;
+        } = &self.cluster;
+        let raft = &handle.raft;
         let settings = self.config.borrow().node.clone();
         let readiness = tokio::spawn(readiness::report_ready(
-            node,
-            incarnation,
+            handle.node,
+            handle.incarnation,
             raft.view(),
             self.failover.clone(),
         ));
@@ -445,7 +436,7 @@ impl Daemon {
         let tie_break =
             takeover::follow_tie_breaker(&self.cluster, &self.failover, &data_dir, history);
         let entry = refusals.enter(raft, proposer, power, &settings, history);
-        let raft_failure = wait_for_raft_failure(&self.cluster, &self.failover);
+        let raft_failure = wait_for_raft_failure(handle, &self.failover);
 
         let request = tokio::select! {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
@@ -502,7 +493,7 @@ impl Daemon {
         self.membership_task.abort();
         self.leave_cluster_if_requested().await;
         self.leave_mesh().await;
-        self.cluster.raft.stop().await;
+        self.cluster.handle.raft.stop().await;
 
         let config = self.config.borrow().clone();
         if config.node.role == Role::Director {
@@ -518,14 +509,7 @@ impl Daemon {
         }
 
         self.membership.resign().await;
-        let Cluster {
-            node,
-            ref raft,
-            ref proposer,
-            ref mesh,
-            ..
-        } = self.cluster;
-        match deregister(raft, proposer, mesh, node).await {
+        match deregister(&self.cluster.handle, &self.cluster.proposer).await {
             Ok(()) => {
                 tracing::info!("left the cluster");
                 data_dir.remove(Marker::Leave).ok();
@@ -548,7 +532,7 @@ impl Daemon {
         self.history.flush().await;
         self.membership.resign().await;
         self.api.shut_down().await;
-        self.cluster.mesh.close().await;
+        self.cluster.handle.mesh.close().await;
     }
 }
 
@@ -600,10 +584,10 @@ impl Wiring<'_> {
         let director = self.failover.clone();
         let anycast_director = self.failover.clone();
         let handles = HealthHandles {
-            node: self.cluster.node,
+            node: self.cluster.handle.node,
             config: self.config.clone(),
-            view: self.cluster.raft.view(),
-            gossip: self.cluster.gossip.clone(),
+            view: self.cluster.handle.raft.view(),
+            gossip: self.cluster.handle.gossip.clone(),
             bfd: bfd.status(),
             lvs: self.lvs.clone(),
             notifications: notify.clone(),
@@ -640,13 +624,9 @@ impl Wiring<'_> {
     ) -> Arc<StatusCollector> {
         let cluster = self.cluster;
         Arc::new(StatusCollector {
-            incarnation: cluster.incarnation,
+            cluster: cluster.handle.clone(),
             identity: cluster.identity.clone(),
             config: self.config.clone(),
-            raft: cluster.raft.clone(),
-            mesh: cluster.mesh.clone(),
-            rpc: cluster.rpc.clone(),
-            gossip: cluster.gossip.clone(),
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),
             health: checks.health.clone(),
@@ -670,9 +650,7 @@ impl Wiring<'_> {
         Arc::new(Reloader {
             config,
             rejected,
-            node: self.cluster.node,
-            raft: self.cluster.raft.clone(),
-            gossip: self.cluster.gossip.clone(),
+            cluster: self.cluster.handle.clone(),
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),
             bfd,
@@ -690,13 +668,9 @@ impl Wiring<'_> {
     ) -> Arc<Rollout> {
         let cluster = self.cluster;
         let inputs = RolloutInputs {
-            node: cluster.node,
-            incarnation: cluster.incarnation,
+            cluster: cluster.handle.clone(),
             config: self.config.clone(),
-            raft: cluster.raft.clone(),
-            rpc: cluster.rpc.clone(),
             proposer: cluster.proposer.clone(),
-            gossip: cluster.gossip.clone(),
             failover: self.failover.clone(),
             trackers: checks.trackers.clone(),
             health: checks.health.clone(),
@@ -722,7 +696,7 @@ fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipChe
 
 /// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the
 /// store retries.
-async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String {
+async fn wait_for_raft_failure(cluster: &ClusterHandle, failover: &Failover) -> String {
     let mut status = cluster.raft.status();
     let cause = status
         .wait_for(|status| status.fatal.is_some())
@@ -731,7 +705,7 @@ async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String
         .and_then(|status| status.fatal.clone());
     let cause = cause.unwrap_or_else(|| "its task exited".to_owned());
 
-    cluster.gossip.set_fact(RAFT_ERROR_KEY, cause.clone());
+    RAFT_ERROR.publish(&cluster.gossip, &cause);
     tracing::error!(
         %cause,
         "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it"

@@ -7,7 +7,8 @@ use super::candidate::Candidate;
 use crate::admin::api::command_handler::ReloadRequest;
 use crate::admin::rollout::{Checked, Reload, new_scripts};
 use crate::checks::bfd::{Bfd, BfdError};
-use crate::cluster::facts::publish_config;
+use crate::cluster::settings::publish_config;
+use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::host::lvs::{Lvs, LvsError, find_taken_service};
@@ -15,10 +16,8 @@ use crate::host::privsep::ReloadStep;
 use futures_util::future::BoxFuture;
 use hamesh_config::diff::{self, DisruptiveChange};
 use hamesh_config::{Config, ConfigErrors, Diagnostic};
-use hamesh_gossip::Gossip;
 use hamesh_mesh::transport::HandlerError;
-use hamesh_raft::Raft;
-use hamesh_state::command::{GroupName, NodeId, Role};
+use hamesh_state::command::{GroupName, Role};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
@@ -71,9 +70,7 @@ pub struct Reloader {
     pub config: watch::Sender<Arc<Config>>,
     /// Publishes whether the last reload failed.
     pub rejected: watch::Sender<bool>,
-    pub node: NodeId,
-    pub raft: Raft,
-    pub gossip: Gossip,
+    pub cluster: ClusterHandle,
     pub failover: Failover,
     pub lvs: Lvs,
     pub bfd: Bfd,
@@ -194,7 +191,7 @@ impl Reloader {
             );
         }
 
-        publish_config(&self.gossip, &new, Some(&old));
+        publish_config(&self.cluster.gossip, &new, Some(&old));
         self.config.send_replace(new.clone());
         Ok(diff::summary(&old, &new))
     }
@@ -241,7 +238,7 @@ impl Reloader {
     /// The instances that this node serves, or that it has been granted and is about to serve.
     pub async fn held_instances(&self, config: &Config) -> Vec<GroupName> {
         let status = self.failover.status().await;
-        let state = self.raft.view().borrow().state.clone();
+        let state = self.cluster.state();
         let is_served = |name: &str| {
             status
                 .director
@@ -249,7 +246,8 @@ impl Reloader {
                 .get(name)
                 .is_some_and(|instance| instance.gate_open)
         };
-        let is_granted = |name: &str| state.holder_node(config.group_of(name)) == Some(self.node);
+        let is_granted =
+            |name: &str| state.holder_node(config.group_of(name)) == Some(self.cluster.node);
 
         config
             .instances

@@ -136,7 +136,7 @@ pub(super) async fn wait_for_request(
 
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
 async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
-    let check = Request::CheckUpgrade(reloader.raft.stored_format_level());
+    let check = Request::CheckUpgrade(reloader.cluster.raft.stored_format_level());
     if let Some((status, stderr)) = privsep::call(&check).await? {
         return Err(RestartError::CheckFailed { status, stderr });
     }
@@ -188,14 +188,14 @@ async fn check_leases_can_resume(
     old: &Config,
     new: &Config,
 ) -> Result<(), RestartError> {
-    let disk = reloader.raft.disk_health();
+    let disk = reloader.cluster.raft.disk_health();
     if disk.fault.is_some() {
         return Err(RestartError::DiskFailed);
     }
     let is_too_slow = disk.is_slow() && disk.write_time * WRITES_PER_RESTART >= old.lease.ttl / 2;
 
     // A session is resumed as a whole, so one changed instance would end all of its leases.
-    let state = reloader.raft.view().borrow().state.clone();
+    let state = reloader.cluster.state();
     for name in reloader.held_instances(old).await {
         if old.lease.ttl != new.lease.ttl {
             return Err(RestartError::LeaseTtlChanged);

@@ -42,8 +42,10 @@ pub(super) async fn follow_tie_breaker(
             return pending().await;
         };
 
-        let view = cluster.raft.view().borrow().clone();
-        if view.effective.is_quorum(&[cluster.node].into()) && cluster.mesh.log().fault.is_none() {
+        let view = cluster.handle.raft.view().borrow().clone();
+        if view.effective.is_quorum(&[cluster.handle.node].into())
+            && cluster.handle.mesh.log().fault.is_none()
+        {
             let command = Command::AdvanceEpoch {
                 epoch,
                 foreign_token: FencingToken(epoch.first_token - 1),
@@ -51,7 +53,7 @@ pub(super) async fn follow_tie_breaker(
             match cluster.proposer.propose(command, PROPOSAL_TIMEOUT).await {
                 Ok(_) => history.record(takeover_event(
                     &view.state,
-                    cluster.node,
+                    cluster.handle.node,
                     Evidence::TieBreaker,
                     epoch,
                 )),

@@ -16,6 +16,7 @@ use crate::pki::authority::KeyHash;
 use crate::pki::identity::{Identity, Peer};
 use crate::pki::tls;
 use futures_util::future::{BoxFuture, join_all};
+use hamesh_raft::{RaftTransport, Unreachable};
 use hamesh_state::address::{LinkAddress, MeshAddress};
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::{NodeId, Role};
@@ -388,6 +389,25 @@ impl Mesh {
     pub async fn close(&self) {
         self.resolver.set_links([], &self.manager.runtime);
         self.manager.close().await;
+    }
+}
+
+impl RaftTransport for Mesh {
+    fn call(
+        &self,
+        to: NodeId,
+        request: Vec<u8>,
+        limit: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
+        let mesh = self.clone();
+        Box::pin(async move {
+            let response = mesh.call(to, MessageKind::Raft, request, limit).await;
+            response.map_err(|error| Unreachable(error.to_string()))
+        })
+    }
+
+    fn format_level(&self, to: NodeId) -> FormatLevel {
+        self.manager.format_level(to)
     }
 }
 

@@ -4,10 +4,10 @@ use crate::admin::api::command_handler::CommandHandler;
 use crate::admin::api::error::NotFound;
 use crate::admin::api::renderer::Renderer;
 use crate::admin::status::collector::StatusCollector;
+use crate::cluster::facts::LINK_STATES;
 use crate::cluster::history::History;
 use crate::cluster::leases::public_name;
 use hamesh_config::Config;
-use hamesh_director::PeerLinkState;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,18 +43,18 @@ impl Api {
     /// status.
     pub(super) fn find_vip(&self, name: &str) -> Result<(), NotFound> {
         let config = self.config();
-        let state = self.collector.raft.view().borrow().state.clone();
+        let state = self.collector.cluster.state();
 
         let leased = state.groups.keys().map(|group| public_name(group));
         let remote = leased.filter(|name| !config.sync_groups.contains_key(*name));
-        let key = format!("{}{name}", PeerLinkState::KEY_PREFIX);
         let is_gossiped = || {
             self.collector
+                .cluster
                 .gossip
                 .facts()
                 .borrow()
                 .values()
-                .any(|facts| facts.values.contains_key(&key))
+                .any(|facts| LINK_STATES.read(&facts.values, name).is_some())
         };
 
         if config.instances.contains_key(name)

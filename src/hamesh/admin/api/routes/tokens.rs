@@ -46,7 +46,7 @@ pub(super) async fn list_tokens(
 ) -> Result<Json<TokenList>, ApiError> {
     peer.ensure_local("token list")?;
 
-    let state = api.collector.raft.view().borrow().state.clone();
+    let state = api.collector.cluster.state();
     let mut tokens: Vec<_> = state
         .open_invitations(wall_now())
         .map(|(id, invitation)| TokenStatus {

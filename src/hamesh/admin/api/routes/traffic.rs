@@ -2,23 +2,14 @@
 
 use super::context::{Api, NoParameters};
 use crate::admin::api::error::{ApiError, NotFound};
-use crate::admin::status::collector::StatusCollector;
-use crate::cluster::rpc::{Reply, Request, RpcError};
+use crate::admin::status::counters;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use futures_util::future::join_all;
-use hamesh_config::ServiceConfig;
 use hamesh_model::ipvs::ServiceCounters;
-use hamesh_state::command::{NodeId, Role, anycast_group};
+use hamesh_state::command::{Role, anycast_group};
 use serde::Serialize;
-use std::time::Duration;
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
 use utoipa::ToSchema;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limits the load that API clients can put on the mesh, which also carries Raft.
-static MESH_REQUESTS: Semaphore = Semaphore::const_new(4);
 
 #[derive(Serialize, ToSchema)]
 pub(super) struct ServiceTraffic {
@@ -52,7 +43,7 @@ pub(super) async fn get_traffic(
     _: Query<NoParameters>,
 ) -> Result<Json<ServiceTraffic>, ApiError> {
     let config = api.config();
-    let state = api.collector.raft.view().borrow().state.clone();
+    let state = api.collector.cluster.state();
     let service = config
         .services
         .get(&name)
@@ -72,7 +63,7 @@ pub(super) async fn get_traffic(
 
     let requests = serving
         .iter()
-        .map(|node| read_counters(&api.collector, *node, &name, service));
+        .map(|node| counters::read(&api.collector, *node, &name, service));
     let results = join_all(requests).await;
 
     let nodes = serving.into_iter().zip(results).map(|(node, result)| {
@@ -94,26 +85,4 @@ pub(super) async fn get_traffic(
     Ok(Json(ServiceTraffic {
         nodes: nodes.collect(),
     }))
-}
-
-async fn read_counters(
-    collector: &StatusCollector,
-    node: NodeId,
-    name: &str,
-    service: &ServiceConfig,
-) -> Result<Option<ServiceCounters>, String> {
-    if node == collector.identity.record.id {
-        return Ok(collector.lvs.counters(service));
-    }
-
-    let _permit = timeout(REQUEST_TIMEOUT, MESH_REQUESTS.acquire())
-        .await
-        .map_err(|_| "too many requests")?;
-
-    let request = Request::Counters(name.to_owned());
-    match collector.rpc.request(node, &request, REQUEST_TIMEOUT).await {
-        Ok(Reply::Counters(counters)) => Ok(counters),
-        Ok(_) => Err(RpcError::UnexpectedMessage.to_string()),
-        Err(error) => Err(error.to_string()),
-    }
 }

@@ -1,0 +1,30 @@
+//! The handle through which the components of the daemon reach the cluster.
+
+use hamesh_gossip::Gossip;
+use hamesh_mesh::transport::Mesh;
+use hamesh_raft::Raft;
+use hamesh_state::command::NodeId;
+use hamesh_state::state::State;
+use std::sync::Arc;
+
+/// This node's place in the cluster, and its connections to the other members. Clones are cheap.
+#[derive(Clone)]
+pub struct ClusterHandle {
+    /// This node.
+    pub node: NodeId,
+    /// The start counter of this process.
+    pub incarnation: u64,
+    /// Provides the replicated state and the leader.
+    pub raft: Raft,
+    /// Carries the [requests](super::rpc) between members.
+    pub mesh: Mesh,
+    /// Provides the latest facts of each member.
+    pub gossip: Gossip,
+}
+
+impl ClusterHandle {
+    /// Returns the replicated state, as far as this node has applied the log.
+    pub fn state(&self) -> Arc<State> {
+        self.raft.view().borrow().state.clone()
+    }
+}
