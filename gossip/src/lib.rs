@@ -2,7 +2,8 @@
 //!
 //! Each node publishes *facts*, which are string keys with string values. They reach the other
 //! members within a few rounds, in no particular order. Facts inform health checks and status; the
-//! safety of leases never depends on them.
+//! safety of leases never depends on them. [`Fact`] and [`FactMap`] give a type to the values that
+//! are JSON.
 //!
 //! A node that has published or received a change contacts [`FANOUT`] members at once, but only
 //! once per round. Without changes it contacts them less often, to exchange heartbeats and to make
@@ -14,9 +15,11 @@
 pub mod assignment;
 pub mod observation;
 
+mod fact;
 mod failure_detector;
 mod transport;
 
+pub use fact::{Fact, FactMap, FactValue, Facts};
 pub use transport::GossipTransport;
 
 use chitchat::{
@@ -49,9 +52,6 @@ const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// How long chitchat keeps a dead incarnation. Every digest lists it for half of this time, so a
 /// high value would let a node in a restart loop saturate a slow link.
 const DEAD_NODE_ROUNDS: u32 = 150;
-
-/// The gossip keys and values of one node. Successive versions share their unchanged values.
-pub type Facts = BTreeMap<String, Arc<str>>;
 
 /// The facts of a node's latest incarnation. They remain available after the node dies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -446,7 +446,7 @@ fn apply_changes(state: &mut Chitchat, changes: BTreeMap<String, Option<String>>
 /// Copies the values that are newer than `known`, and shares the others with it. A director's check
 /// results can amount to hundreds of kilobytes.
 fn copy_facts(state: &NodeState, known: Option<&NodeFacts>) -> Facts {
-    let copy_value = |key: &str, fact: &VersionedValue| -> Arc<str> {
+    let copy_value = |key: &str, fact: &VersionedValue| -> FactValue {
         if let Some(known) = known
             && fact.version <= known.version
             && let Some(unchanged) = known.values.get(key)
@@ -601,7 +601,7 @@ mod tests {
             .await;
             versions.push(gossip.facts().borrow()[&NodeId(1)].values["constant"].clone());
         }
-        assert!(Arc::ptr_eq(&versions[0], &versions[1]));
+        assert!(std::ptr::eq::<str>(&*versions[0], &*versions[1]));
     }
 
     #[tokio::test]

@@ -366,7 +366,8 @@ fn changed_buckets<'a>(prefix: &str, old: &'a Facts, new: &'a Facts) -> Vec<(&'a
             .take_while(|(key, _)| key.starts_with(prefix))
     };
 
-    let current = buckets(new).map(|(key, fact)| (old.get(key).map_or("", AsRef::as_ref), &**fact));
+    let current =
+        buckets(new).map(|(key, fact)| (old.get(key).map_or("", |text| &**text), &**fact));
     let deleted = buckets(old)
         .filter(|(key, _)| !new.contains_key(*key))
         .map(|(_, fact)| (&**fact, ""));
@@ -623,7 +624,7 @@ mod tests {
         let first = *observations.keys().next().unwrap();
         observations.insert(first, TargetState::Down.into());
         let after = encode(&observations);
-        let changed: Vec<&Arc<str>> = after
+        let changed: Vec<&crate::FactValue> = after
             .iter()
             .filter(|(key, fact)| before[*key] != **fact)
             .map(|(_, f)| f)

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 
 /// One director's connection to the LAN of one VRRP instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,9 +38,6 @@ pub struct PeerLinkState {
 }
 
 impl PeerLinkState {
-    /// The gossip key is this prefix followed by the name of the instance. The value is JSON.
-    pub const KEY_PREFIX: &str = "lan/";
-
     pub(super) fn reaches_holder(&self) -> bool {
         self.up && self.reachability == LanReachability::Holder
     }
@@ -55,22 +51,10 @@ pub struct PeerLinks {
 }
 
 impl PeerLinks {
-    /// Extracts the link states from each node's gossip keys. Values that do not parse are ignored.
-    pub fn from_gossip<'a>(
-        nodes: impl Iterator<Item = (NodeId, &'a BTreeMap<String, Arc<str>>)>,
-    ) -> Self {
-        let mut links = Self::default();
-        for (node, values) in nodes {
-            for (key, value) in values {
-                if let Some(instance) = key.strip_prefix(PeerLinkState::KEY_PREFIX)
-                    && let Ok(state) = serde_json::from_str(value)
-                {
-                    let states = links.groups.entry(instance.to_owned()).or_default();
-                    states.insert(node, state);
-                }
-            }
-        }
-        links
+    /// Sets the link state that `node` reports for `instance`.
+    pub fn insert(&mut self, instance: &str, node: NodeId, state: PeerLinkState) {
+        let states = self.groups.entry(instance.to_owned()).or_default();
+        states.insert(node, state);
     }
 
     /// Each director's reachability by group, for the grantor. In a sync group the worst LAN

@@ -738,15 +738,14 @@ fn failovers_after(
         })
     };
     let member = r#"{"interface": "eth0", "up": true, "address": "10.0.0.77", "mac": null, "reachability": "holder"}"#;
-    let facts = BTreeMap::from([("lan/a".to_owned(), member.into())]);
+    let mut links = PeerLinks::default();
+    links.insert("a", NodeId(2), serde_json::from_str(member).unwrap());
     let mut test = Fixture::new(&cluster);
     test.commit(&Command::Drain {
         node: NODE,
         drained: true,
     });
-    test.send(Event::Peers(PeerLinks::from_gossip(
-        [(NodeId(2), &facts)].into_iter(),
-    )));
+    test.send(Event::Peers(links));
     before_grant(&mut test, &advert);
     test.commit(&Command::Drain {
         node: NODE,

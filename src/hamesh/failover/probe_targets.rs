@@ -2,8 +2,9 @@
 //! lease thread.
 
 use super::error::FailoverError;
+use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES};
 use hamesh_config::Config;
-use hamesh_director::{LanId, PeerLinkState};
+use hamesh_director::LanId;
 use hamesh_gossip::{Facts, Gossip};
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::NeighbourTables;
@@ -23,20 +24,12 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-/// The gossip key of a director's [`SharedHosts`].
-const HOSTS_KEY: &str = "lan-hosts";
-/// The gossip key of a node's own addresses.
-const ADDRESSES_KEY: &str = "addresses";
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The most addresses in one shared list.
 const MAX_SHARED: usize = 16;
 /// The most hosts to probe on one LAN.
 const MAX_TARGETS: usize = 48;
-
-/// Hosts by LAN. Interface names can differ between nodes, so a LAN is identified by one of its
-/// instances.
-type SharedHosts = BTreeMap<InstanceName, Vec<IpAddr>>;
 
 pub(super) struct Scanner {
     node: NodeId,
@@ -86,8 +79,7 @@ impl Scanner {
 
         let addresses = own.iter().map(|own| own.address).collect();
         let addresses = interleave(&[addresses], MAX_SHARED, |own| !vips.contains(own));
-        self.gossip
-            .set_fact(ADDRESSES_KEY, serde_json::json!(addresses).to_string());
+        ADDRESSES.publish(&self.gossip, &addresses);
         if config.node.role == Role::Witness {
             return Ok(BTreeMap::new());
         }
@@ -98,7 +90,7 @@ impl Scanner {
             .retain(|port| tables.devices.contains_key(port));
         let peers = PeerFacts::read(&self.gossip, self.node);
 
-        let mut shared = SharedHosts::new();
+        let mut shared = HostsByLan::new();
         let mut targets = BTreeMap::new();
         for (lan, instances) in instances_by_lan(&config) {
             let (interface, family) = &lan;
@@ -130,8 +122,7 @@ impl Scanner {
             targets.insert(lan, ProbeTargets { hosts, local_macs });
         }
 
-        self.gossip
-            .set_fact(HOSTS_KEY, serde_json::json!(shared).to_string());
+        LAN_HOSTS.publish(&self.gossip, &shared);
         Ok(targets)
     }
 }
@@ -140,52 +131,33 @@ impl Scanner {
 ///
 /// Unreachable nodes are included: the last list from a holder that has lost the mesh is still
 /// useful.
-struct PeerFacts {
-    values: Vec<Arc<Facts>>,
-    hosts: Vec<SharedHosts>,
-    addresses: Vec<IpAddr>,
-}
+struct PeerFacts(Vec<Arc<Facts>>);
 
 impl PeerFacts {
     fn read(gossip: &Gossip, local: NodeId) -> Self {
         let mut peers = gossip.facts().borrow().clone();
         peers.remove(&local);
-
-        let mut facts = Self {
-            values: Vec::new(),
-            hosts: Vec::new(),
-            addresses: Vec::new(),
-        };
-        for peer in peers.into_values() {
-            if let Some(hosts) = peer.values.get(HOSTS_KEY).and_then(|json| parse(json)) {
-                facts.hosts.push(hosts);
-            }
-            if let Some(mut addresses) = peer.values.get(ADDRESSES_KEY).and_then(|json| parse(json))
-            {
-                facts.addresses.append(&mut addresses);
-            }
-            facts.values.push(peer.values);
-        }
-        facts
+        Self(peers.into_values().map(|peer| peer.values).collect())
     }
 
     /// The MACs of the other directors on the LAN of `instances`.
     fn director_macs(&self, instances: &[&InstanceName]) -> BTreeSet<Mac> {
-        let keys: Vec<_> = instances
-            .iter()
-            .map(|name| format!("{}{name}", PeerLinkState::KEY_PREFIX))
-            .collect();
-        self.values
-            .iter()
-            .filter_map(|values| keys.iter().find_map(|key| values.get(key)))
-            .filter_map(|json| parse::<PeerLinkState>(json)?.mac)
-            .collect()
+        let mut macs = BTreeSet::new();
+        for facts in &self.0 {
+            let link = instances
+                .iter()
+                .find_map(|name| LINK_STATES.read(facts, name));
+            macs.extend(link.and_then(|link| link.mac));
+        }
+        macs
     }
 
     /// The lists of hosts that the other directors know on a LAN.
     fn host_lists(&self, config: &Config, (interface, family): &LanId) -> Vec<Vec<IpAddr>> {
+        let shared = self.0.iter().filter_map(|facts| LAN_HOSTS.read(facts));
+
         let mut lists = Vec::new();
-        for (name, list) in self.hosts.iter().flatten() {
+        for (name, list) in shared.flatten() {
             if let Some(instance) = config.instances.get(name)
                 && instance.interface == *interface
                 && instance.family == *family
@@ -202,7 +174,8 @@ impl PeerFacts {
             own.iter()
                 .any(|own| own.interface == interface && own.subnet.contains(host))
         };
-        self.addresses.iter().copied().filter(is_on_link).collect()
+        let lists = self.0.iter().filter_map(|facts| ADDRESSES.read(facts));
+        lists.flatten().copied().filter(is_on_link).collect()
     }
 }
 
@@ -234,10 +207,6 @@ fn gateways(tables: &NeighbourTables, interface: &str) -> Vec<IpAddr> {
         .filter(|(device, _)| device == interface)
         .map(|(_, gateway)| *gateway)
         .collect()
-}
-
-fn parse<T: serde::de::DeserializeOwned>(json: &str) -> Option<T> {
-    serde_json::from_str(json).ok()
 }
 
 /// Takes distinct addresses from each list in turn, so that a list of dead hosts cannot displace

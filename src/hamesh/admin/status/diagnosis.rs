@@ -6,9 +6,10 @@ use super::warning::{NoTakeover, Warning, WarningSet};
 use crate::admin::status::report::Guarantee;
 use crate::checks::health::ServiceStatus;
 use crate::checks::track::{TrackHandle, TrackState};
-use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift, file_drift};
+use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::history::Problem;
 use crate::cluster::leases::public_name;
+use crate::cluster::settings::Drift;
 use crate::failover::GateStatus;
 use hamesh_config::{NotifyTrigger, VipMode};
 use hamesh_director::{DirectorWarning, InstanceStatus, InterfaceStatus};
@@ -16,6 +17,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_fencing::power::Stage;
 use hamesh_gate::lease_now;
+use hamesh_gossip::live_facts;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
@@ -502,10 +504,10 @@ fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
 pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
     let Snapshot { state, facts, .. } = snapshot;
     for (node, facts) in facts {
-        if let Some(cause) = facts.values.get(RAFT_ERROR_KEY) {
+        if let Some(cause) = RAFT_ERROR.read(&facts.values) {
             warnings.add(Warning::RaftStopped {
                 node: state.node_name(*node),
-                cause: cause.to_string(),
+                cause: cause.clone(),
             });
         }
     }
@@ -540,10 +542,8 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
 
 /// Adds the settings that differ between the members.
 fn check_drift(snapshot: &Snapshot, warnings: &mut WarningSet) {
-    let facts = &snapshot.facts;
-    let (groups, mut settings) = file_drift(facts);
-    for (setting, values) in config_drift(facts) {
-        settings.remove(&setting);
+    let drift = Drift::find(&live_facts(&snapshot.facts));
+    for (setting, values) in drift.values {
         let nodes_by_value = values
             .into_iter()
             .map(|(value, nodes)| (value, snapshot.node_names(&nodes)))
@@ -554,8 +554,10 @@ fn check_drift(snapshot: &Snapshot, warnings: &mut WarningSet) {
         });
     }
 
+    let settings = drift.file_settings;
     if !settings.is_empty() {
-        let groups = groups
+        let groups = drift
+            .file_groups
             .iter()
             .map(|nodes| snapshot.node_names(nodes).join(", "))
             .collect();

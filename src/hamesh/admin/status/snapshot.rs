@@ -1,10 +1,11 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
 use crate::admin::status::report::Guarantee;
-use crate::cluster::facts::{lagging_members, published_mode};
+use crate::cluster::facts::{LAGGING, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
 use crate::cluster::leases::{anycast_holders, lease_mode, public_name};
 use crate::cluster::power_fencing::task::PowerStatus;
+use crate::cluster::settings::published_mode;
 use crate::failover::FailoverStatus;
 use hamesh_config::{Config, VipMode};
 use hamesh_director::PeerLinks;
@@ -23,33 +24,33 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 /// The cluster as the local node sees it. The values are read-only.
-pub(super) struct Snapshot {
-    pub(super) local: NodeId,
-    pub(super) config: Arc<Config>,
-    pub(super) state: Arc<State>,
-    pub(super) applied: u64,
-    pub(super) term: u64,
+pub struct Snapshot {
+    pub local: NodeId,
+    pub config: Arc<Config>,
+    pub state: Arc<State>,
+    pub applied: u64,
+    pub term: u64,
     /// `None` also if the leader is unreachable.
-    pub(super) leader: Option<NodeId>,
-    pub(super) quorum: bool,
-    pub(super) voters: BTreeSet<NodeId>,
+    pub leader: Option<NodeId>,
+    pub quorum: bool,
+    pub voters: BTreeSet<NodeId>,
     /// Includes the local node.
-    pub(super) reachable: BTreeSet<NodeId>,
+    pub reachable: BTreeSet<NodeId>,
     /// The reachable members that do not follow the Raft log, according to the leader or to
     /// themselves.
-    pub(super) lagging: BTreeSet<NodeId>,
+    pub lagging: BTreeSet<NodeId>,
     /// The reachable nodes that are not rejoining.
-    pub(super) participating: BTreeSet<NodeId>,
+    pub participating: BTreeSet<NodeId>,
     /// The only voter, if it is not participating.
-    pub(super) absent_sole_voter: Option<NodeId>,
+    pub absent_sole_voter: Option<NodeId>,
     /// Set while the local node is rejoining.
-    pub(super) log_fault: Option<LogFault>,
-    pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
-    pub(super) levels: SupportedLevels,
-    pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
-    pub(super) facts: BTreeMap<NodeId, NodeFacts>,
-    pub(super) failover: Arc<FailoverStatus>,
-    pub(super) power: PowerStatus,
+    pub log_fault: Option<LogFault>,
+    pub connectivity: BTreeMap<NodeId, PeerConnectivity>,
+    pub levels: SupportedLevels,
+    pub links: BTreeMap<NodeId, Vec<LinkState>>,
+    pub facts: BTreeMap<NodeId, NodeFacts>,
+    pub failover: Arc<FailoverStatus>,
+    pub power: PowerStatus,
     membership: Membership,
     peer_links: OnceLock<PeerLinks>,
     held_addresses: OnceLock<BTreeMap<IpAddr, GroupName>>,
@@ -84,7 +85,9 @@ impl Snapshot {
         let lagging = reachable
             .iter()
             .filter_map(|node| facts.get(node))
-            .flat_map(lagging_members)
+            .filter_map(|facts| LAGGING.read(&facts.values))
+            .flatten()
+            .copied()
             .collect();
 
         let mut participating = PeerConnectivity::participating_peers(&connectivity);
@@ -155,17 +158,10 @@ impl Snapshot {
         }
     }
 
-    /// The link states of the live directors. The first call parses one gossip fact per director
-    /// and VIP.
-    pub(super) fn peer_links(&self) -> &PeerLinks {
-        let parse = || {
-            PeerLinks::from_gossip(
-                live_facts(&self.facts)
-                    .iter()
-                    .map(|(node, values)| (*node, &**values)),
-            )
-        };
-        self.peer_links.get_or_init(parse)
+    /// The link states of the live directors.
+    pub fn peer_links(&self) -> &PeerLinks {
+        self.peer_links
+            .get_or_init(|| peer_links(&live_facts(&self.facts)))
     }
 
     /// Whether a majority of the voters is connected on the mesh port and follows the log, even if
@@ -249,8 +245,9 @@ impl Snapshot {
     /// its lease.
     pub(super) fn mode_of(&self, vip: &str) -> VipMode {
         let configured = self.config.instances.get(vip).map(|instance| instance.mode);
+        let live = self.facts.values().filter(|facts| facts.alive);
         configured
-            .or_else(|| published_mode(&self.facts, vip))
+            .or_else(|| published_mode(live.map(|facts| &*facts.values), vip))
             .or_else(|| self.leased_mode(vip))
             .unwrap_or_default()
     }

@@ -1,0 +1,219 @@
+//! The values of facts, and typed access to those that are JSON.
+
+use crate::Gossip;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+
+/// The gossip keys and values of one node. Successive versions share their unchanged values.
+pub type Facts = BTreeMap<String, FactValue>;
+
+/// A key whose value is a `T` in JSON. A key must be used with only one type.
+pub struct Fact<T> {
+    key: &'static str,
+    value: PhantomData<T>,
+}
+
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Fact<T> {
+    /// Defines the fact with this key, which must be ASCII.
+    pub const fn new(key: &'static str) -> Self {
+        Self {
+            key,
+            value: PhantomData,
+        }
+    }
+
+    /// Sets this node's value.
+    pub fn publish(&self, gossip: &Gossip, value: &T) {
+        publish_json(gossip, self.key.to_owned(), value);
+    }
+
+    /// Deletes this node's value.
+    pub fn remove(&self, gossip: &Gossip) {
+        gossip.remove_fact(self.key);
+    }
+
+    /// Returns the value in one node's `facts`, unless it is missing or malformed.
+    pub fn read<'a>(&self, facts: &'a Facts) -> Option<&'a T> {
+        facts.get(self.key)?.parse_json()
+    }
+}
+
+/// The keys that consist of one prefix and a name. Each value is a `T` in JSON.
+pub struct FactMap<T> {
+    prefix: &'static str,
+    value: PhantomData<T>,
+}
+
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> FactMap<T> {
+    /// Defines the facts with this prefix. The prefix and the names must be ASCII.
+    pub const fn new(prefix: &'static str) -> Self {
+        Self {
+            prefix,
+            value: PhantomData,
+        }
+    }
+
+    /// Sets this node's value for `name`.
+    pub fn publish(&self, gossip: &Gossip, name: &str, value: &T) {
+        publish_json(gossip, self.key(name), value);
+    }
+
+    /// Deletes this node's value for `name`.
+    pub fn remove(&self, gossip: &Gossip, name: &str) {
+        gossip.remove_fact(self.key(name));
+    }
+
+    /// Returns the value for `name` in one node's `facts`, unless it is missing or malformed.
+    pub fn read<'a>(&self, facts: &'a Facts, name: &str) -> Option<&'a T> {
+        facts.get(&self.key(name))?.parse_json()
+    }
+
+    /// Returns the names and values in one node's `facts`, ordered by name. Skips malformed values.
+    pub fn read_all<'a>(
+        &self,
+        facts: &'a Facts,
+    ) -> impl Iterator<Item = (&'a str, &'a T)> + use<'a, T> {
+        let prefix = self.prefix;
+        facts
+            .range(prefix.to_owned()..)
+            .map_while(move |(key, value)| Some((key.strip_prefix(prefix)?, value)))
+            .filter_map(|(name, value)| Some((name, value.parse_json::<T>()?)))
+    }
+
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+}
+
+fn publish_json(gossip: &Gossip, key: String, value: &impl Serialize) {
+    match serde_json::to_string(value) {
+        Ok(json) => gossip.set_fact(key, json),
+        Err(error) => tracing::error!(key, %error, "gossip fact dropped: cannot encode the value"),
+    }
+}
+
+/// The text of one fact.
+///
+/// Clones share the text and its parsed form. A value is therefore parsed by its first reader, and
+/// not again until it changes.
+#[derive(Clone)]
+pub struct FactValue(Arc<SharedValue>);
+
+struct SharedValue {
+    text: Box<str>,
+    /// Contains `None` if the text is malformed.
+    parsed: OnceLock<Option<Box<dyn Any + Send + Sync>>>,
+}
+
+impl FactValue {
+    fn parse_json<T: DeserializeOwned + Send + Sync + 'static>(&self) -> Option<&T> {
+        let SharedValue { text, parsed } = &*self.0;
+
+        // `get_or_init` would make the thread that runs Raft wait while another thread parses.
+        if parsed.get().is_none() {
+            let value: Option<Box<dyn Any + Send + Sync>> = match serde_json::from_str::<T>(text) {
+                Ok(value) => Some(Box::new(value)),
+                Err(_) => None,
+            };
+            parsed.set(value).ok();
+        }
+
+        parsed.get()?.as_deref()?.downcast_ref()
+    }
+}
+
+impl From<String> for FactValue {
+    fn from(text: String) -> Self {
+        Self(Arc::new(SharedValue {
+            text: text.into_boxed_str(),
+            parsed: OnceLock::new(),
+        }))
+    }
+}
+
+impl From<&str> for FactValue {
+    fn from(text: &str) -> Self {
+        Self::from(text.to_owned())
+    }
+}
+
+impl Deref for FactValue {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0.text
+    }
+}
+
+impl PartialEq for FactValue {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0.text == other.0.text
+    }
+}
+
+impl Eq for FactValue {}
+
+impl fmt::Display for FactValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.text)
+    }
+}
+
+impl fmt::Debug for FactValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.0.text, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::ptr;
+
+    const PORTS: Fact<Vec<u16>> = Fact::new("ports");
+    const WEIGHTS: FactMap<u8> = FactMap::new("w/");
+
+    fn facts_of(entries: &[(&str, &str)]) -> Facts {
+        entries
+            .iter()
+            .map(|&(key, text)| (key.to_owned(), FactValue::from(text)))
+            .collect()
+    }
+
+    #[test]
+    fn shared_value_is_parsed_once() {
+        let old = facts_of(&[("ports", "[80]")]);
+        let new = old.clone();
+
+        let first = PORTS.read(&old).unwrap();
+        assert_eq!(*first, [80]);
+        assert!(ptr::eq(first, PORTS.read(&new).unwrap()));
+    }
+
+    #[test]
+    fn missing_or_malformed_value_is_none() {
+        assert_eq!(PORTS.read(&Facts::new()), None);
+        assert_eq!(PORTS.read(&facts_of(&[("ports", "[80")])), None);
+    }
+
+    #[test]
+    fn map_skips_other_keys_and_malformed_values() {
+        let facts = facts_of(&[
+            ("v/a", "9"),
+            ("w/a", "1"),
+            ("w/b", "heavy"),
+            ("w/c", "3"),
+            ("wa", "9"),
+        ]);
+
+        let all: Vec<_> = WEIGHTS.read_all(&facts).collect();
+        assert_eq!(all, [("a", &1), ("c", &3)]);
+        assert_eq!(WEIGHTS.read(&facts, "c"), Some(&3));
+    }
+}
