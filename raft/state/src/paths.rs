@@ -81,6 +81,7 @@ impl PathTable {
         }
     }
 
+    /// Whether `members` equals the registered addresses.
     pub fn has_members(&self, members: &BTreeMap<NodeId, MeshAddress>) -> bool {
         self.members == *members
     }
@@ -91,6 +92,7 @@ impl PathTable {
         self.rebuild();
     }
 
+    /// Replaces the addresses of the advertised host names.
     pub fn set_names(&mut self, names: ResolvedNames) {
         self.names = names;
         self.rebuild();

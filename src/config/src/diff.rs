@@ -12,6 +12,7 @@ const MAX_LISTED_NAMES: usize = 8;
 /// Changed settings that a reload cannot apply, and the procedure that applies them.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DisruptiveChange {
+    /// The settings are part of the membership, so the node must join again.
     #[error(
         "{} cannot change after a node has joined. Undo the change, or stop the node, run `hamesh \
          node remove`, erase its data directory and join it again",
@@ -27,6 +28,7 @@ pub enum DisruptiveChange {
          Use `systemctl restart hamesh`"
     )]
     LeaseTtl,
+    /// A restart applies these settings, also one in place.
     #[error(
         "{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place",
         .0.join(", ")

@@ -16,12 +16,10 @@ use netlink_packet_route::rule::{
 };
 use std::io;
 
-impl From<Realms> for RouteRealm {
-    fn from(Realms { from, to }: Realms) -> Self {
-        Self {
-            source: from,
-            destination: to,
-        }
+fn encode_realms(Realms { from, to }: Realms) -> RouteRealm {
+    RouteRealm {
+        source: from,
+        destination: to,
     }
 }
 
@@ -70,7 +68,7 @@ pub(super) async fn encode_route(
         attributes.push(RouteAttribute::MultiPath(hops));
     }
     if let Some(realms) = route.realms {
-        attributes.push(RouteAttribute::Realm(realms.into()));
+        attributes.push(RouteAttribute::Realm(encode_realms(realms)));
     }
 
     let metrics = encode_metrics(route);
@@ -118,7 +116,8 @@ async fn encode_hops(
             next.attributes.push(RouteAttribute::Gateway(via.into()));
         }
         if let Some(realms) = hop.realms {
-            next.attributes.push(RouteAttribute::Realm(realms.into()));
+            next.attributes
+                .push(RouteAttribute::Realm(encode_realms(realms)));
         }
         if let Some(device) = &hop.device {
             next.interface_index = interface_index(links, device, operation).await?;
@@ -262,7 +261,7 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
     attributes.extend(rule.suppress_length.map(RuleAttribute::SuppressPrefixLen));
     attributes.extend(rule.suppress_group.map(RuleAttribute::SuppressIfGroup));
     if let Some(realms) = rule.realms {
-        attributes.push(RuleAttribute::Realm(realms.into()));
+        attributes.push(RuleAttribute::Realm(encode_realms(realms)));
     }
 
     message.attributes = attributes;

@@ -10,15 +10,9 @@ use hamesh_model::route::{
     MAIN_TABLE, METRICS, NextHop, Realms, Route, RouteAction, Routing, Rule,
 };
 use hamesh_state::command::Family;
-use hamesh_testing::veth::{
-    LONG_LIFETIME, VethPair, add_ipv6_address, ip, ip_output, with_veth_pair,
-};
-use hamesh_testing::{TIMEOUT, wait_until};
-use std::fs::File;
+use hamesh_testing::veth::{LONG_LIFETIME, ip, ip_output, with_veth_pair};
+use hamesh_testing::wait_until;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsRawFd;
-use std::process::Command;
-use std::thread;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 

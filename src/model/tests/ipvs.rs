@@ -3,13 +3,12 @@
 
 use hamesh_model::ipvs::*;
 use hamesh_state::command::Family;
-use hamesh_testing::ipvs::table;
+use hamesh_testing::ipvs::{endpoint, server, table};
 use proptest::collection::btree_map;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
-use std::time::Duration;
 
 /// A reference model of the kernel, including its errors.
 fn apply(table: &mut Table, change: &Change) -> Result<(), &'static str> {

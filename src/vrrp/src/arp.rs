@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 const BROADCAST: Mac = [0xff; 6];
 /// `ETH_P_ARP`.
-pub(crate) const ETHERTYPE: u16 = 0x0806;
+pub const ETHERTYPE: u16 = 0x0806;
 const FRAME_LEN: usize = 42;
 /// The hardware type, the protocol type and their address lengths.
 const ETHERNET_IPV4: [u8; 6] = [0, 1, 8, 0, 6, 4];

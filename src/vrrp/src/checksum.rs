@@ -47,7 +47,7 @@ pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<Che
 
 /// Computes the checksum without a pseudo-header. The result is 0 if `message` includes a valid
 /// checksum.
-pub(crate) fn plain(message: &[u8]) -> u16 {
+pub fn plain(message: &[u8]) -> u16 {
     !words(message).fold(0, add)
 }
 

@@ -7,13 +7,15 @@ use hamesh_model::address::Mac;
 use std::net::{IpAddr, Ipv6Addr};
 
 /// `ETH_P_IPV6`.
-pub(crate) const ETHERTYPE: u16 = 0x86dd;
+pub const ETHERTYPE: u16 = 0x86dd;
 /// The Ethernet and IPv6 headers, and a 32-byte message with one link-layer address option.
 const FRAME_LEN: usize = 86;
 /// ICMPv6.
-pub(crate) const PROTOCOL: u8 = 58;
-pub(crate) const SOLICITATION: u8 = 135;
-pub(crate) const ADVERTISEMENT: u8 = 136;
+pub const PROTOCOL: u8 = 58;
+/// The ICMPv6 type of a neighbour solicitation.
+pub const SOLICITATION: u8 = 135;
+/// The ICMPv6 type of a neighbour advertisement.
+pub const ADVERTISEMENT: u8 = 136;
 /// A lower hop limit means that a router forwarded the packet (RFC 4861 section 7.1).
 const HOP_LIMIT: u8 = 255;
 /// Assumes that there are no IPv6 extension headers.

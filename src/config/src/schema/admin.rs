@@ -1,6 +1,6 @@
 //! The listeners and credentials of the API.
 
-use ring::digest::{SHA256, digest};
+use hamesh_model::digest::sha256;
 use rustls::sign::CertifiedKey;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -45,7 +45,7 @@ impl Default for AdminConfig {
 
 /// A bearer token (RFC 6750). Only its SHA-256 hash is kept.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ApiToken(Vec<u8>);
+pub struct ApiToken([u8; 32]);
 
 impl ApiToken {
     /// The API does not limit the number of attempts, so a token must be too long to guess.
@@ -56,14 +56,12 @@ impl ApiToken {
     pub fn new(text: &str) -> Option<Self> {
         let is_valid =
             text.len() >= Self::MIN_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
-        is_valid.then(|| Self(digest(&SHA256, text.as_bytes()).as_ref().to_vec()))
+        is_valid.then(|| Self(sha256(text.as_bytes())))
     }
 
     /// Compares in constant time.
     pub fn matches(&self, presented: &str) -> bool {
-        self.0
-            .ct_eq(digest(&SHA256, presented.as_bytes()).as_ref())
-            .into()
+        self.0.ct_eq(&sha256(presented.as_bytes())).into()
     }
 }
 

@@ -92,7 +92,7 @@ pub enum Probe {
 
 impl Probe {
     /// The type of the probe, in lower case. HTTPS counts as `http`.
-    pub(crate) fn type_name(&self) -> &'static str {
+    pub fn type_name(&self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
             Self::Http(_) => "http",
@@ -108,7 +108,7 @@ impl Probe {
     }
 
     /// Returns true if the probe connects to a TCP or UDP port.
-    pub(crate) fn uses_port(&self) -> bool {
+    pub fn uses_port(&self) -> bool {
         matches!(
             self,
             Self::Tcp | Self::Http(_) | Self::Udp { .. } | Self::Dns { .. } | Self::Smtp { .. }

@@ -197,7 +197,7 @@ pub struct MailLogin {
 
 impl MailConfig {
     /// Returns keepalived's defaults with the given recipients.
-    pub(crate) fn new(to: Vec<String>) -> Self {
+    pub fn new(to: Vec<String>) -> Self {
         Self {
             server: "127.0.0.1:25".into(),
             to,

@@ -34,17 +34,20 @@ pub struct Undo {
 pub enum Contact {
     /// The state may be older than the node's [`Progress`], because the log is being replayed.
     Starting,
+    /// The node has caught up with the log.
     Current,
     /// The node has been without a quorum for a long time, perhaps because of the pending revision.
     Isolated,
 }
 
+/// The next change to the text that a node runs.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// Install a pending revision.
     Try(&'a Revision),
     /// Install a confirmed revision.
     Adopt(&'a Revision),
+    /// Return to the text from before a trial.
     Restore(Undo),
 }
 

@@ -155,7 +155,7 @@ impl StatusCollector {
         }
     }
 
-    pub(super) async fn snapshot(&self) -> Snapshot {
+    pub async fn snapshot(&self) -> Snapshot {
         let failover = self.failover.status().await;
 
         // Each borrow blocks its sender, so none is held while another is taken.

@@ -26,7 +26,7 @@ pub enum Risk {
 
 /// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed
 /// to stop too.
-pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
+pub fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
     check_votes(status, name)?;
 
     require_none(status, Risk::NoSuccessor, |vip| {
@@ -97,7 +97,7 @@ fn is_available_without(node: &NodeStatus, name: &str) -> bool {
 ///
 /// A stopped node is no part of the current quorum, and its vote ends with it. A drained node has
 /// passed [`check_drain`], or the operator has overridden that.
-pub(super) fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
+pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     let is_expected_back = |node: &NodeStatus| node.role == Role::Director && !node.drained;
     if !status
         .nodes

@@ -44,7 +44,7 @@ pub enum Obstacle {
 }
 
 /// Waits briefly for any obstacle to end.
-pub(super) async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obstacle> {
+pub async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obstacle> {
     let start = Instant::now();
     loop {
         match find_obstacle(&collector.snapshot().await, force) {

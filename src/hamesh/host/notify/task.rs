@@ -5,7 +5,6 @@ use super::leases::{LeaseTracker, RequiredLease};
 use super::notifier::{Action, Input, Mail, Notifier, ServiceChange};
 use super::scripts::{STOP_GRACE, ScriptRunner};
 use hamesh_config::{Config, FifoTopic, InstanceNotify, MailConfig};
-use hamesh_gate::lease_now;
 use hamesh_kernel::process::{self, RunningCommand};
 use hamesh_kernel::thread;
 use hamesh_model::event::{Event, Subject};
@@ -246,6 +245,7 @@ mod tests {
     use crate::testing::resolve_config;
     use hamesh_config::{MemoryFiles, load_from};
     use hamesh_fencing::clock::LeaseInstant;
+    use hamesh_gate::lease_now;
     use hamesh_model::event::{EventKind, LeaseEvent};
     use hamesh_testing::{TIMEOUT, wait_until};
     use std::fs;

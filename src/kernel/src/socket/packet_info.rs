@@ -8,7 +8,9 @@ use std::os::fd::AsRawFd;
 /// The metadata of a received datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacketInfo {
+    /// The source address in the IP header.
     pub source: IpAddr,
+    /// The destination address in the IP header, which can be a multicast group.
     pub destination: IpAddr,
     /// The TTL or hop limit on arrival.
     pub ttl: u8,
