@@ -16,7 +16,7 @@ use super::context::Context;
 use super::groups::merge_definitions;
 use super::instance::Instance;
 use super::instances::Instances;
-use super::status::{ClaimError, DirectorWarning};
+use super::status::{ClaimError, DirectorProblem};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
 use hamesh_model::event::{LeaseEvent, Subject};
@@ -441,24 +441,24 @@ impl Activations {
         Some(hold(instances, group, activation.token))
     }
 
-    pub(super) fn warnings(
+    pub(super) fn problems(
         &self,
         now: LeaseInstant,
         instances: &Instances,
-    ) -> Vec<DirectorWarning> {
-        let mut warnings = Vec::new();
+    ) -> Vec<DirectorProblem> {
+        let mut problems = Vec::new();
         if let Some(error) = &self.arm_error {
-            warnings.push(DirectorWarning::ArmFailed(error.clone()));
+            problems.push(DirectorProblem::ArmFailed(error.clone()));
         }
 
         for (group, (failed_at, error)) in &self.failures {
             let is_recent = now.since(*failed_at) < holder::MAX_PREEMPTION_BACKOFF;
             if is_recent && instances.in_group(group).next().is_some() {
-                warnings.push(DirectorWarning::ClaimFailed(group.clone(), error.clone()));
+                problems.push(DirectorProblem::ClaimFailed(group.clone(), error.clone()));
             }
         }
 
-        warnings
+        problems
     }
 }
 

@@ -9,7 +9,7 @@ use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::links::Links;
 use super::peer_links::PeerLinks;
-use super::status::{DirectorWarning, FailoverDurations, InstanceStatus, TransitionCounts};
+use super::status::{DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts};
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
@@ -394,9 +394,9 @@ impl Instance {
         self.rejected.len()
     }
 
-    pub(super) fn rejection_warning(&self) -> Option<DirectorWarning> {
+    pub(super) fn rejection_problem(&self) -> Option<DirectorProblem> {
         let error = self.rejected.values().next()?.clone();
-        Some(DirectorWarning::AddressesRejected {
+        Some(DirectorProblem::AddressesRejected {
             instance: self.name.clone(),
             count: self.rejected.len(),
             error,

@@ -59,7 +59,7 @@ pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};
 pub use reconfiguration::InstanceChange;
 pub use status::{
-    ClaimError, DirectorStatus, DirectorWarning, FailoverDurations, InstanceStatus,
+    ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
     InterfaceStatus, TransitionCounts,
 };
 
@@ -400,15 +400,15 @@ impl Director {
             (name.clone(), status)
         });
 
-        let mut warnings = self.activations.warnings(now, &self.instances);
-        warnings.extend(
+        let mut problems = self.activations.problems(now, &self.instances);
+        problems.extend(
             self.reconfiguration
-                .warnings(self.instances.config(), &self.cluster),
+                .problems(self.instances.config(), &self.cluster),
         );
-        warnings.extend(
+        problems.extend(
             self.instances
                 .iter()
-                .filter_map(|instance| instance.rejection_warning()),
+                .filter_map(|instance| instance.rejection_problem()),
         );
 
         DirectorStatus {
@@ -416,7 +416,7 @@ impl Director {
             lease_remaining: lease.remaining,
             instances: instances.collect(),
             failovers: self.instances.failovers(),
-            warnings,
+            problems,
         }
     }
 

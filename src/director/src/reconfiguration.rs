@@ -14,7 +14,7 @@ use super::groups::{local_instances, localnode_addresses, merge_definitions};
 use super::instance::Instance;
 use super::instances::Instances;
 use super::links::Links;
-use super::status::DirectorWarning;
+use super::status::DirectorProblem;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::Holder;
@@ -492,8 +492,8 @@ impl Reconfiguration {
         );
     }
 
-    pub(super) fn warnings(&self, config: &Config, state: &State) -> Vec<DirectorWarning> {
-        let mut warnings = Vec::new();
+    pub(super) fn problems(&self, config: &Config, state: &State) -> Vec<DirectorProblem> {
+        let mut problems = Vec::new();
         let holders = LazyCell::new(|| state.held_addresses());
         for name in &self.amending {
             let Some(instance) = config.local_instance(name) else {
@@ -504,7 +504,7 @@ impl Reconfiguration {
                 if let Some(&holder) = holders.get(&address)
                     && !may_share_addresses(holder, config.group_of(name))
                 {
-                    warnings.push(DirectorWarning::AddressInUse {
+                    problems.push(DirectorProblem::AddressInUse {
                         address,
                         instance: name.clone(),
                         holder: holder.clone(),
@@ -512,7 +512,7 @@ impl Reconfiguration {
                 }
             }
         }
-        warnings
+        problems
     }
 }
 

@@ -26,7 +26,7 @@ pub struct DirectorStatus {
     /// The takeovers by this node, one per instance.
     pub failovers: FailoverDurations,
     /// Problems that need an operator's attention.
-    pub warnings: Vec<DirectorWarning>,
+    pub problems: Vec<DirectorProblem>,
 }
 
 impl DirectorStatus {
@@ -112,7 +112,7 @@ pub enum InterfaceStatus {
 
 /// A problem in the director.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum DirectorWarning {
+pub enum DirectorProblem {
     /// The last renewal did not reach the kernel.
     #[error("cannot extend the gate's deadline: {0}. hamesh retries at the next renewal")]
     ArmFailed(HostError),

@@ -122,7 +122,7 @@ requests! {
     Stage(StageText) -> (),
     Running(GetRunningText) -> RunningText,
     Stored(GetStoredText) -> Option<String>,
-    Report(GetTrialReport) -> rollout::NodeReport,
+    Report(GetTrialReport) -> rollout::TrialReport,
 }
 
 /// Proposes a command. A recipient that is not the leader forwards it.

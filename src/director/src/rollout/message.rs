@@ -98,7 +98,7 @@ impl RunningText {
 
 /// A director's state during a trial.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct NodeReport {
+pub struct TrialReport {
     /// The last pending revision that the process has tried or given up.
     pub attempt: Option<Attempt>,
     /// The instances that this director or an external MASTER serves.
@@ -109,7 +109,7 @@ pub struct NodeReport {
     pub critical: Option<String>,
 }
 
-impl NodeReport {
+impl TrialReport {
     /// `director` must be more recent than `attempt`.
     pub fn new(attempt: Option<Attempt>, director: &DirectorStatus) -> Self {
         let is_served = |instance: &InstanceStatus| {

@@ -1,6 +1,6 @@
 //! Decides whether a pending revision is confirmed or rolled back, without I/O.
 
-use super::message::NodeReport;
+use super::message::TrialReport;
 use hamesh_model::text::list_first;
 use hamesh_state::command::Trial;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ const MAX_LISTED_VIPS: usize = 4;
 const MAX_ERROR_CHARS: usize = 500;
 
 /// The report of each director of a trial, by node name. `None` if the director did not respond.
-pub type Reports = BTreeMap<String, Option<NodeReport>>;
+pub type Reports = BTreeMap<String, Option<TrialReport>>;
 
 /// The state of a trial at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ fn truncate_error(error: &str) -> String {
 /// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors
 /// can serve with it.
 fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> {
-    let runs_revision = |report: &&NodeReport| {
+    let runs_revision = |report: &&TrialReport| {
         report
             .attempt
             .as_ref()
@@ -189,15 +189,15 @@ mod tests {
         }
     }
 
-    fn report(revision: u64, error: Option<&str>, served: &str) -> Option<NodeReport> {
+    fn report(revision: u64, error: Option<&str>, served: &str) -> Option<TrialReport> {
         let attempt = Some(Attempt {
             revision,
             error: error.map(str::to_owned),
         });
-        Some(NodeReport {
+        Some(TrialReport {
             attempt,
             served: served.split_whitespace().map(str::to_owned).collect(),
-            ..NodeReport::default()
+            ..TrialReport::default()
         })
     }
 
@@ -240,13 +240,13 @@ mod tests {
     fn critical_problem_or_fault_on_all_directors_fails_at_once() {
         let faults = BTreeMap::from([("web".to_owned(), "down".to_owned())]);
         let faulty = |revision| {
-            report(revision, None, "").map(|report| NodeReport {
+            report(revision, None, "").map(|report| TrialReport {
                 faults: faults.clone(),
                 ..report
             })
         };
         let critical = |revision| {
-            faulty(revision).map(|report| NodeReport {
+            faulty(revision).map(|report| TrialReport {
                 critical: Some("x".into()),
                 ..report
             })

@@ -10,7 +10,7 @@ use crate::cluster::rpc::{
 };
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
-use hamesh_director::rollout::message::{NodeCheck, NodeReport, RunningText};
+use hamesh_director::rollout::message::{NodeCheck, RunningText, TrialReport};
 use hamesh_director::rollout::reconciler::Reconciler;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
@@ -115,18 +115,18 @@ impl Rollout {
         Ok(check_node(&old, &new, &state, &status.director, &self.inputs.trackers).await)
     }
 
-    async fn report(&self) -> NodeReport {
+    async fn report(&self) -> TrialReport {
         // The attempt is read first, so that the VIPs are those after it.
         let attempt = lock(&self.reconciler).attempt();
         let status = self.inputs.failover.status().await;
 
         let baseline = lock(&self.baseline);
-        NodeReport {
+        TrialReport {
             faults: find_faults(&self.config(), &self.inputs.trackers),
             critical: baseline
                 .as_ref()
                 .and_then(|before| before.find_critical_problem(&self.inputs, &status.director)),
-            ..NodeReport::new(attempt, &status.director)
+            ..TrialReport::new(attempt, &status.director)
         }
     }
 

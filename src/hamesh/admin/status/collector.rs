@@ -2,10 +2,10 @@
 
 use super::diagnosis;
 use super::explain::{Explanation, explain};
-use super::host_check::Finding;
+use super::host_check::HostFinding;
+use super::problem_kind::{NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, forwarding_problem};
 use super::snapshot::{MeshStatus, Snapshot};
 use super::standing::{RankedMember, Standings};
-use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
 use crate::admin::rollout::LocalStatus;
 use crate::admin::status::report::{
     CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
@@ -48,7 +48,7 @@ pub struct StatusCollector {
     pub health: Option<HealthChecker>,
     pub trackers: TrackHandle,
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
-    pub host_findings: watch::Receiver<BTreeSet<Finding>>,
+    pub host_findings: watch::Receiver<BTreeSet<HostFinding>>,
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
     pub rollout: watch::Receiver<LocalStatus>,
@@ -202,26 +202,26 @@ impl StatusCollector {
     }
 
     /// The problems of this node that its peers also receive.
-    pub(super) fn check_node(&self, snapshot: &Snapshot) -> WarningSet {
-        let mut warnings = WarningSet::default();
-        diagnosis::check_connections(snapshot, &mut warnings);
-        diagnosis::check_disk(self.cluster.raft.disk_health(), &mut warnings);
-        diagnosis::check_power_fencing(snapshot, &mut warnings);
-        diagnosis::check_tie_breaker(snapshot, &mut warnings);
-        diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
-        diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
+    pub(super) fn check_node(&self, snapshot: &Snapshot) -> ProblemSet {
+        let mut problems = ProblemSet::default();
+        diagnosis::check_connections(snapshot, &mut problems);
+        diagnosis::check_disk(self.cluster.raft.disk_health(), &mut problems);
+        diagnosis::check_power_fencing(snapshot, &mut problems);
+        diagnosis::check_tie_breaker(snapshot, &mut problems);
+        diagnosis::check_identity(snapshot, &self.identity, &mut problems);
+        diagnosis::check_director(snapshot, &self.trackers, &mut problems);
 
         for (node, address) in self.cluster.mesh.recent_clones() {
-            warnings.add(Warning::CloneRefused {
+            problems.add(ProblemKind::CloneRefused {
                 node: snapshot.state.node_name(node),
                 address,
             });
         }
 
-        if let Some(warning) = forwarding_warning(&snapshot.config)
+        if let Some(kind) = forwarding_problem(&snapshot.config)
             && !self.lvs.is_disabled()
         {
-            warnings.add(warning);
+            problems.add(kind);
         }
 
         let LocalStatus {
@@ -229,25 +229,25 @@ impl StatusCollector {
             behind,
         } = self.rollout.borrow().clone();
         if *self.reload_rejected.borrow() {
-            warnings.add(Warning::ReloadRejected);
+            problems.add(ProblemKind::ReloadRejected);
         } else if let Some(file) = edited_file {
-            warnings.add(Warning::NotReloaded(file));
+            problems.add(ProblemKind::NotReloaded(file));
         }
-        warnings.extend(behind.map(Warning::RevisionBehind));
+        problems.extend(behind.map(ProblemKind::RevisionBehind));
 
         if !privsep::is_supervisor_responsive() {
-            warnings.add(Warning::SupervisorUnresponsive);
+            problems.add(ProblemKind::SupervisorUnresponsive);
         }
 
         let ipvs = self.lvs.status();
-        warnings.extend(ipvs.service_error.map(Warning::Ipvs));
-        warnings.extend(ipvs.settings_error.map(Warning::Ipvs));
+        problems.extend(ipvs.service_error.map(ProblemKind::Ipvs));
+        problems.extend(ipvs.settings_error.map(ProblemKind::Ipvs));
 
         for finding in self.host_findings.borrow().iter() {
-            warnings.add(Warning::Host(finding.clone()));
+            problems.add(ProblemKind::Host(finding.clone()));
         }
 
-        warnings
+        problems
     }
 
     /// The problems of the cluster and of all reachable nodes, the most severe first.
@@ -255,7 +255,7 @@ impl StatusCollector {
         let mut problems = self.collect_own_problems(snapshot);
         self.add_peer_problems(snapshot, &mut problems);
 
-        let mut cluster = WarningSet::default();
+        let mut cluster = ProblemSet::default();
         diagnosis::check_cluster(snapshot, &self.identity, &mut cluster);
         diagnosis::check_vips(
             snapshot,
@@ -281,17 +281,17 @@ impl StatusCollector {
         }) = snapshot.failover.gate
         {
             if !persistent {
-                own.add(Warning::GateFlushable);
+                own.add(ProblemKind::GateFlushable);
             }
             if !fences_packet_sockets {
-                own.add(Warning::AnnouncementsNotGated);
+                own.add(ProblemKind::AnnouncementsNotGated);
             }
         }
         if self.lvs.is_disabled() {
-            own.add(Warning::IpvsDisabled);
+            own.add(ProblemKind::IpvsDisabled);
         }
         for warning in &snapshot.config.warnings {
-            own.add(Warning::Config(warning.clone()));
+            own.add(ProblemKind::Config(warning.clone()));
         }
 
         own.problems(Some(&self.identity.record.name)).collect()

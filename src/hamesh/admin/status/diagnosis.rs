@@ -1,8 +1,8 @@
 //! Finds the problems of the local node and of the cluster.
 
+use super::problem_kind::{NoTakeover, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
-use super::warning::{NoTakeover, Warning, WarningSet};
 use crate::admin::status::report::Guarantee;
 use crate::checks::health::ServiceStatus;
 use crate::checks::track::{TrackHandle, TrackState};
@@ -12,7 +12,7 @@ use crate::cluster::leases::public_name;
 use crate::cluster::settings::Drift;
 use crate::failover::GateStatus;
 use hamesh_config::{NotifyTrigger, VipMode};
-use hamesh_director::{DirectorWarning, InstanceStatus, InterfaceStatus};
+use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_fencing::power::Stage;
@@ -38,36 +38,41 @@ const CERTIFICATE_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
 const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
 
 /// Adds the failed connections of the local node.
-pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) {
+pub(super) fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let missing = missing_listen_addresses(snapshot);
-    warnings.extend(missing.iter().copied().map(Warning::ListenAddressMissing));
+    problems.extend(
+        missing
+            .iter()
+            .copied()
+            .map(ProblemKind::ListenAddressMissing),
+    );
     if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
         // The peers are not to blame.
-        return warnings.add(Warning::NoMeshAddress);
+        return problems.add(ProblemKind::NoMeshAddress);
     }
 
-    check_quorum(snapshot, warnings);
-    check_members(snapshot, warnings);
-    check_lease_port(snapshot, warnings);
-    check_links(snapshot, warnings);
+    check_quorum(snapshot, problems);
+    check_members(snapshot, problems);
+    check_lease_port(snapshot, problems);
+    check_links(snapshot, problems);
 }
 
-fn check_quorum(snapshot: &Snapshot, warnings: &mut WarningSet) {
+fn check_quorum(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Snapshot { state, voters, .. } = snapshot;
     let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
 
     match (snapshot.quorum, unreachable.is_empty()) {
-        _ if let Some(fault) = snapshot.log_fault => warnings.add(Warning::Rejoining(fault)),
+        _ if let Some(fault) = snapshot.log_fault => problems.add(ProblemKind::Rejoining(fault)),
         _ if snapshot.waits_for_peer() => {}
         (false, _)
             if let Some(voter) = snapshot.absent_sole_voter
                 && find_dead_link(snapshot).is_none() =>
         {
-            warnings.add(Warning::SoleVoterAbsent(state.node_name(voter)));
+            problems.add(ProblemKind::SoleVoterAbsent(state.node_name(voter)));
         }
-        (false, true) => warnings.add(Warning::NoLeader),
+        (false, true) => problems.add(ProblemKind::NoLeader),
         (false, false) => {
-            warnings.add(Warning::NoQuorum {
+            problems.add(ProblemKind::NoQuorum {
                 voters: voters.len(),
                 unreachable,
                 dead_link: find_dead_link(snapshot),
@@ -77,7 +82,7 @@ fn check_quorum(snapshot: &Snapshot, warnings: &mut WarningSet) {
     }
 }
 
-fn check_members(snapshot: &Snapshot, warnings: &mut WarningSet) {
+fn check_members(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let state = &snapshot.state;
     let is_joining = |node: &NodeId| {
         let member = state.members.get(node);
@@ -85,7 +90,7 @@ fn check_members(snapshot: &Snapshot, warnings: &mut WarningSet) {
     };
     for (node, member) in &state.members {
         if !snapshot.reachable.contains(node) {
-            warnings.add(Warning::NodeUnreachable {
+            problems.add(ProblemKind::NodeUnreachable {
                 node: member.name.clone(),
                 is_joining: is_joining(node) || is_joining(&snapshot.local),
             });
@@ -95,7 +100,7 @@ fn check_members(snapshot: &Snapshot, warnings: &mut WarningSet) {
     let level = state.format_level();
     for (node, &supported) in &snapshot.levels {
         if supported.newest < level {
-            warnings.add(Warning::FormatUnsupported {
+            problems.add(ProblemKind::FormatUnsupported {
                 node: state.node_name(*node),
                 level,
                 supported,
@@ -104,7 +109,7 @@ fn check_members(snapshot: &Snapshot, warnings: &mut WarningSet) {
     }
 }
 
-fn check_lease_port(snapshot: &Snapshot, warnings: &mut WarningSet) {
+fn check_lease_port(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let mut blocked = &snapshot.reachable - &snapshot.failover.lease_peers;
     blocked.remove(&snapshot.local);
     if blocked.is_empty() {
@@ -112,17 +117,17 @@ fn check_lease_port(snapshot: &Snapshot, warnings: &mut WarningSet) {
     }
 
     let port = lease_address(snapshot.config.node.address.first().listen).port();
-    warnings.add(Warning::LeasePortBlocked {
+    problems.add(ProblemKind::LeasePortBlocked {
         nodes: snapshot.node_names(&blocked),
         port,
     });
 
     if snapshot.quorum && !snapshot.has_lease_quorum() {
-        warnings.add(Warning::NoLeaseQuorum { port });
+        problems.add(ProblemKind::NoLeaseQuorum { port });
     }
 }
 
-fn check_links(snapshot: &Snapshot, warnings: &mut WarningSet) {
+fn check_links(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let connected = &snapshot.reachable & &snapshot.failover.lease_peers;
     for (index, address) in snapshot.config.node.address.listen().enumerate() {
         let is_down = |node: &&NodeId| {
@@ -131,7 +136,7 @@ fn check_links(snapshot: &Snapshot, warnings: &mut WarningSet) {
         };
         let nodes = snapshot.node_names(connected.iter().filter(is_down));
         if !nodes.is_empty() {
-            warnings.add(Warning::LinkDown {
+            problems.add(ProblemKind::LinkDown {
                 number: index + 1,
                 address,
                 nodes,
@@ -167,49 +172,53 @@ fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
 }
 
 /// Adds the problems of the local node's disk.
-pub(super) fn check_disk(disk: DiskHealth, warnings: &mut WarningSet) {
+pub(super) fn check_disk(disk: DiskHealth, problems: &mut ProblemSet) {
     if disk.space.is_some_and(|space| space.is_nearly_full()) {
-        warnings.add(Warning::DiskNearlyFull);
+        problems.add(ProblemKind::DiskNearlyFull);
     }
 
     match disk.fault {
-        Some(fault) => warnings.add(Warning::DiskFailed(fault)),
-        None if disk.is_slow() => warnings.add(Warning::DiskSlow(disk.write_time)),
+        Some(fault) => problems.add(ProblemKind::DiskFailed(fault)),
+        None if disk.is_slow() => problems.add(ProblemKind::DiskSlow(disk.write_time)),
         None => {}
     }
 }
 
 /// Adds the problems of the local node's power fencing.
-pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet) {
+pub(super) fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Some(settings) = &snapshot.config.power_fencing else {
         return;
     };
 
     if let Some(error) = &snapshot.power.error {
-        warnings.add(Warning::PowerFencingFailed(error.clone()));
+        problems.add(ProblemKind::PowerFencingFailed(error.clone()));
     }
 
     let peer = || settings.peer.clone();
     let Some(record) = snapshot.power.record else {
-        return warnings.add(Warning::PowerFencingInactive(peer()));
+        return problems.add(ProblemKind::PowerFencingInactive(peer()));
     };
 
     match record.stage {
-        Stage::Booted => warnings.add(Warning::WaitingForPeer {
+        Stage::Booted => problems.add(ProblemKind::WaitingForPeer {
             peer: peer(),
             is_ready: record.is_ready(),
         }),
-        Stage::PoweringOff { .. } | Stage::PeerOff => warnings.add(Warning::PoweringOff(peer())),
-        Stage::Cleared if !record.peer_waits => {
-            warnings.add(Warning::PeerWithoutPowerFencing(peer()));
+        Stage::PoweringOff { .. } | Stage::PeerOff => {
+            problems.add(ProblemKind::PoweringOff(peer()));
         }
-        Stage::Cleared if !record.agent_verified => warnings.add(Warning::AgentUnverified(peer())),
+        Stage::Cleared if !record.peer_waits => {
+            problems.add(ProblemKind::PeerWithoutPowerFencing(peer()));
+        }
+        Stage::Cleared if !record.agent_verified => {
+            problems.add(ProblemKind::AgentUnverified(peer()));
+        }
         Stage::Cleared => {}
     }
 }
 
 /// Adds the reasons why the tie-breaker does not, or would not, let the local node serve alone.
-pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) {
+pub(super) fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Snapshot {
         state,
         local,
@@ -225,7 +234,7 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) 
     };
 
     if !status.is_answering {
-        warnings.add(Warning::TieBreakerSilent(address));
+        problems.add(ProblemKind::TieBreakerSilent(address));
     }
 
     if snapshot.waits_for_peer() && snapshot.log_fault.is_none() {
@@ -236,7 +245,7 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) 
         } else {
             NoTakeover::NotReady
         };
-        warnings.add(Warning::NoTakeover {
+        problems.add(ProblemKind::NoTakeover {
             peer: state.node_name(peer),
             cause,
         });
@@ -244,23 +253,23 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, warnings: &mut WarningSet) 
 }
 
 /// Adds the problems with the local node's certificate and membership.
-pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
+pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
     let now = wall_now();
     let expiry = expires_at(&identity.credentials().certificate).unwrap_or_default();
     if expiry < now {
-        warnings.add(Warning::CertificateExpired(expiry));
+        problems.add(ProblemKind::CertificateExpired(expiry));
     } else if expiry < now + CERTIFICATE_WARNING_PERIOD {
-        warnings.add(Warning::CertificateExpiring(expiry));
+        problems.add(ProblemKind::CertificateExpiring(expiry));
     }
 
     if identity.credentials().is_rotating_ca() {
-        warnings.add(Warning::CaRotationIncomplete);
+        problems.add(ProblemKind::CaRotationIncomplete);
     }
 
     if let Some(member) = snapshot.state.members.get(&snapshot.local)
         && member.role != snapshot.config.node.role
     {
-        warnings.add(Warning::RoleMismatch(member.role));
+        problems.add(ProblemKind::RoleMismatch(member.role));
     }
 }
 
@@ -268,44 +277,44 @@ pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings:
 pub(super) fn check_director(
     snapshot: &Snapshot,
     trackers: &TrackHandle,
-    warnings: &mut WarningSet,
+    problems: &mut ProblemSet,
 ) {
     if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
-        warnings.add(Warning::GateDisabled);
+        problems.add(ProblemKind::GateDisabled);
     }
-    warnings.extend(lengthened_lease(snapshot));
+    problems.extend(lengthened_lease(snapshot));
 
-    for warning in &snapshot.failover.director.warnings {
-        match warning {
-            DirectorWarning::ClaimFailed(group, error) => {
-                warnings.add_for(
+    for kind in &snapshot.failover.director.problems {
+        match kind {
+            DirectorProblem::ClaimFailed(group, error) => {
+                problems.add_for(
                     snapshot.config.instances_of(group),
-                    Warning::ClaimFailed(error.clone()),
+                    ProblemKind::ClaimFailed(error.clone()),
                 );
             }
-            DirectorWarning::AddressesRejected { instance, .. } => {
-                warnings.add_for([instance.clone()], Warning::Director(warning.clone()));
+            DirectorProblem::AddressesRejected { instance, .. } => {
+                problems.add_for([instance.clone()], ProblemKind::Director(kind.clone()));
             }
-            DirectorWarning::ArmFailed(_) | DirectorWarning::AddressInUse { .. } => {
-                warnings.add(Warning::Director(warning.clone()));
+            DirectorProblem::ArmFailed(_) | DirectorProblem::AddressInUse { .. } => {
+                problems.add(ProblemKind::Director(kind.clone()));
             }
         }
     }
 
     for (name, instance) in &snapshot.failover.director.instances {
-        for warning in instance_warnings(snapshot, trackers, name, instance) {
+        for kind in instance_problems(snapshot, trackers, name, instance) {
             // A fault of one instance affects its whole sync group.
-            let affected = if warning.is_fault() {
+            let affected = if kind.is_fault() {
                 snapshot.config.instances_of(&snapshot.group_of(name))
             } else {
                 vec![name.clone()]
             };
-            warnings.add_for(affected, warning);
+            problems.add_for(affected, kind);
         }
     }
 }
 
-fn lengthened_lease(snapshot: &Snapshot) -> Option<Warning> {
+fn lengthened_lease(snapshot: &Snapshot) -> Option<ProblemKind> {
     let Snapshot {
         config,
         state,
@@ -329,21 +338,21 @@ fn lengthened_lease(snapshot: &Snapshot) -> Option<Warning> {
 
     // Any local user can read the status, and the arguments may contain secrets.
     let master_script = script.and_then(|script| script.argv.first()).cloned();
-    Some(Warning::LeaseLengthened {
+    Some(ProblemKind::LeaseLengthened {
         ttl: session.ttl,
         configured: config.lease.ttl,
         master_script,
     })
 }
 
-fn instance_warnings(
+fn instance_problems(
     snapshot: &Snapshot,
     trackers: &TrackHandle,
     name: &str,
     instance: &InstanceStatus,
-) -> Vec<Warning> {
+) -> Vec<ProblemKind> {
     let now = lease_now();
-    let mut warnings = Vec::new();
+    let mut problems = Vec::new();
 
     // Without a quorum nobody can commit the end of the lease, so no transfer shows when service
     // stopped.
@@ -351,11 +360,11 @@ fn instance_warnings(
         && !instance.gate_open
         && snapshot.state.holder_node(&snapshot.group_of(name)) == Some(snapshot.local)
     {
-        warnings.push(Warning::LeaseExpired);
+        problems.push(ProblemKind::LeaseExpired);
     }
 
-    check_interfaces(snapshot, name, instance, &mut warnings);
-    check_trackers(trackers, name, instance, &mut warnings);
+    check_interfaces(snapshot, name, instance, &mut problems);
+    check_trackers(trackers, name, instance, &mut problems);
 
     // A standby requests the lease when advertisements stop. A guard does so whenever its
     // keepalived is MASTER.
@@ -366,30 +375,30 @@ fn instance_warnings(
         && instance.vrrp.state.kind() == StateKind::Claiming
         && snapshot.mode_of(name) == VipMode::Vrrp
     {
-        warnings.push(Warning::NoAdverts(snapshot.state.node_name(holder)));
+        problems.push(ProblemKind::NoAdverts(snapshot.state.node_name(holder)));
     }
 
     if instance.path_degraded {
-        warnings.push(Warning::PathDegraded);
+        problems.push(ProblemKind::PathDegraded);
     }
     if instance.failed_removals > 0 {
-        warnings.push(Warning::RemovalFailed);
+        problems.push(ProblemKind::RemovalFailed);
     }
 
-    check_packets(snapshot, name, instance, now, &mut warnings);
-    warnings
+    check_packets(snapshot, name, instance, now, &mut problems);
+    problems
 }
 
 fn check_interfaces(
     snapshot: &Snapshot,
     name: &str,
     instance: &InstanceStatus,
-    warnings: &mut Vec<Warning>,
+    problems: &mut Vec<ProblemKind>,
 ) {
     if let Some(config) = snapshot.config.instances.get(name) {
         let name = config.interface.clone();
         if let Some(peer) = instance.off_lan {
-            warnings.push(Warning::OffLan {
+            problems.push(ProblemKind::OffLan {
                 interface: name.clone(),
                 peer: snapshot.state.node_name(peer),
             });
@@ -397,16 +406,16 @@ fn check_interfaces(
 
         match instance.interface {
             InterfaceStatus::Up => {}
-            InterfaceStatus::Down => warnings.push(Warning::InterfaceDown {
+            InterfaceStatus::Down => problems.push(ProblemKind::InterfaceDown {
                 name,
                 family: config.family,
             }),
-            InterfaceStatus::Absent => warnings.push(Warning::InterfaceMissing(name)),
+            InterfaceStatus::Absent => problems.push(ProblemKind::InterfaceMissing(name)),
         }
     }
 
     for interface in &instance.unavailable_interfaces {
-        warnings.push(Warning::SecondaryInterfaceDown(interface.clone()));
+        problems.push(ProblemKind::SecondaryInterfaceDown(interface.clone()));
     }
 }
 
@@ -414,20 +423,20 @@ fn check_trackers(
     trackers: &TrackHandle,
     name: &str,
     instance: &InstanceStatus,
-    warnings: &mut Vec<Warning>,
+    problems: &mut Vec<ProblemKind>,
 ) {
     for track in trackers.status(name) {
         if track.failing {
-            warnings.push(Warning::Tracker(track));
+            problems.push(ProblemKind::Tracker(track));
         } else if track.state == TrackState::Unknown
             && instance.vrrp.state.kind() == StateKind::Fault
         {
-            warnings.push(Warning::TrackerPending(track.object));
+            problems.push(ProblemKind::TrackerPending(track.object));
         }
     }
 
     if instance.services_pending {
-        warnings.push(Warning::TrackerPending(
+        problems.push(ProblemKind::TrackerPending(
             "the health check of the real servers".to_owned(),
         ));
     }
@@ -439,13 +448,13 @@ fn check_packets(
     name: &str,
     instance: &InstanceStatus,
     now: LeaseInstant,
-    warnings: &mut Vec<Warning>,
+    problems: &mut Vec<ProblemKind>,
 ) {
     let discards = instance
         .recent_discards
         .within(now, PACKET_WARNING_DURATION);
     for (sender, reason) in discards {
-        warnings.push(Warning::AdvertsDiscarded {
+        problems.push(ProblemKind::AdvertsDiscarded {
             sender,
             reason: *reason,
         });
@@ -454,7 +463,7 @@ fn check_packets(
     if let Some(conflict) = instance.conflict
         && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
     {
-        warnings.push(Warning::AddressConflict {
+        problems.push(ProblemKind::AddressConflict {
             mac: conflict.mac,
             address: conflict.address,
         });
@@ -467,7 +476,7 @@ fn check_packets(
     for (sender, master) in senders {
         let members = find_unidentified_directors(snapshot, name);
         if !members.is_empty() {
-            warnings.push(Warning::UnidentifiedMaster {
+            problems.push(ProblemKind::UnidentifiedMaster {
                 sender,
                 priority: master.priority,
                 members,
@@ -475,7 +484,7 @@ fn check_packets(
             continue;
         }
 
-        warnings.push(Warning::ExternalMaster {
+        problems.push(ProblemKind::ExternalMaster {
             sender,
             priority: master.priority,
             has_holder,
@@ -501,25 +510,25 @@ fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
 }
 
 /// Adds the problems of the members and their configurations.
-pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
+pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
     let Snapshot { state, facts, .. } = snapshot;
     for (node, facts) in facts {
         if let Some(cause) = RAFT_ERROR.read(&facts.values) {
-            warnings.add(Warning::RaftStopped {
+            problems.add(ProblemKind::RaftStopped {
                 node: state.node_name(*node),
                 cause: cause.clone(),
             });
         }
     }
 
-    check_voters(snapshot, warnings);
+    check_voters(snapshot, problems);
     for member in state.members.values().filter(|member| member.drained) {
-        warnings.add(Warning::Drained(member.name.clone()));
+        problems.add(ProblemKind::Drained(member.name.clone()));
     }
 
-    check_drift(snapshot, warnings);
+    check_drift(snapshot, problems);
     if let Some((revision, _)) = state.revisions.pending() {
-        warnings.add(Warning::RevisionPending(revision.number));
+        problems.add(ProblemKind::RevisionPending(revision.number));
     }
 
     let level = state.format_level();
@@ -531,24 +540,24 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
     let upgraded = snapshot.node_names(upgraded);
     // A node that has just joined has not applied the cluster's level yet.
     if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
-        warnings.add(Warning::UpgradeNotFinalized { level, upgraded });
+        problems.add(ProblemKind::UpgradeNotFinalized { level, upgraded });
     }
 
     let ca_expiry = identity.credentials().ca_expiry();
     if ca_expiry < wall_now() + CA_WARNING_PERIOD {
-        warnings.add(Warning::CaExpiring(ca_expiry));
+        problems.add(ProblemKind::CaExpiring(ca_expiry));
     }
 }
 
 /// Adds the settings that differ between the members.
-fn check_drift(snapshot: &Snapshot, warnings: &mut WarningSet) {
+fn check_drift(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let drift = Drift::find(&live_facts(&snapshot.facts));
     for (setting, values) in drift.values {
         let nodes_by_value = values
             .into_iter()
             .map(|(value, nodes)| (value, snapshot.node_names(&nodes)))
             .collect();
-        warnings.add(Warning::ConfigDrift {
+        problems.add(ProblemKind::ConfigDrift {
             setting,
             nodes_by_value,
         });
@@ -561,20 +570,20 @@ fn check_drift(snapshot: &Snapshot, warnings: &mut WarningSet) {
             .iter()
             .map(|nodes| snapshot.node_names(nodes).join(", "))
             .collect();
-        warnings.add(Warning::FileDrift { settings, groups });
+        problems.add(ProblemKind::FileDrift { settings, groups });
     }
 }
 
 /// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
-fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
+fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     for node in snapshot.node_names(&snapshot.lagging) {
-        warnings.add(Warning::NodeLagging(node));
+        problems.add(ProblemKind::NodeLagging(node));
     }
 
     if snapshot.voters.len() < 3 {
         if snapshot.guarantee() == Guarantee::Quorum {
             let state = &snapshot.state;
-            warnings.add(Warning::TooFewVoters {
+            problems.add(ProblemKind::TooFewVoters {
                 members: state.members.len(),
                 is_pair: state.is_pair(),
             });
@@ -589,8 +598,8 @@ fn check_voters(snapshot: &Snapshot, warnings: &mut WarningSet) {
 
     let unusable = snapshot.node_names(&snapshot.unusable_voters());
     match snapshot.failure_margin() {
-        None => warnings.add(Warning::NoFailover { unusable }),
-        Some(0) if !unusable.is_empty() => warnings.add(Warning::NoFailureMargin { unusable }),
+        None => problems.add(ProblemKind::NoFailover { unusable }),
+        Some(0) if !unusable.is_empty() => problems.add(ProblemKind::NoFailureMargin { unusable }),
         Some(_) => {}
     }
 }
@@ -601,9 +610,9 @@ pub(super) fn check_vips(
     snapshot: &Snapshot,
     standings: &Standings<'_>,
     node_problems: &[Problem],
-    warnings: &mut WarningSet,
+    problems: &mut ProblemSet,
 ) {
-    // Without a quorum the replicated state is out of date, and that warning explains everything
+    // Without a quorum the replicated state is out of date, and that problem explains everything
     // else.
     if !snapshot.quorum {
         return;
@@ -617,45 +626,45 @@ pub(super) fn check_vips(
         .collect();
 
     for vip in snapshot.vip_names() {
-        let mut add = |warning| warnings.add_for([vip.to_owned()], warning);
+        let mut add = |kind| problems.add_for([vip.to_owned()], kind);
         let ranking = standings.rank(vip);
         let holders = snapshot.holders(vip);
         let is_anycast = snapshot.mode_of(vip) == VipMode::Anycast;
 
         if holders.is_empty() && !has_external_master.contains(vip) {
             add(if is_anycast {
-                Warning::NotAnnounced
+                ProblemKind::NotAnnounced
             } else {
-                Warning::NoHolder
+                ProblemKind::NoHolder
             });
         } else if snapshot.failure_margin().is_none()
             && let [holder] = holders[..]
             && snapshot.is_absent(holder)
         {
             let unusable = snapshot.node_names(&snapshot.unusable_voters());
-            add(Warning::FailoverBlocked {
+            add(ProblemKind::FailoverBlocked {
                 holder: snapshot.state.node_name(holder),
                 unusable,
             });
         } else if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
             add(if is_anycast {
-                Warning::SingleAnnouncer
+                ProblemKind::SingleAnnouncer
             } else {
-                Warning::NoStandby
+                ProblemKind::NoStandby
             });
         }
 
         let grant = snapshot.state.holder(&snapshot.group_of(vip));
         for member in &ranking {
             if let Some(grant) = grant
-                && let Some(warning) = find_standby_problem(snapshot, vip, member, grant)
+                && let Some(kind) = find_standby_problem(snapshot, vip, member, grant)
             {
-                add(warning);
+                add(kind);
             }
         }
 
-        if let Some(warning) = find_name_mismatch(snapshot, vip) {
-            add(warning);
+        if let Some(kind) = find_name_mismatch(snapshot, vip) {
+            add(kind);
         }
     }
 }
@@ -666,11 +675,11 @@ fn find_standby_problem(
     vip: &str,
     member: &RankedMember<'_>,
     grant: &Grant,
-) -> Option<Warning> {
+) -> Option<ProblemKind> {
     if matches!(member.standing, Standing::DefinitionMismatch)
         && let Some(candidate) = member.candidate
     {
-        return Some(Warning::DefinitionMismatch {
+        return Some(ProblemKind::DefinitionMismatch {
             node: member.name.to_owned(),
             candidate: candidate.definition.clone(),
             holder: grant.definition.clone(),
@@ -685,7 +694,7 @@ fn find_standby_problem(
         return None;
     }
 
-    Some(Warning::HolderUnreachable {
+    Some(ProblemKind::HolderUnreachable {
         holder: snapshot.state.session_owner(grant.sid),
         standby: member.name.to_owned(),
         interface: link.interface.clone(),
@@ -694,7 +703,7 @@ fn find_standby_problem(
 }
 
 /// Finds the first address of `vip` that is held under a name that this node does not know.
-fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<Warning> {
+fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<ProblemKind> {
     let addresses = snapshot.config.instances.get(vip)?.definition().addresses;
     addresses.into_iter().find_map(|address| {
         let remote = snapshot.group_holding(address)?;
@@ -703,7 +712,7 @@ fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<Warning> {
         }
 
         let grant = snapshot.state.holder(remote)?;
-        Some(Warning::NameMismatch {
+        Some(ProblemKind::NameMismatch {
             remote: public_name(remote).to_owned(),
             holder: snapshot.state.session_owner(grant.sid),
             address,
@@ -715,7 +724,7 @@ fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<Warning> {
 pub(super) fn check_services(
     snapshot: &Snapshot,
     services: &[ServiceStatus],
-    warnings: &mut WarningSet,
+    problems: &mut ProblemSet,
 ) {
     // The checks of a standby that has lost its own network path say nothing about the service.
     let is_cut_off = |vip: &String| {
@@ -735,18 +744,18 @@ pub(super) fn check_services(
         let down = service.server_counts.down;
         let total = service.server_counts.total();
         if !service.quorum {
-            warnings.add_for(
+            problems.add_for(
                 service.vip.clone(),
-                Warning::ServiceDown {
+                ProblemKind::ServiceDown {
                     service: name,
                     down,
                     total,
                 },
             );
         } else if down > 0 {
-            warnings.add_for(
+            problems.add_for(
                 service.vip.clone(),
-                Warning::ServersDown {
+                ProblemKind::ServersDown {
                     service: name,
                     down,
                     total,
@@ -764,13 +773,13 @@ mod tests {
 
     /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
     fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
-        let mut node = WarningSet::default();
+        let mut node = ProblemSet::default();
         check_connections(snapshot, &mut node);
         check_power_fencing(snapshot, &mut node);
         check_tie_breaker(snapshot, &mut node);
         let mut problems: Vec<_> = node.problems(Some("lb1")).collect();
 
-        let mut cluster = WarningSet::default();
+        let mut cluster = ProblemSet::default();
         check_voters(snapshot, &mut cluster);
         check_vips(
             snapshot,
@@ -914,12 +923,12 @@ mod tests {
     #[test]
     fn member_is_joining_until_it_has_registered() {
         let is_joining = |snapshot: &Snapshot| {
-            let mut warnings = WarningSet::default();
-            check_members(snapshot, &mut warnings);
-            let warning = warnings.by_summary().next().unwrap().warning;
+            let mut problems = ProblemSet::default();
+            check_members(snapshot, &mut problems);
+            let kind = problems.by_summary().next().unwrap().kind;
             matches!(
-                warning,
-                Warning::NodeUnreachable {
+                kind,
+                ProblemKind::NodeUnreachable {
                     is_joining: true,
                     ..
                 }

@@ -3,8 +3,8 @@
 //! The diagnosis omits a problem that a worse one explains, or whose subject is gone. Its absence
 //! is therefore no evidence of a recovery.
 
+use super::problem_kind::{Occurrence, ProblemKind};
 use super::snapshot::Snapshot;
-use super::warning::{Occurrence, Warning};
 use crate::checks::track::{TrackState, TrackStatus};
 use hamesh_config::InstanceConfig;
 use hamesh_director::InterfaceStatus;
@@ -38,39 +38,43 @@ impl Ending {
             return Self::Obsolete;
         }
 
-        match &occurrence.warning {
-            Warning::NoLeader
-            | Warning::NoQuorum { .. }
-            | Warning::SoleVoterAbsent(_)
-            | Warning::NoMeshAddress
-            | Warning::NoAdverts(_) => Self::resolved_if(snapshot.quorum),
-            Warning::NoLeaseQuorum { .. } => Self::resolved_if(snapshot.has_lease_quorum()),
-            Warning::WaitingForPeer { .. } | Warning::NoTakeover { .. } => {
+        match &occurrence.kind {
+            ProblemKind::NoLeader
+            | ProblemKind::NoQuorum { .. }
+            | ProblemKind::SoleVoterAbsent(_)
+            | ProblemKind::NoMeshAddress
+            | ProblemKind::NoAdverts(_) => Self::resolved_if(snapshot.quorum),
+            ProblemKind::NoLeaseQuorum { .. } => Self::resolved_if(snapshot.has_lease_quorum()),
+            ProblemKind::WaitingForPeer { .. } | ProblemKind::NoTakeover { .. } => {
                 Self::resolved_if(!snapshot.waits_for_peer())
             }
-            Warning::NodeUnreachable { node, .. } => {
+            ProblemKind::NodeUnreachable { node, .. } => {
                 Self::of_members(snapshot, std::slice::from_ref(node), |node| {
                     snapshot.reachable.contains(&node)
                 })
             }
-            Warning::LeasePortBlocked { nodes, .. } => Self::of_members(snapshot, nodes, |node| {
-                snapshot.failover.lease_peers.contains(&node)
-            }),
-            Warning::LinkDown { number, nodes, .. } => Self::of_members(snapshot, nodes, |node| {
-                let links = snapshot.links.get(&node);
-                let link = links.and_then(|links| links.get(number - 1));
-                link.is_some_and(|link| link.up)
-            }),
-            Warning::TieBreakerSilent(address) => match snapshot.failover.tie_breaker {
+            ProblemKind::LeasePortBlocked { nodes, .. } => {
+                Self::of_members(snapshot, nodes, |node| {
+                    snapshot.failover.lease_peers.contains(&node)
+                })
+            }
+            ProblemKind::LinkDown { number, nodes, .. } => {
+                Self::of_members(snapshot, nodes, |node| {
+                    let links = snapshot.links.get(&node);
+                    let link = links.and_then(|links| links.get(number - 1));
+                    link.is_some_and(|link| link.up)
+                })
+            }
+            ProblemKind::TieBreakerSilent(address) => match snapshot.failover.tie_breaker {
                 Some(status) if snapshot.state.tie_breaker == Some(*address) => {
                     Self::resolved_if(status.is_answering)
                 }
                 Some(_) | None => Self::Obsolete,
             },
-            Warning::InterfaceDown { name, family } => Self::of_interface(snapshot, |config| {
+            ProblemKind::InterfaceDown { name, family } => Self::of_interface(snapshot, |config| {
                 config.interface == *name && config.family == *family
             }),
-            Warning::Tracker(failed) => {
+            ProblemKind::Tracker(failed) => {
                 let mut tracks = vips.iter().flat_map(|vip| tracks_of(vip));
                 match tracks.find(|track| track.object == failed.object) {
                     Some(track) => Self::resolved_if(track.state != TrackState::Unknown),
@@ -116,22 +120,20 @@ impl Ending {
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB2, LB3, TestCluster, VIP};
-    use crate::admin::status::warning::WarningSet;
+    use crate::admin::status::problem_kind::ProblemSet;
 
-    fn occurrence(warning: Warning, vips: &[&str]) -> Occurrence {
-        let mut warnings = WarningSet::default();
-        warnings.add_for(vips.iter().copied().map(str::to_owned), warning);
-        warnings.by_summary().next().unwrap()
+    fn occurrence(kind: ProblemKind, vips: &[&str]) -> Occurrence {
+        let mut problems = ProblemSet::default();
+        problems.add_for(vips.iter().copied().map(str::to_owned), kind);
+        problems.by_summary().next().unwrap()
     }
 
-    fn ending(cluster: &TestCluster, warning: Warning) -> Ending {
-        Ending::find(&occurrence(warning, &[]), &cluster.snapshot(), |_| {
-            Vec::new()
-        })
+    fn ending(cluster: &TestCluster, kind: ProblemKind) -> Ending {
+        Ending::find(&occurrence(kind, &[]), &cluster.snapshot(), |_| Vec::new())
     }
 
-    fn unreachable(node: &str) -> Warning {
-        Warning::NodeUnreachable {
+    fn unreachable(node: &str) -> ProblemKind {
+        ProblemKind::NodeUnreachable {
             node: node.to_owned(),
             is_joining: false,
         }
@@ -144,25 +146,25 @@ mod tests {
         isolated.disconnect(LB2);
         isolated.disconnect(LB3);
 
-        for warning in [
-            Warning::NoLeader,
-            Warning::NoAdverts("lb2".to_owned()),
-            Warning::NoLeaseQuorum { port: 7113 },
-            Warning::LeasePortBlocked {
+        for kind in [
+            ProblemKind::NoLeader,
+            ProblemKind::NoAdverts("lb2".to_owned()),
+            ProblemKind::NoLeaseQuorum { port: 7113 },
+            ProblemKind::LeasePortBlocked {
                 nodes: vec!["lb2".to_owned()],
                 port: 7113,
             },
             unreachable("lb2"),
         ] {
-            assert_eq!(ending(&isolated, warning.clone()), Ending::Hidden);
-            assert_eq!(ending(&healthy, warning), Ending::Resolved);
+            assert_eq!(ending(&isolated, kind.clone()), Ending::Hidden);
+            assert_eq!(ending(&healthy, kind), Ending::Resolved);
         }
     }
 
     #[test]
     fn removed_member_or_tie_breaker_has_not_recovered() {
         let cluster = TestCluster::with_holder(LB2);
-        let tie_breaker = Warning::TieBreakerSilent([10, 0, 0, 1].into());
+        let tie_breaker = ProblemKind::TieBreakerSilent([10, 0, 0, 1].into());
         assert_eq!(ending(&cluster, unreachable("lb4")), Ending::Obsolete);
         assert_eq!(ending(&cluster, tie_breaker), Ending::Obsolete);
     }
@@ -179,7 +181,7 @@ mod tests {
         };
         let snapshot = TestCluster::with_holder(LB2).snapshot();
         let ending = |vip: &str, state: Option<TrackState>| {
-            let failed = occurrence(Warning::Tracker(script(TrackState::Down)), &[vip]);
+            let failed = occurrence(ProblemKind::Tracker(script(TrackState::Down)), &[vip]);
             Ending::find(&failed, &snapshot, |_| {
                 state.into_iter().map(script).collect()
             })

@@ -25,7 +25,7 @@ pub const FIREWALL_FILES: [&str; 3] = [
 
 /// A setting that the operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Finding {
+pub enum HostFinding {
     #[error("connections in the nftables flowtable {name} are not fenced")]
     Flowtable { name: String },
     #[error(
@@ -59,7 +59,7 @@ pub enum Finding {
     CheckFailed { cause: String },
 }
 
-impl Finding {
+impl HostFinding {
     /// The next step for the operator.
     pub fn advice(&self) -> String {
         match self {
@@ -98,18 +98,18 @@ impl Finding {
 /// Starts a thread that checks the host periodically and logs each new finding.
 pub fn start(
     config: watch::Receiver<Arc<Config>>,
-    output: watch::Sender<BTreeSet<Finding>>,
+    output: watch::Sender<BTreeSet<HostFinding>>,
 ) -> std::io::Result<()> {
     thread::spawn("host-check", move || run(config, output)).map(drop)
 }
 
-async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<Finding>>) {
+async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<HostFinding>>) {
     while !output.is_closed() {
         let start = Instant::now();
         let current = config.borrow().clone();
         let mut findings = BTreeSet::new();
         if let Err(error) = check(&current, &mut findings).await {
-            findings.insert(Finding::CheckFailed {
+            findings.insert(HostFinding::CheckFailed {
                 cause: error.to_string(),
             });
         }
@@ -128,7 +128,7 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
 /// Adds the current findings. Needs `CAP_NET_ADMIN`.
 pub async fn check(
     config: &Config,
-    findings: &mut BTreeSet<Finding>,
+    findings: &mut BTreeSet<HostFinding>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (links, addresses) = link::connect()?;
 
@@ -138,16 +138,16 @@ pub async fn check(
             .is_ok_and(|text| defines_gate(&text))
     };
     for file in FIREWALL_FILES.into_iter().filter(is_saved) {
-        findings.insert(Finding::SavedGate { file });
+        findings.insert(HostFinding::SavedGate { file });
     }
 
     for name in flowtables()? {
-        findings.insert(Finding::Flowtable { name });
+        findings.insert(HostFinding::Flowtable { name });
     }
 
     if is_mesh_untracked()? {
         let port = config.node.address.first().listen.port();
-        findings.insert(Finding::MeshTranslated { port });
+        findings.insert(HostFinding::MeshTranslated { port });
     }
 
     let interfaces: BTreeSet<&str> = config
@@ -157,7 +157,7 @@ pub async fn check(
         .collect();
     for interface in interfaces {
         if links.has_ingress_program(interface).await? {
-            findings.insert(Finding::IngressProgram {
+            findings.insert(HostFinding::IngressProgram {
                 interface: interface.to_owned(),
             });
         }
@@ -191,11 +191,11 @@ pub async fn check(
 
         let (uses_vrrp, expected) = &expected_devices[&vip];
         if !uses_vrrp && assigned.lifetime.is_none() {
-            findings.insert(Finding::PermanentAnnouncement { vip, device });
+            findings.insert(HostFinding::PermanentAnnouncement { vip, device });
         } else if !expected.contains(&device.as_str()) {
-            findings.insert(Finding::VipOnOtherDevice { vip, device });
+            findings.insert(HostFinding::VipOnOtherDevice { vip, device });
         } else if !config.node.guard {
-            findings.insert(Finding::ForeignVip { vip, device });
+            findings.insert(HostFinding::ForeignVip { vip, device });
         }
     }
 

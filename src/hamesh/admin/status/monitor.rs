@@ -1,8 +1,8 @@
 //! Samples this node's problems, publishes them to the peers, and records when they begin and end.
 
 use super::ending::Ending;
+use super::problem_kind::{LEASE_EXPIRED, Occurrence, ProblemKind, ProblemSet, RELOAD_REJECTED};
 use super::snapshot::Snapshot;
-use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, Warning, WarningSet};
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::LAGGING;
 use crate::cluster::handle::ClusterHandle;
@@ -56,7 +56,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
 
     loop {
         let snapshot = collector.snapshot().await;
-        let warnings = collector.check_node(&snapshot);
+        let problems = collector.check_node(&snapshot);
         let now = lease_now();
         let time = Utc::now();
 
@@ -70,14 +70,14 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         let find_ending = |occurrence: &Occurrence| {
             Ending::find(occurrence, &snapshot, |vip| collector.trackers.status(vip))
         };
-        for event in tracker.update(now, time, history.node_name(), &warnings, find_ending) {
+        for event in tracker.update(now, time, history.node_name(), &problems, find_ending) {
             history.record(event);
         }
         for event in interruptions.update(now, time, sample_leases(&snapshot)) {
             history.record(event);
         }
         drop(snapshot);
-        history.set_problems(warnings.problems(Some(history.node_name())).collect());
+        history.set_problems(problems.problems(Some(history.node_name())).collect());
 
         sleep(MIN_SAMPLE_INTERVAL).await;
         tokio::select! {
@@ -196,10 +196,10 @@ impl LagTracker {
     }
 }
 
-/// Turns successive sets of warnings into events, without I/O.
+/// Turns successive sets of problems into events, without I/O.
 #[derive(Default)]
 struct ProblemTracker {
-    /// By [`Warning::summary`].
+    /// By [`ProblemKind::summary`].
     active: BTreeMap<String, ActiveProblem>,
 }
 
@@ -212,24 +212,24 @@ struct ActiveProblem {
 }
 
 impl ProblemTracker {
-    /// `find_ending` is called for each recorded problem that `warnings` lacks.
+    /// `find_ending` is called for each recorded problem that `problems` lacks.
     fn update(
         &mut self,
         now: LeaseInstant,
         time: DateTime<Utc>,
         node: &str,
-        warnings: &WarningSet,
+        problems: &ProblemSet,
         find_ending: impl Fn(&Occurrence) -> Ending,
     ) -> Vec<NewEvent> {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
 
-        for occurrence in warnings.by_summary() {
+        for occurrence in problems.by_summary() {
             if !is_notable(&occurrence.problem) {
                 continue;
             }
 
-            let summary = occurrence.warning.summary();
+            let summary = occurrence.kind.summary();
             let deadline = now + confirmation_time(&occurrence);
             let mut active = match previous.remove(&summary) {
                 Some(old) => ActiveProblem {
@@ -257,7 +257,7 @@ impl ProblemTracker {
             }
 
             let message = match find_ending(&old.occurrence) {
-                Ending::Resolved => old.occurrence.warning.resolution(),
+                Ending::Resolved => old.occurrence.kind.resolution(),
                 Ending::Obsolete => format!("no longer checks for this problem: {summary}"),
                 Ending::Hidden => {
                     self.active.insert(summary, old);
@@ -277,12 +277,12 @@ impl ProblemTracker {
 
 /// How long a problem must last to become an event.
 fn confirmation_time(occurrence: &Occurrence) -> Duration {
-    let Occurrence { warning, problem } = occurrence;
+    let Occurrence { kind, problem } = occurrence;
     if problem.fault || problem.code == Problem::TRACKER_DOWN {
         Duration::ZERO
     } else if matches!(
-        warning,
-        Warning::NodeUnreachable {
+        kind,
+        ProblemKind::NodeUnreachable {
             is_joining: true,
             ..
         }
@@ -333,26 +333,26 @@ mod tests {
 
     /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all
     /// events.
-    fn messages<const N: usize>(samples: [(u64, Vec<(Warning, &str)>); N]) -> Vec<String> {
+    fn messages<const N: usize>(samples: [(u64, Vec<(ProblemKind, &str)>); N]) -> Vec<String> {
         messages_with(Ending::Resolved, samples)
     }
 
     /// Like [`messages`], with `ending` as the reason for each problem that disappears.
     fn messages_with<const N: usize>(
         ending: Ending,
-        samples: [(u64, Vec<(Warning, &str)>); N],
+        samples: [(u64, Vec<(ProblemKind, &str)>); N],
     ) -> Vec<String> {
         let (history, mut tracker) = (
             History::detached(NodeId(1), "lb1"),
             ProblemTracker::default(),
         );
         for (milliseconds, sample) in samples {
-            let mut warnings = WarningSet::default();
-            for (warning, vips) in sample {
-                warnings.add_for(vips.split_whitespace().map(str::to_owned), warning);
+            let mut problems = ProblemSet::default();
+            for (kind, vips) in sample {
+                problems.add_for(vips.split_whitespace().map(str::to_owned), kind);
             }
             let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
-            for event in tracker.update(now, Utc::now(), "lb1", &warnings, |_| ending) {
+            for event in tracker.update(now, Utc::now(), "lb1", &problems, |_| ending) {
                 history.record(event);
             }
         }
@@ -363,22 +363,22 @@ mod tests {
             .collect()
     }
 
-    fn unreachable(is_joining: bool) -> Vec<(Warning, &'static str)> {
+    fn unreachable(is_joining: bool) -> Vec<(ProblemKind, &'static str)> {
         let node = "lb2".to_owned();
-        vec![(Warning::NodeUnreachable { node, is_joining }, "")]
+        vec![(ProblemKind::NodeUnreachable { node, is_joining }, "")]
     }
 
-    fn lost() -> Vec<(Warning, &'static str)> {
+    fn lost() -> Vec<(ProblemKind, &'static str)> {
         unreachable(false)
     }
 
-    fn joining() -> Vec<(Warning, &'static str)> {
+    fn joining() -> Vec<(ProblemKind, &'static str)> {
         unreachable(true)
     }
 
-    fn script(output: &str) -> Warning {
+    fn script(output: &str) -> ProblemKind {
         let (object, reason) = ("script check".to_owned(), Some(output.to_owned()));
-        Warning::Tracker(TrackStatus {
+        ProblemKind::Tracker(TrackStatus {
             object,
             state: TrackState::Down,
             priority_delta: 0,

@@ -1,7 +1,7 @@
 //! Whether each member could take over a VIP.
 
+use super::problem_kind::NO_LEASE_QUORUM;
 use super::snapshot::Snapshot;
-use super::warning::NO_LEASE_QUORUM;
 use crate::cluster::history::Problem;
 use hamesh_config::VipMode;
 use hamesh_fencing::grantor::LanReachability;

@@ -2,7 +2,7 @@
 
 use super::exit::Failure;
 use super::revisions::RevisionCommand;
-use crate::admin::status::warning::forwarding_warning;
+use crate::admin::status::problem_kind::forwarding_problem;
 use crate::process::daemon::format_check::is_upgrade_check;
 use hamesh_config::{Config, Probe};
 use hamesh_gate::{Gate, GateError};
@@ -147,7 +147,7 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
         }
     }
 
-    warnings.extend(forwarding_warning(config).map(|warning| warning.to_string()));
+    warnings.extend(forwarding_problem(config).map(|warning| warning.to_string()));
 
     // An unprivileged user cannot query nf_tables, and gets no warning.
     if matches!(Gate::is_supported(), Ok(false)) {

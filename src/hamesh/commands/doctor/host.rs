@@ -2,8 +2,8 @@
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::admin::status::host_check;
+use crate::admin::status::problem_kind::{DISK_FAILED, DISK_SLOW};
 use crate::admin::status::report::Status;
-use crate::admin::status::warning::{DISK_FAILED, DISK_SLOW};
 use crate::commands::setup::keepalived::Keepalived;
 use crate::commands::setup::systemd::KEEPALIVED;
 use hamesh_config::Config;

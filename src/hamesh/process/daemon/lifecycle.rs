@@ -14,7 +14,7 @@ use crate::admin::api::command_handler::{CommandHandler, RestartRequest};
 use crate::admin::api::server::ApiServer;
 use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::admin::status::collector::StatusCollector;
-use crate::admin::status::host_check::Finding;
+use crate::admin::status::host_check::HostFinding;
 use crate::admin::status::{counters, host_check, monitor, survey};
 use crate::checks::bfd::Bfd;
 use crate::checks::health::{HealthChecker, HealthHandles};
@@ -540,7 +540,7 @@ impl Daemon {
 struct Checks {
     health: Option<HealthChecker>,
     trackers: TrackHandle,
-    host_findings: watch::Receiver<BTreeSet<Finding>>,
+    host_findings: watch::Receiver<BTreeSet<HostFinding>>,
 }
 
 impl Checks {

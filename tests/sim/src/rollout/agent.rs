@@ -9,7 +9,7 @@ use crate::event::ExecutorEvent;
 use crate::executor::Executor;
 use crate::world::World;
 use hamesh_director::KnownRevision;
-use hamesh_director::rollout::message::NodeReport;
+use hamesh_director::rollout::message::TrialReport;
 use hamesh_director::rollout::progress::Progress;
 use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Reconciler, Task};
 use hamesh_director::rollout::trial::{Condition, Reports, TrialTimer, Verdict};
@@ -58,13 +58,13 @@ impl Agent {
     }
 
     /// Returns `None` on a witness.
-    pub fn report(&self, world: &World) -> Option<NodeReport> {
+    pub fn report(&self, world: &World) -> Option<TrialReport> {
         let node = world.node(self.id);
         let status = node
             .executor()?
             .director()
             .status(node.host.clocks.read(world.env.now));
-        Some(NodeReport::new(self.reconciler.attempt(), &status))
+        Some(TrialReport::new(self.reconciler.attempt(), &status))
     }
 
     /// Returns the revision whose text the node needs, if any.

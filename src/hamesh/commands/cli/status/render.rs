@@ -1,10 +1,10 @@
 //! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a
 //! terminal.
 
+use crate::admin::status::problem_kind::NO_LEASE_QUORUM;
 use crate::admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus,
 };
-use crate::admin::status::warning::NO_LEASE_QUORUM;
 use crate::checks::bfd::SessionStatus;
 use crate::checks::health::ServiceStatus;
 use crate::cluster::history::Problem;

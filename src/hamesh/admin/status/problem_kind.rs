@@ -1,10 +1,10 @@
 //! The catalogue of problems, with their messages, severities and advice.
 
-use super::host_check::Finding;
+use super::host_check::HostFinding;
 use crate::checks::track::{TrackState, TrackStatus};
 use crate::cluster::history::{Problem, Severity, summarize_names};
 use hamesh_config::{Config, Diagnostic};
-use hamesh_director::{ClaimError, DirectorWarning};
+use hamesh_director::{ClaimError, DirectorProblem};
 use hamesh_kernel::{KernelError, sysctl};
 use hamesh_mesh::transport::lease_address;
 use hamesh_model::InstanceName;
@@ -27,7 +27,7 @@ const MAX_LISTED_SETTINGS: usize = 8;
 /// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by
 /// name.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum Warning {
+pub enum ProblemKind {
     // The cluster.
     #[error("Raft has stopped on {node}, so it cannot vote: {cause}")]
     RaftStopped { node: String, cause: String },
@@ -313,11 +313,11 @@ pub enum Warning {
     )]
     ForwardingDisabled(String),
     #[error("{0}")]
-    Director(DirectorWarning),
+    Director(DirectorProblem),
     #[error("{}", .0.summary())]
     Config(Diagnostic),
     #[error("{0}")]
-    Host(Finding),
+    Host(HostFinding),
 }
 
 /// Why a director with a tie-breaker does not take over from its peer.
@@ -331,7 +331,7 @@ pub enum NoTakeover {
     NotReady,
 }
 
-impl Warning {
+impl ProblemKind {
     /// The codes are a stable interface, and are listed in the manual.
     fn code_and_severity(&self) -> (&'static str, Severity) {
         use Severity::{Critical, Info, Warning};
@@ -604,7 +604,7 @@ impl Warning {
 
     /// Whether the problem puts a VRRP instance into FAULT.
     pub(super) fn is_fault(&self) -> bool {
-        use Warning::*;
+        use ProblemKind::*;
         matches!(
             self,
             InterfaceDown { .. }
@@ -709,61 +709,59 @@ pub(super) const NO_QUORUM: &str = "no_quorum";
 /// The code of a VIP that nobody serves.
 pub(super) const NO_HOLDER: &str = "no_holder";
 
-/// Warnings with the VIPs that they affect. Equal warnings of several VIPs become one problem.
+/// Problems with the VIPs that they affect. Equal problems of several VIPs are merged.
 #[derive(Default)]
-pub(super) struct WarningSet(BTreeMap<(String, bool), (Warning, BTreeSet<InstanceName>)>);
+pub(super) struct ProblemSet(BTreeMap<(String, bool), (ProblemKind, BTreeSet<InstanceName>)>);
 
-/// A problem with the warning that it was made from.
+/// A problem with its kind.
 pub(super) struct Occurrence {
-    pub(super) warning: Warning,
+    pub(super) kind: ProblemKind,
     pub(super) problem: Problem,
 }
 
-impl WarningSet {
-    pub(super) fn add(&mut self, warning: Warning) {
-        self.add_for([], warning);
+impl ProblemSet {
+    pub(super) fn add(&mut self, kind: ProblemKind) {
+        self.add_for([], kind);
     }
 
     pub(super) fn add_for(
         &mut self,
         vips: impl IntoIterator<Item = InstanceName>,
-        warning: Warning,
+        kind: ProblemKind,
     ) {
-        let key = (warning.to_string(), warning.is_fault());
-        let (_, affected) = self.0.entry(key).or_insert((warning, BTreeSet::new()));
+        let key = (kind.to_string(), kind.is_fault());
+        let (_, affected) = self.0.entry(key).or_insert((kind, BTreeSet::new()));
         affected.extend(vips);
     }
 
     /// `node` is the node that has these problems.
     pub(super) fn problems(&self, node: Option<&str>) -> impl Iterator<Item = Problem> {
-        self.0
-            .iter()
-            .map(move |((message, fault), (warning, vips))| {
-                let (code, severity) = warning.code_and_severity();
-                Problem {
-                    code: code.to_owned(),
-                    severity,
-                    node: node.map(str::to_owned),
-                    vips: vips.iter().cloned().collect(),
-                    fault: *fault,
-                    message: message.clone(),
-                    advice: warning.advice(vips.first().map_or("VIP", String::as_str)),
-                }
-            })
+        self.0.iter().map(move |((message, fault), (kind, vips))| {
+            let (code, severity) = kind.code_and_severity();
+            Problem {
+                code: code.to_owned(),
+                severity,
+                node: node.map(str::to_owned),
+                vips: vips.iter().cloned().collect(),
+                fault: *fault,
+                message: message.clone(),
+                advice: kind.advice(vips.first().map_or("VIP", String::as_str)),
+            }
+        })
     }
 
-    /// Returns one problem per [`Warning::summary`]. If one script causes FAULT for one VIP and
+    /// Returns one problem per [`ProblemKind::summary`]. If one script causes FAULT for one VIP and
     /// lowers the priority of another, the FAULT is returned.
     pub(super) fn by_summary(&self) -> impl Iterator<Item = Occurrence> {
         let mut found = BTreeMap::<String, Occurrence>::new();
-        for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
-            let summary = warning.summary();
+        for ((kind, _), problem) in self.0.values().zip(self.problems(None)) {
+            let summary = kind.summary();
             let is_preferred = found
                 .get(&summary)
                 .is_none_or(|known| problem.fault && !known.problem.fault);
             if is_preferred {
                 let occurrence = Occurrence {
-                    warning: warning.clone(),
+                    kind: kind.clone(),
                     problem,
                 };
                 found.insert(summary, occurrence);
@@ -774,17 +772,17 @@ impl WarningSet {
     }
 }
 
-impl Extend<Warning> for WarningSet {
-    fn extend<I: IntoIterator<Item = Warning>>(&mut self, warnings: I) {
-        for warning in warnings {
-            self.add(warning);
+impl Extend<ProblemKind> for ProblemSet {
+    fn extend<I: IntoIterator<Item = ProblemKind>>(&mut self, problems: I) {
+        for kind in problems {
+            self.add(kind);
         }
     }
 }
 
 /// Finds NAT services whose replies this host would drop. Health checks miss this, because they are
 /// not forwarded.
-pub fn forwarding_warning(config: &Config) -> Option<Warning> {
+pub fn forwarding_problem(config: &Config) -> Option<ProblemKind> {
     let disabled: Vec<_> = Family::ALL
         .into_iter()
         .filter(|family| !sysctl::is_forwarding_enabled(*family))
@@ -799,7 +797,7 @@ pub fn forwarding_warning(config: &Config) -> Option<Warning> {
         return None;
     }
 
-    Some(Warning::ForwardingDisabled(summarize_names(&names)))
+    Some(ProblemKind::ForwardingDisabled(summarize_names(&names)))
 }
 
 fn format_time(time: &WallTime) -> humantime::Rfc3339Timestamp {
