@@ -2,8 +2,7 @@
 //!
 //! Each node publishes *facts*, which are string keys with string values. They reach the other
 //! members within a few rounds, in no particular order. Facts inform health checks and status; the
-//! safety of leases never depends on them. [`Fact`] and [`FactMap`] give a type to the values that
-//! are JSON.
+//! safety of leases never depends on them. [`fact`] gives types to the values that are JSON.
 //!
 //! A node that has published or received a change contacts [`FANOUT`] members at once, but only
 //! once per round. Without changes it contacts them less often, to exchange heartbeats and to make
@@ -13,14 +12,15 @@
 //! pins chitchat to 0.11: later versions do not expose message serialisation (chitchat issue 207).
 
 pub mod assignment;
+pub mod fact;
 pub mod observation;
 
-mod fact;
 mod failure_detector;
 mod transport;
+mod value;
 
-pub use fact::{Fact, FactMap, FactValue, Facts};
 pub use transport::GossipTransport;
+pub use value::{FactValue, Facts};
 
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ListenerHandle,

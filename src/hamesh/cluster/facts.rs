@@ -4,7 +4,8 @@
 //! further facts in compact encodings of their own; see [`hamesh_gossip::observation`].
 
 use hamesh_director::{PeerLinkState, PeerLinks};
-use hamesh_gossip::{Fact, FactMap, Facts};
+use hamesh_gossip::Facts;
+use hamesh_gossip::fact::{Fact, FactMap};
 use hamesh_model::InstanceName;
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
