@@ -652,30 +652,8 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn unit_capabilities_allow_changing_user_as_root() {
-        let unit = include_str!("../../../deploy/sandbox.conf");
-        let capabilities = unit
-            .lines()
-            .find_map(|line| line.strip_prefix("CapabilityBoundingSet="))
-            .unwrap();
-        let capabilities: Vec<_> = capabilities
-            .split(' ')
-            .map(|name| name.replace("CAP_", "+").to_lowercase())
-            .collect();
-        let output = std::process::Command::new("setpriv")
-            .arg(format!("--bounding-set=-all,{}", capabilities.join(",")))
-            .arg(std::env::current_exe().unwrap())
-            .args([
-                "--ignored",
-                "--exact",
-                "kernel::process::tests::script_gets_its_user_and_group_as_root",
-            ])
-            .arg("notify::fifo::tests::fifo_of_another_user_is_reopened_as_root")
-            .output()
-            .expect("setpriv is in util-linux");
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        assert!(
-            output.status.success() && stdout.contains("2 passed"),
-            "{stdout}"
+        hamesh_testing::run_with_unit_capabilities(
+            "process::tests::script_gets_its_user_and_group_as_root",
         );
     }
 

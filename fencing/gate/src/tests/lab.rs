@@ -421,7 +421,7 @@ impl GateProcess {
             Command::new(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
-                    "gate::tests::child_process",
+                    "tests::child_process",
                     "--nocapture",
                     "--test-threads=1",
                 ])

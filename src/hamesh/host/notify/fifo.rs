@@ -136,6 +136,14 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
+    fn unit_capabilities_allow_reopening_a_fifo_as_root() {
+        hamesh_testing::run_with_unit_capabilities(
+            "host::notify::fifo::tests::fifo_of_another_user_is_reopened_as_root",
+        );
+    }
+
+    #[test]
     fn full_fifo_keeps_old_lines_and_drops_new_ones() {
         let dir = tempfile::tempdir().unwrap();
         let mut fifo = Fifo::open(&config(&dir)).unwrap();
