@@ -12,8 +12,12 @@ mod schedule;
 
 use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
-use candidates::Candidates;
-use hamesh_state::command::{Command, FencingToken, GroupName, Leadership, NodeId, SessionId};
+use crate::placement::{LanFailover, LanReachability};
+use candidates::{Candidates, Challenger};
+use hamesh_state::cause::{FenceCause, ReleaseCause};
+use hamesh_state::command::{
+    Command, FencingToken, GroupName, Handover, Leadership, NodeId, SessionId,
+};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Grant, Group, Session, State};
 use losses::LossHistory;
@@ -25,7 +29,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use candidates::LanReachability;
+pub use losses::Losses;
 pub use replication::LogProgress;
 
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -246,10 +250,37 @@ impl GroupTimers {
         };
     }
 
-    /// The candidate that has outranked the holder for [`PREEMPT_DELAY`].
-    fn due_preemptor(&self, now: LeaseInstant) -> Option<SessionId> {
-        let (sid, since) = self.preemptor?;
-        (now.since(since) >= PREEMPT_DELAY).then_some(sid)
+    /// Returns the challenger to transfer the group to now.
+    ///
+    /// A preemptor must have outranked the holder for [`PREEMPT_DELAY`]. The other causes act at
+    /// once.
+    fn choose_challenger(
+        &mut self,
+        now: LeaseInstant,
+        challengers: &[Challenger],
+    ) -> Option<Challenger> {
+        let preemptor = challengers.iter().find(|challenger| challenger.preempts());
+        self.observe_preemptor(now, preemptor.map(|preemptor| preemptor.sid));
+        if self.is_transferring(now) {
+            return None;
+        }
+
+        if let Some(urgent) = challengers.iter().find(|challenger| !challenger.preempts()) {
+            return Some(*urgent);
+        }
+
+        let (_, since) = self.preemptor?;
+        if now.since(since) < PREEMPT_DELAY {
+            return None;
+        }
+        preemptor.copied()
+    }
+
+    fn start_transfer(&mut self, now: LeaseInstant, cause: ReleaseCause) {
+        self.transfer_proposed_at = Some(now);
+        if cause == ReleaseCause::LanUnreachable {
+            self.lan_transfer_at = Some(now);
+        }
     }
 
     fn is_transferring(&self, now: LeaseInstant) -> bool {
@@ -546,9 +577,19 @@ impl Grantor {
             |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
 
         match command {
-            Command::Release { group, token, to } => {
+            Command::Release {
+                group,
+                token,
+                to,
+                cause,
+            } => {
                 let to = self.choose_next_holder(&group, token, to);
-                Command::Release { group, token, to }
+                Command::Release {
+                    group,
+                    token,
+                    to,
+                    cause,
+                }
             }
             Command::CloseSession { sid, .. } => Command::CloseSession {
                 sid,
@@ -557,9 +598,7 @@ impl Grantor {
             Command::PrepareTransfer { sid, successors } if successors.is_empty() => {
                 Command::PrepareTransfer {
                     sid,
-                    successors: self.successors(sid, |candidates, holder| {
-                        candidates.successors(holder).next()
-                    }),
+                    successors: self.handovers_for_stop(sid),
                 }
             }
             Command::Expire {
@@ -597,6 +636,20 @@ impl Grantor {
         }
     }
 
+    /// The best successor for each group of the stopping session `sid`.
+    fn handovers_for_stop(&self, sid: SessionId) -> Vec<Handover> {
+        self.successors(sid, |candidates, holder| {
+            candidates.successors(holder).next()
+        })
+        .into_iter()
+        .map(|(group, to)| Handover {
+            group,
+            to,
+            cause: ReleaseCause::Stopped,
+        })
+        .collect()
+    }
+
     /// The next holder after the release of `token`: `to` if it is eligible, or else the best other
     /// candidate.
     fn choose_next_holder(
@@ -631,7 +684,7 @@ impl Grantor {
 
     /// How often each node has recently lost each group to a failure, and the time until it may
     /// preempt again.
-    pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+    pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), Losses> {
         self.losses.all(now)
     }
 
@@ -721,7 +774,12 @@ impl Grantor {
                 return;
             }
 
-            Command::Fence { sid: *sid }
+            let cause = if is_dead {
+                FenceCause::Idle
+            } else {
+                FenceCause::Lagging
+            };
+            Command::Fence { sid: *sid, cause }
         };
 
         // The Fence and the Expire each start with a fresh backoff.
@@ -767,9 +825,14 @@ impl Grantor {
 
         let command = match change {
             // No successor is named here. One Grant then covers all the groups that became free.
-            GrantChange::Release { to } => {
+            GrantChange::Release { to, cause } => {
                 let to = to.filter(|to| *to == sid && self.replication.is_replicating(now, from));
-                Command::Release { group, token, to }
+                Command::Release {
+                    group,
+                    token,
+                    to,
+                    cause,
+                }
             }
             GrantChange::Priority(priority) => {
                 let old = self.state.groups.get(&group)?.candidates.get(&sid)?;
@@ -817,23 +880,32 @@ impl Grantor {
                 .max()?
         };
 
-        self.is_worth_fencing(sid).then_some(index)
+        self.is_worth_fencing(now, sid).then_some(index)
     }
 
     /// A Fence ends all grants of a session. A planned move must not take down a VIP that no other
     /// node can serve.
-    fn is_worth_fencing(&self, sid: SessionId) -> bool {
+    fn is_worth_fencing(&self, now: LeaseInstant, sid: SessionId) -> bool {
         let held_addresses = OnceCell::new();
         let candidates = |group| self.candidates(group, &self.state, &held_addresses);
-        self.state
-            .held_by(sid)
-            .all(|(group, holder)| candidates(group).standbys(holder).next().is_some())
-            || self
-                .state
+
+        let has_standby = |(group, holder)| candidates(group).standbys(holder).next().is_some();
+        let is_unreachable = |(group, holder)| {
+            let challengers = candidates(group).challengers(now, holder, LanFailover::Allowed);
+            challengers
+                .iter()
+                .any(|challenger| challenger.cause == ReleaseCause::LanUnreachable)
+        };
+
+        let held = || {
+            self.state
                 .held_by(sid)
-                .any(|(group, _)| candidates(group).lan_replacement().is_some())
+                .map(|(group, holder)| (group.as_str(), holder))
+        };
+        held().all(has_standby) || held().any(is_unreachable)
     }
 
+    /// Proposes a Grant to the best candidate of each group in `names` that has no holder.
     fn grant_free_groups(
         &mut self,
         now: LeaseInstant,
@@ -878,8 +950,7 @@ impl Grantor {
         }
     }
 
-    /// Names successors for held groups. In order of precedence: on an operator's request, to
-    /// replace a holder that is unreachable on the LAN, or for preemption.
+    /// Proposes a transfer of each group in `names` whose holder is displaced.
     fn propose_transfers(
         &mut self,
         now: LeaseInstant,
@@ -909,7 +980,7 @@ impl Grantor {
             }
         }
 
-        let mut successors: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
+        let mut successors: BTreeMap<SessionId, Vec<Handover>> = BTreeMap::new();
         for name in dequeued.iter().chain(names) {
             let Some(holder) = state.holder(name) else {
                 continue;
@@ -918,52 +989,56 @@ impl Grantor {
                 continue;
             }
 
-            let candidates = self.candidates(name, &state, &held_addresses);
-            let requested = candidates.requested_by_operator();
-            let mut replacement = candidates.lan_replacement();
-            let preemptor = candidates.preemptor(now);
-
+            let challengers = self.candidates(name, &state, &held_addresses).challengers(
+                now,
+                holder,
+                self.lan_failover(now, name),
+            );
             let Some(timers) = self.groups.get_mut(name) else {
                 continue;
             };
-            timers.observe_preemptor(now, preemptor);
-            if timers.is_transferring(now) {
-                continue;
-            }
-
-            let damped = timers
-                .lan_transfer_at
-                .is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
-            let is_new = self
-                .losses
-                .granted_at(name)
-                .is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
-            if requested.is_some() || damped || is_new {
-                replacement = None;
-            }
-
-            let Some(to) = requested.or(replacement).or(timers.due_preemptor(now)) else {
+            let Some(Challenger { sid: to, cause }) = timers.choose_challenger(now, &challengers)
+            else {
                 continue;
             };
+
             if free_slots == 0 {
                 self.queued_transfers.insert(name.clone());
                 continue;
             }
-
-            if replacement.is_some() {
-                timers.lan_transfer_at = Some(now);
-            }
-            timers.transfer_proposed_at = Some(now);
             free_slots -= 1;
-            successors
-                .entry(holder.sid)
-                .or_default()
-                .push((name.clone(), to));
+            timers.start_transfer(now, cause);
+
+            let handover = Handover {
+                group: name.clone(),
+                to,
+                cause,
+            };
+            successors.entry(holder.sid).or_default().push(handover);
         }
 
         for (sid, successors) in successors {
             let command = Command::PrepareTransfer { sid, successors };
             actions.push(Action::Propose(leadership, command));
+        }
+    }
+
+    /// LAN reports do not move a group shortly after its grant, or after they last moved it.
+    fn lan_failover(&self, now: LeaseInstant, group: &str) -> LanFailover {
+        let last_transfer = self
+            .groups
+            .get(group)
+            .and_then(|timers| timers.lan_transfer_at);
+        let is_damped = last_transfer.is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
+        let is_new = self
+            .losses
+            .granted_at(group)
+            .is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
+
+        if is_damped || is_new {
+            LanFailover::Suspended
+        } else {
+            LanFailover::Allowed
         }
     }
 

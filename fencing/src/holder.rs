@@ -19,6 +19,7 @@ use action::RETRY_INTERVAL;
 use candidacy::Candidacy;
 use claims::Claims;
 use deferral::Deferral;
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Candidate, State};
@@ -79,8 +80,8 @@ pub enum Event {
     /// The work that [`Action::Withdraw`] started is complete, so the rest of the withdrawal delay
     /// is skipped.
     Withdrawn(GroupName),
-    /// Withdraw the candidacy, and release the group if it is held.
-    Resign(GroupName),
+    /// Withdraw the candidacy, and release the group with this cause if it is held.
+    Resign(GroupName, ReleaseCause),
     /// [`Action::Claim`] succeeded.
     Claimed(GroupName, FencingToken),
     /// [`Action::Claim`] failed, and the gate is closed for the group again.
@@ -309,9 +310,9 @@ impl Holder {
                 }
             }
             Event::Withdrawn(group) => self.claims.end_withdrawal(now, &group),
-            Event::Resign(group) => {
+            Event::Resign(group, cause) => {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
-                    candidacy.wanted = false;
+                    candidacy.resignation.get_or_insert(cause);
                 }
             }
             Event::Claimed(group, token) => {
@@ -324,7 +325,7 @@ impl Holder {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
                     candidacy.claim_failed(now);
                 }
-                self.claims.unclaimed(&group, token);
+                self.claims.claim_failed(&group, token);
             }
             Event::Unclaimed(group, token) => self.claims.unclaimed(&group, token),
             Event::FencingFailed => self.renewals.stop(),
@@ -966,9 +967,9 @@ impl Holder {
                 preempt,
             } = &candidacy.candidate;
             let may_preempt = candidacy.may_preempt(now);
-            up_to_date &= !candidacy.wanted || may_preempt == *preempt;
+            up_to_date &= !candidacy.is_wanted() || may_preempt == *preempt;
 
-            let command = match (declared, candidacy.wanted) {
+            let command = match (declared, candidacy.is_wanted()) {
                 (Some(_), false) => Command::WithdrawCandidacy {
                     sid,
                     group: group.clone(),

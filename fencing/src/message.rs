@@ -1,6 +1,7 @@
 //! The datagrams that holders, voters and the leader exchange on the lease port.
 
 use crate::clock::LeaseInstant;
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{FencingToken, GroupName, SessionId};
 use hamesh_state::membership::Membership;
 use serde::{Deserialize, Serialize};
@@ -57,6 +58,8 @@ pub enum GrantChange {
     Release {
         /// The sender's own session, if it only needs a newer token.
         to: Option<SessionId>,
+        /// Why the sender gives the group up.
+        cause: ReleaseCause,
     },
     /// The holder's effective VRRP priority has changed to this value.
     Priority(u8),

@@ -170,7 +170,7 @@ impl Voter {
 
     fn handle_append(&mut self, index: u64, command: &Command) {
         let end = match command {
-            Command::Fence { sid }
+            Command::Fence { sid, .. }
             | Command::Expire { sid, .. }
             | Command::CloseSession { sid, .. } => SessionEnd::Session(*sid),
             Command::OpenSession {

@@ -1,35 +1,14 @@
-//! Ranks the candidates for a VIP group.
+//! Applies the placement rule to the leader's view of one VIP group.
 
 use super::losses::LossHistory;
 use crate::clock::LeaseInstant;
+use crate::placement::{self, Director, LanFailover, LanReachability, Ranked, Reason};
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
-use hamesh_state::state::{Candidate, Grant, State};
-use serde::{Deserialize, Serialize};
+use hamesh_state::state::{Grant, Group, State};
 use std::cell::OnceCell;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-
-/// The hosts that a director reaches on a group's LAN. For a group that spans several LANs, the
-/// lowest value counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LanReachability {
-    /// No host replies to probes. The holder can report this too.
-    Isolated,
-    /// The holder does not reply, but another host does.
-    SomeHosts,
-    /// As [`Self::SomeHosts`], on the side of a split LAN that has a majority of the directors.
-    Majority,
-    /// Probing has no result yet, or no other director holds the group.
-    Unknown,
-    /// The holder's advertisements arrive, but it has never replied. It may be behind a router.
-    AdvertsOnly,
-    /// The holder replies.
-    Holder,
-    /// The group is announced as host routes, so it has no LAN.
-    Routed,
-}
 
 /// The leader's current view of the candidates for one group.
 pub(super) struct Candidates<'a, 's> {
@@ -43,180 +22,41 @@ pub(super) struct Candidates<'a, 's> {
     pub(super) losses: &'a LossHistory,
 }
 
-/// A candidate together with its session.
-struct Contender<'a> {
-    sid: SessionId,
-    node: NodeId,
-    candidate: &'a Candidate,
+/// A successor that displaces the holder.
+#[derive(Clone, Copy)]
+pub(super) struct Challenger {
+    pub(super) sid: SessionId,
+    pub(super) cause: ReleaseCause,
 }
 
-/// The sort key of a candidate. The fields are in order of precedence, and the lowest rank is best.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    unpinned: bool,
-    isolated: bool,
-    priority: Reverse<u8>,
-    node: NodeId,
+impl Challenger {
+    /// Whether the challenger wins by its priority.
+    pub(super) fn preempts(self) -> bool {
+        matches!(
+            self.cause,
+            ReleaseCause::Preempted { .. } | ReleaseCause::PriorityZero
+        )
+    }
 }
 
-impl<'s> Candidates<'_, 's> {
-    /// The candidates that can take the group at once, best first.
-    ///
-    /// The pinned node comes first and isolated nodes come last. Priority and then node id order
-    /// the rest.
+impl Candidates<'_, '_> {
+    /// The candidates that could take the group at once if it were free, best first.
     pub(super) fn eligible(&self) -> Vec<SessionId> {
-        // The group's own addresses cannot conflict, so a transfer does not need to collect those
-        // of all groups.
-        let own = self
-            .state
-            .holder(self.group)
-            .map_or(&[][..], |holder| &holder.definition.addresses);
-        let group_of = |address| match own.binary_search(&address) {
-            Ok(_) => None,
-            Err(_) => self
-                .held_addresses
-                .get_or_init(|| self.state.held_addresses())
-                .get(&address)
-                .copied(),
-        };
-        let is_eligible = |sid| {
-            self.responsive.contains(&sid)
-                && self
-                    .state
-                    .ineligible_reason_with(self.group, sid, group_of)
-                    .is_none()
+        let Some(group) = self.state.groups.get(self.group) else {
+            return Vec::new();
         };
 
-        let mut eligible: Vec<_> = self
-            .all()
-            .filter(|contender| is_eligible(contender.sid))
-            .collect();
-        eligible.sort_by_key(|contender| Rank {
-            unpinned: !self.state.is_pinned(self.group, contender.node),
-            isolated: self.is_isolated(contender.node),
-            priority: Reverse(contender.candidate.priority),
-            node: contender.node,
-        });
+        let candidates = group.candidates.keys();
+        let directors = candidates.filter_map(|sid| self.director(group, *sid));
 
-        eligible
+        placement::rank(None, directors.collect(), LanFailover::Suspended)
             .into_iter()
-            .map(|contender| contender.sid)
+            .map(|ranked| ranked.director.id)
+            .filter(|sid| self.is_eligible(*sid))
             .collect()
     }
 
-    /// The successor, if the group is pinned to another node or its holder is drained.
-    pub(super) fn requested_by_operator(&self) -> Option<SessionId> {
-        let holder = self.state.holder(self.group)?;
-        let holder_node = self.state.holder_node(self.group)?;
-        let pinned = self.state.groups.get(self.group)?.pinned;
-        let drained = self
-            .state
-            .members
-            .get(&holder_node)
-            .is_some_and(|member| member.drained);
-        if !drained && pinned.is_none_or(|node| node == holder_node) {
-            return None;
-        }
-
-        let is_pin_target = |sid: &SessionId| {
-            let node = self.state.sessions.get(sid).map(|session| session.node);
-            *sid != holder.sid && node.is_some() && node == pinned
-        };
-        self.successors(holder)
-            .find(|sid| is_pin_target(sid) || drained)
-    }
-
-    /// The best candidate that has a higher priority than the holder, has preemption enabled,
-    /// reaches the holder on the LAN and is not in hold-down.
-    ///
-    /// A pinned holder is not preempted. A holder with priority 0 yields regardless of pins and
-    /// preemption settings.
-    pub(super) fn preemptor(&self, now: LeaseInstant) -> Option<SessionId> {
-        let holder = self.state.holder(self.group)?;
-        let holder_node = self.state.holder_node(self.group)?;
-        let group = self.state.groups.get(self.group)?;
-
-        let holder_candidacy = group.candidates.get(&holder.sid);
-        let is_yielding = holder_candidacy.is_some_and(|candidate| candidate.priority == 0);
-        if self.state.is_pinned(self.group, holder_node) && !is_yielding {
-            return None;
-        }
-
-        let priority = holder_candidacy.map_or(0, |candidate| candidate.priority);
-        let may_preempt = |contender: &Contender<'_>| {
-            (contender.candidate.preempt || is_yielding)
-                && contender.candidate.priority > priority
-                && matches!(
-                    self.reachability(contender.node),
-                    Some(
-                        LanReachability::Holder
-                            | LanReachability::AdvertsOnly
-                            | LanReachability::Routed
-                    )
-                )
-                && self.losses.get(now, self.group, contender.node).1.is_zero()
-        };
-
-        let better: BTreeSet<SessionId> = self
-            .all()
-            .filter(may_preempt)
-            .map(|contender| contender.sid)
-            .collect();
-        if better.is_empty() {
-            return None;
-        }
-
-        self.successors(holder).find(|sid| better.contains(sid))
-    }
-
-    /// The best replacement for a holder that is unreachable on the LAN.
-    ///
-    /// A holder that reaches no host, or whose report is missing, loses to any candidate that
-    /// reaches one. Otherwise the LAN is split and only a majority takes the group, because equal
-    /// sides would take it from each other in turn.
-    pub(super) fn lan_replacement(&self) -> Option<SessionId> {
-        let holder = self.state.holder(self.group)?;
-        let standbys = || self.all().filter(|contender| contender.sid != holder.sid);
-        let reporting = |reports: &[LanReachability]| -> BTreeSet<SessionId> {
-            let matches = |node| {
-                self.reachability(node)
-                    .is_some_and(|report| reports.contains(&report))
-            };
-            standbys()
-                .filter(|standby| matches(standby.node))
-                .map(|standby| standby.sid)
-                .collect()
-        };
-
-        let no_standby_reaches_holder = reporting(&[LanReachability::Holder]).is_empty();
-        let eligible = match self.reachability(self.state.holder_node(self.group)?) {
-            Some(LanReachability::Isolated) if no_standby_reaches_holder => reporting(&[
-                LanReachability::SomeHosts,
-                LanReachability::Majority,
-                LanReachability::AdvertsOnly,
-            ]),
-            // The report is also missing during a restart, which must not move a VIP between routed
-            // directors.
-            None if no_standby_reaches_holder => {
-                reporting(&[LanReachability::SomeHosts, LanReachability::Majority])
-            }
-            Some(_) | None => {
-                let side = reporting(&[LanReachability::Majority]);
-                let directors = standbys().count() + 1;
-                if side.len() * 2 <= directors {
-                    return None;
-                }
-                side
-            }
-        };
-        if eligible.is_empty() {
-            return None;
-        }
-
-        self.successors(holder).find(|sid| eligible.contains(sid))
-    }
-
-    /// The eligible candidates other than the holder.
+    /// The eligible candidates other than the holder, best first.
     pub(super) fn standbys(&self, holder: &Grant) -> impl Iterator<Item = SessionId> + use<> {
         let holder = holder.sid;
         self.eligible()
@@ -224,46 +64,112 @@ impl<'s> Candidates<'_, 's> {
             .filter(move |sid| *sid != holder)
     }
 
-    /// The standbys that define the group exactly as the holder does, which a transfer requires.
+    /// The standbys that the group can be transferred to, best first.
     pub(super) fn successors(&self, holder: &Grant) -> impl Iterator<Item = SessionId> {
-        let has_same_definition = |sid: &SessionId| {
-            let candidate = self
-                .state
-                .groups
-                .get(self.group)
-                .and_then(|group| group.candidates.get(sid));
-            candidate.is_some_and(|candidate| candidate.definition == holder.definition)
-        };
-
         self.standbys(holder)
-            .filter(move |sid| has_same_definition(sid))
+            .filter(|sid| self.has_definition_of(holder, *sid))
     }
 
-    fn all(&self) -> impl Iterator<Item = Contender<'_>> {
-        let candidates = self
-            .state
-            .groups
-            .get(self.group)
-            .into_iter()
-            .flat_map(|group| &group.candidates);
+    /// The successors that displace the holder, best first.
+    pub(super) fn challengers(
+        &self,
+        now: LeaseInstant,
+        holder: &Grant,
+        lan_failover: LanFailover,
+    ) -> Vec<Challenger> {
+        let mut challengers = Vec::new();
+        for Ranked { director, reason } in self.rank_against(now, holder, lan_failover) {
+            let sid = director.id;
+            if let Reason::Displaces(cause) = reason
+                && self.is_eligible(sid)
+                && self.has_definition_of(holder, sid)
+            {
+                challengers.push(Challenger { sid, cause });
+            }
+        }
 
-        candidates.filter_map(|(sid, candidate)| {
-            let session = self.state.sessions.get(sid)?;
-            Some(Contender {
-                sid: *sid,
-                node: session.node,
-                candidate,
-            })
+        challengers
+    }
+
+    fn rank_against(
+        &self,
+        now: LeaseInstant,
+        holder: &Grant,
+        lan_failover: LanFailover,
+    ) -> Vec<Ranked<SessionId>> {
+        let Some(group) = self.state.groups.get(self.group) else {
+            return Vec::new();
+        };
+        let Some(holder) = self.director(group, holder.sid) else {
+            return Vec::new();
+        };
+
+        let standbys = group
+            .candidates
+            .keys()
+            .filter(|sid| **sid != holder.id)
+            .filter_map(|sid| self.director(group, *sid))
+            .map(|standby| Director {
+                is_held_down: self
+                    .losses
+                    .get(now, self.group, standby.node)
+                    .is_held_down(),
+                ..standby
+            });
+
+        placement::rank(Some(&holder), standbys.collect(), lan_failover)
+    }
+
+    /// Describes the session `sid` for the placement rule, apart from its hold-down.
+    fn director(&self, group: &Group, sid: SessionId) -> Option<Director<SessionId>> {
+        let node = self.state.sessions.get(&sid)?.node;
+        let candidate = group.candidates.get(&sid);
+
+        Some(Director {
+            id: sid,
+            node,
+            priority: candidate.map(|candidate| candidate.priority),
+            preempt: candidate.is_some_and(|candidate| candidate.preempt),
+            is_pinned: group.pinned == Some(node),
+            is_drained: self.state.is_drained(node),
+            is_held_down: false,
+            reachability: self
+                .lan_reports
+                .and_then(|reports| reports.get(&node))
+                .copied(),
         })
     }
 
-    fn reachability(&self, node: NodeId) -> Option<LanReachability> {
-        self.lan_reports
-            .and_then(|lan_reports| lan_reports.get(&node))
-            .copied()
+    /// Whether `sid` could act on a grant at once, and the state would accept that grant.
+    fn is_eligible(&self, sid: SessionId) -> bool {
+        // The group's own addresses cannot conflict, so a transfer does not need to collect those
+        // of all groups.
+        let own_addresses = match self.state.holder(self.group) {
+            Some(holder) => holder.definition.addresses.as_slice(),
+            None => &[],
+        };
+        let group_holding = |address| {
+            if own_addresses.binary_search(&address).is_ok() {
+                return None;
+            }
+
+            let held = self
+                .held_addresses
+                .get_or_init(|| self.state.held_addresses());
+            held.get(&address).copied()
+        };
+
+        self.responsive.contains(&sid)
+            && self
+                .state
+                .ineligible_reason_with(self.group, sid, group_holding)
+                .is_none()
     }
 
-    fn is_isolated(&self, node: NodeId) -> bool {
-        self.reachability(node) == Some(LanReachability::Isolated)
+    /// Whether `sid` defines the group exactly as the holder does, which a transfer requires.
+    fn has_definition_of(&self, holder: &Grant, sid: SessionId) -> bool {
+        let group = self.state.groups.get(self.group);
+        let candidate = group.and_then(|group| group.candidates.get(&sid));
+        candidate.is_some_and(|candidate| candidate.definition == holder.definition)
     }
 }

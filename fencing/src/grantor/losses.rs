@@ -23,6 +23,22 @@ pub(super) struct LossHistory {
     counts: BTreeMap<(GroupName, NodeId), LossCount>,
 }
 
+/// How often one node has recently lost one group to a failure.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Losses {
+    /// The number of losses.
+    pub count: u32,
+    /// The time until the node may preempt again.
+    pub hold_down: Duration,
+}
+
+impl Losses {
+    /// Whether the node must not preempt yet.
+    pub fn is_held_down(self) -> bool {
+        !self.hold_down.is_zero()
+    }
+}
+
 /// A grant at the time when this node applied it.
 #[derive(Clone, Debug, Hash)]
 struct ObservedGrant {
@@ -95,7 +111,7 @@ impl LossHistory {
         self.grants.get(group).map(|grant| grant.applied_at)
     }
 
-    pub(super) fn all(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+    pub(super) fn all(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), Losses> {
         self.counts
             .keys()
             .map(|(group, node)| ((group.clone(), *node), self.get(now, group, *node)))
@@ -109,18 +125,21 @@ impl LossHistory {
     }
 
     /// The number of recent losses and the remaining hold-down.
-    pub(super) fn get(&self, now: LeaseInstant, group: &str, node: NodeId) -> (u32, Duration) {
+    pub(super) fn get(&self, now: LeaseInstant, group: &str, node: NodeId) -> Losses {
         let Some(count) = self.counts.get(&(group.to_owned(), node)) else {
-            return (0, Duration::ZERO);
+            return Losses::default();
         };
 
         let elapsed = now.since(count.last_at);
         if elapsed >= self.max_hold_down * 2 {
-            return (0, Duration::ZERO);
+            return Losses::default();
         }
 
         let remaining = hold_down(count.losses, self.max_hold_down).saturating_sub(elapsed);
-        (count.losses, remaining)
+        Losses {
+            count: count.losses,
+            hold_down: remaining,
+        }
     }
 }
 

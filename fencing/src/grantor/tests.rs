@@ -5,8 +5,10 @@ mod stalled;
 
 use super::*;
 use hamesh_state::address::MeshAddress;
+use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Family, GateId, GroupDefinition, InvitationId, NewMember, Role,
+    ClusterEpoch, ClusterId, Family, GateId, GroupDefinition, Handover, InvitationId, NewMember,
+    Role,
 };
 use std::net::Ipv4Addr;
 
@@ -208,15 +210,18 @@ impl Fixture {
         );
         actions.into_iter().find_map(|action| match action {
             Action::Propose(_, Command::PrepareTransfer { sid, successors }) => {
-                assert_eq!((successors.len(), successors[0].0.as_str()), (1, "web"));
-                Some((self.state.sessions[&sid].node, successors[0].1))
+                assert_eq!((successors.len(), successors[0].group.as_str()), (1, "web"));
+                Some((self.state.sessions[&sid].node, successors[0].to))
             }
             Action::SendQuery(..) | Action::Propose(..) => None,
         })
     }
 
     fn fence(&mut self) {
-        self.append(Command::Fence { sid: self.sids[0] });
+        self.append(Command::Fence {
+            sid: self.sids[0],
+            cause: FenceCause::Idle,
+        });
         self.deliver_state(&voters(1, &[1, 2, 3]));
     }
 }
@@ -226,6 +231,7 @@ fn fence_needs_idle_reports_that_intersect_every_quorum() {
     let mut fixture = Fixture::new();
     let fence = Command::Fence {
         sid: fixture.sids[0],
+        cause: FenceCause::Idle,
     };
     let idle = activity(1020, 99, false);
     assert_eq!(
@@ -287,10 +293,16 @@ fn idle_session_is_fenced_after_lease_and_expired_after_promise() {
     fixture.local_activity.insert(sid, dead);
     assert_eq!(
         fixture.tick(2002, &[(1, dead), (2, dead)]),
-        [Command::Fence { sid }]
+        [Command::Fence {
+            sid,
+            cause: FenceCause::Idle
+        }]
     );
     fixture.now = at(2005);
-    fixture.append(Command::Fence { sid });
+    fixture.append(Command::Fence {
+        sid,
+        cause: FenceCause::Idle,
+    });
     let actions = fixture.deliver_state(&voters(1, &[1, 2, 3]));
     assert!(
         matches!(actions.as_slice(), [Action::SendQuery(..)]),
@@ -447,6 +459,7 @@ fn grantee_that_does_not_act_is_fenced() {
         fixture.index,
         Command::Fence {
             sid: fixture.sids[0],
+            cause: FenceCause::Lagging,
         },
     );
     let renews_only = activity(10, token - 1, false);
@@ -495,6 +508,7 @@ fn release_names_a_responsive_candidate() {
         group: "web".to_owned(),
         token,
         to,
+        cause: ReleaseCause::NotRequested,
     };
     assert_eq!(
         fixture.grantor.assign_successors(release(None)),
@@ -559,6 +573,7 @@ fn pin_moves_group_and_prevents_preemption() {
         group: "web".to_owned(),
         token,
         to: Some(second),
+        cause: ReleaseCause::NotRequested,
     });
     for sid in [first, third] {
         let definition = fixture.state.holder("web").unwrap().definition.clone();
@@ -739,7 +754,11 @@ fn successor_is_named_only_once() {
     let [first, second, third] = fixture.sids.clone()[..] else {
         panic!()
     };
-    let successors = vec![("web".to_owned(), third)];
+    let successors = vec![Handover {
+        group: "web".to_owned(),
+        to: third,
+        cause: ReleaseCause::Stopped,
+    }];
     fixture.tick(10, &[]);
     let transfer = |successors| Command::PrepareTransfer {
         sid: first,
@@ -767,6 +786,7 @@ fn successor_is_named_only_once() {
         group: "web".to_owned(),
         token,
         to,
+        cause: ReleaseCause::NotRequested,
     };
     fixture.now = at(100);
     assert_eq!(
@@ -820,6 +840,7 @@ fn grant_to_another_candidate_resets_backoff() {
         group: "web".to_owned(),
         token,
         to: None,
+        cause: ReleaseCause::NotRequested,
     });
     fixture.deliver_state(&voters(1, &[1, 2, 3]));
     let grant = |to| {
@@ -884,12 +905,13 @@ fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
             sid: first,
             successors: successors.clone(),
         });
-        for (group, _) in &successors {
+        for Handover { group, .. } in &successors {
             let token = fixture.state.holder(group).unwrap().token;
             fixture.append(Command::Release {
                 group: group.clone(),
                 token,
                 to: None,
+                cause: ReleaseCause::NotRequested,
             });
         }
         successors.len()

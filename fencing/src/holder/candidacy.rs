@@ -2,6 +2,7 @@
 
 use super::action::RETRY_INTERVAL;
 use crate::clock::LeaseInstant;
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::state::Candidate;
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ pub const MAX_PREEMPTION_BACKOFF: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Candidacy {
     pub(super) candidate: Candidate,
-    /// False once the director has resigned. The entry remains to preserve the backoff.
-    pub(super) wanted: bool,
+    /// Set once the director has resigned. The entry remains to preserve the backoff.
+    pub(super) resignation: Option<ReleaseCause>,
     pub(super) proposed_at: Option<LeaseInstant>,
     /// See `Event::SetWithdrawalDelay`. Never zero.
     pub(super) withdrawal_delay: Option<Duration>,
@@ -28,7 +29,7 @@ impl Candidacy {
     pub(super) fn new(candidate: Candidate) -> Self {
         Self {
             candidate,
-            wanted: true,
+            resignation: None,
             proposed_at: None,
             withdrawal_delay: None,
             failures: 0,
@@ -46,7 +47,11 @@ impl Candidacy {
         }
 
         self.candidate = candidate;
-        self.wanted = true;
+        self.resignation = None;
+    }
+
+    pub(super) fn is_wanted(&self) -> bool {
+        self.resignation.is_none()
     }
 
     pub(super) fn reset_backoff(&mut self) {

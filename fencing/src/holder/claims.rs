@@ -5,6 +5,7 @@ use super::candidacy::Candidacy;
 use crate::clock::LeaseInstant;
 use crate::message::{GrantChange, RelayedProposal};
 use crate::record::LeaseRecord;
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{
     Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses,
     split_anycast_group,
@@ -49,6 +50,8 @@ struct Claim {
     /// The next holder to request in the Release. This session requests itself when it only needs a
     /// newer token.
     to: Option<SessionId>,
+    /// The cause to give in the Release. It is set when the claim ends.
+    cause: ReleaseCause,
     /// When the Release was last proposed.
     proposed_at: Option<LeaseInstant>,
 }
@@ -90,6 +93,7 @@ impl Claim {
             step,
             amendment: None,
             to: None,
+            cause: ReleaseCause::NotRequested,
             proposed_at: None,
         }
     }
@@ -231,9 +235,11 @@ impl Claim {
             // A resource that has seen a token of the overruled epoch would reject this one.
             Step::Held if is_wanted && context.state.is_superseded(self.token) => {
                 self.to = Some(context.sid);
+                self.cause = ReleaseCause::TokenExchanged;
                 self.unclaim(group, actions);
             }
             Step::Held if !is_wanted && let Some(delay) = withdrawal_delay => {
+                self.cause = context.release_cause(group);
                 self.step = Step::Withdrawing {
                     until: context.now + delay,
                 };
@@ -245,6 +251,7 @@ impl Claim {
                 }
             }
             Step::Resumed | Step::Claiming | Step::Held if !is_wanted && !awaits_successor => {
+                self.cause = context.release_cause(group);
                 self.unclaim(group, actions);
             }
             Step::Resumed | Step::Claiming | Step::Held | Step::Unclaiming | Step::Releasing => {}
@@ -276,7 +283,7 @@ impl<'a> Context<'a> {
     /// group up.
     fn wanted_definition(&self, group: &str) -> Option<&'a GroupDefinition> {
         let candidacy = self.candidacies.get(group)?;
-        if !candidacy.wanted
+        if !candidacy.is_wanted()
             || self.stopping_since.is_some()
             || self.has_successor(group)
             || self.state.must_withdraw(group, self.sid)
@@ -285,6 +292,37 @@ impl<'a> Context<'a> {
         }
 
         Some(&candidacy.candidate.definition)
+    }
+
+    /// Why this director does not want its grant of `group`.
+    fn release_cause(&self, group: &str) -> ReleaseCause {
+        let candidacy = self.candidacies.get(group);
+        if let Some(cause) = candidacy.and_then(|candidacy| candidacy.resignation) {
+            return cause;
+        }
+
+        if self.has_successor(group)
+            && let Some(cause) = self
+                .state
+                .groups
+                .get(group)
+                .and_then(|group| group.transfer_cause)
+        {
+            return cause;
+        }
+
+        let session = self.state.sessions.get(&self.sid);
+        if self.stopping_since.is_some() {
+            ReleaseCause::Stopped
+        } else if candidacy.is_none() {
+            ReleaseCause::NotRequested
+        } else if !self.state.must_withdraw(group, self.sid) {
+            ReleaseCause::Reconfigured
+        } else if session.is_some_and(|session| self.state.is_drained(session.node)) {
+            ReleaseCause::Drained
+        } else {
+            ReleaseCause::PriorityZero
+        }
     }
 
     /// Whether this director wants to serve `group` with the granted definition.
@@ -460,6 +498,19 @@ impl Claims {
         }
     }
 
+    /// Like [`Self::unclaimed`]. A claim that was cancelled before it failed keeps its cause.
+    pub(super) fn claim_failed(&mut self, group: &str, token: FencingToken) {
+        if let Some(claim) = self.groups.get_mut(group)
+            && claim.token == token
+            && matches!(claim.step, Step::Claiming | Step::Held)
+        {
+            claim.cause = ReleaseCause::ClaimFailed;
+        }
+
+        self.unclaimed(group, token);
+    }
+
+    /// Notes that the gate is closed for the group, so that its Release may be proposed.
     pub(super) fn unclaimed(&mut self, group: &str, token: FencingToken) {
         if let Some(claim) = self.groups.get_mut(group)
             && claim.token == token
@@ -702,12 +753,16 @@ impl Claims {
         let token = grant.token;
         let is_fresh = token > registration_token && !self.released.contains(&token);
         let claim = if !context.wants_grant(group, grant) {
-            Claim::new(token, Step::Releasing)
+            Claim {
+                cause: context.release_cause(group),
+                ..Claim::new(token, Step::Releasing)
+            }
         } else if !is_fresh {
             // A token that may have been released is exchanged for a newer one, which preserves a
             // pin.
             Claim {
                 to: Some(context.sid),
+                cause: ReleaseCause::TokenExchanged,
                 ..Claim::new(token, Step::Releasing)
             }
         } else if batch.has_free_slot() {
@@ -808,9 +863,10 @@ impl Claims {
     ) -> Vec<RelayedProposal> {
         let unapplied = self.groups.iter().filter_map(|(group, claim)| {
             let change = match claim.step {
-                Step::Releasing if claim.proposed_at.is_some() => {
-                    GrantChange::Release { to: claim.to }
-                }
+                Step::Releasing if claim.proposed_at.is_some() => GrantChange::Release {
+                    to: claim.to,
+                    cause: claim.cause,
+                },
                 Step::Held => {
                     let priority = candidacies.get(group)?.candidate.priority;
                     let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
@@ -872,6 +928,7 @@ impl Claims {
                 group: group.clone(),
                 token: claim.token,
                 to: claim.to,
+                cause: claim.cause,
             }));
         }
 

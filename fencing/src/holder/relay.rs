@@ -70,11 +70,18 @@ impl RelayTimer {
 mod tests {
     use super::*;
     use crate::message::GrantChange;
+    use hamesh_state::cause::ReleaseCause;
     use hamesh_state::command::FencingToken;
 
     #[test]
     fn thousand_releases_are_relayed_within_three_seconds() {
-        let (token, change) = (FencingToken(5000), GrantChange::Release { to: None });
+        let (token, change) = (
+            FencingToken(5000),
+            GrantChange::Release {
+                to: None,
+                cause: ReleaseCause::NotRequested,
+            },
+        );
         let unapplied: Vec<_> = (0..1000)
             .map(|n| RelayedProposal {
                 group: format!("VI_{n}"),

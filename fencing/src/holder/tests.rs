@@ -5,8 +5,10 @@ use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};
 use crate::testing::first_member;
 use hamesh_state::address::MeshAddress;
-use hamesh_state::command::GroupDefinition;
-use hamesh_state::command::{Family, InvitationId, Leadership, NewMember, Role};
+use hamesh_state::cause::ReleaseCause;
+use hamesh_state::command::{
+    Family, GroupDefinition, Handover, InvitationId, Leadership, NewMember, Role,
+};
 use std::net::Ipv4Addr;
 
 const TTL: Duration = Duration::from_secs(1);
@@ -321,7 +323,7 @@ fn session_opens_although_every_commit_outlasts_the_retry_interval() {
 #[test]
 fn release_follows_unclaim_and_record_update() {
     let (mut fixture, _, token) = Fixture::holding();
-    let actions = fixture.handle(at(20), Event::Resign(web()));
+    let actions = fixture.handle(at(20), Event::Resign(web(), ReleaseCause::NotRequested));
     assert!(actions.contains(&Action::Unclaim(web(), token)));
     assert!(
         !proposals(&actions)
@@ -348,7 +350,7 @@ fn release_follows_unclaim_and_record_update() {
 #[test]
 fn released_token_is_never_claimed_again() {
     let (mut fixture, _, token) = Fixture::holding();
-    fixture.handle(at(20), Event::Resign(web()));
+    fixture.handle(at(20), Event::Resign(web(), ReleaseCause::NotRequested));
     fixture.handle(at(30), Event::Unclaimed(web(), token));
     fixture.handle(at(40), Event::Campaign(web(), candidate()));
     // The Release is not committed yet, so the state still contains the grant.
@@ -362,7 +364,7 @@ fn released_token_is_never_claimed_again() {
 #[test]
 fn failed_claim_releases_group_and_backs_off() {
     let (mut fixture, sid, token) = Fixture::holding();
-    fixture.handle(at(20), Event::Resign(web()));
+    fixture.handle(at(20), Event::Resign(web(), ReleaseCause::NotRequested));
     let releases = fixture.handle(at(30), Event::Unclaimed(web(), token));
     fixture.commit(&releases);
     fixture.deliver_state(at(31));
@@ -452,6 +454,7 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
             group: web(),
             token,
             to: Some(sid),
+            cause: ReleaseCause::TokenExchanged,
         });
         (
             arms,
@@ -740,7 +743,11 @@ impl Fixture {
     ) -> (Vec<Action>, FencingToken) {
         let index = self.append(&Command::PrepareTransfer {
             sid,
-            successors: vec![(web(), successor)],
+            successors: vec![Handover {
+                group: web(),
+                to: successor,
+                cause: ReleaseCause::Pinned,
+            }],
         });
         (self.deliver_state(now), FencingToken(index))
     }
@@ -783,7 +790,13 @@ fn transfer_ready_waits_until_all_transferred_groups_are_closed() {
     let successor = fixture.add_standby();
     let dns_token = fixture.claim_dns(sid, successor);
 
-    let successors = vec![(web(), successor), (dns(), successor)];
+    let successors = [web(), dns()]
+        .map(|group| Handover {
+            group,
+            to: successor,
+            cause: ReleaseCause::Pinned,
+        })
+        .into();
     let index = fixture.append(&Command::PrepareTransfer { sid, successors });
     fixture.deliver_state(at(20));
     let ready = Action::SendTransferReady(NodeId(2), FencingToken(index));
@@ -822,7 +835,8 @@ fn transfer_ready_follows_unclaim_and_record_update() {
         Command::Release {
             group: web(),
             token,
-            to: None
+            to: None,
+            cause: ReleaseCause::Pinned
         }
     );
 }
@@ -859,7 +873,18 @@ fn stop_releases_a_closed_group_while_another_is_withdrawing() {
     fixture.handle(at(15), Event::Stop);
     fixture.append(&Command::PrepareTransfer {
         sid,
-        successors: vec![(web(), successor), (dns(), successor)],
+        successors: vec![
+            Handover {
+                group: web(),
+                to: successor,
+                cause: ReleaseCause::Pinned,
+            },
+            Handover {
+                group: dns(),
+                to: successor,
+                cause: ReleaseCause::Pinned,
+            },
+        ],
     });
     fixture.deliver_state(at(20));
     let actions = fixture.handle(at(21), Event::Unclaimed(web(), token));
@@ -867,7 +892,8 @@ fn stop_releases_a_closed_group_while_another_is_withdrawing() {
         actions.contains(&Action::Propose(Command::Release {
             group: web(),
             token,
-            to: None
+            to: None,
+            cause: ReleaseCause::Pinned
         })),
         "{actions:?}"
     );
@@ -903,7 +929,7 @@ fn resignation_without_a_successor_skips_the_withdrawal_delay() {
     fixture.handle(at(10), Event::SetWithdrawalDelay(web(), WITHDRAWAL_DELAY));
     assert!(
         fixture
-            .handle(at(20), Event::Resign(web()))
+            .handle(at(20), Event::Resign(web(), ReleaseCause::NotRequested))
             .contains(&Action::Unclaim(web(), token))
     );
 }
@@ -920,6 +946,7 @@ fn lost_grant_or_lease_ends_a_withdrawal_at_once() {
                 group: web(),
                 token,
                 to: None,
+                cause: ReleaseCause::NotRequested,
             });
         }
         let actions = fixture.deliver_state(at(if loses_lease { 1000 } else { 30 }));
@@ -1001,6 +1028,7 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
         group: web(),
         token: held,
         to: None,
+        cause: ReleaseCause::NotRequested,
     });
     let Candidate {
         definition,
@@ -1193,6 +1221,7 @@ fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration(
         group: web(),
         token,
         to: None,
+        cause: ReleaseCause::NotRequested,
     });
     fixture.deliver_state(at(100));
     let actions = [2, 3]
@@ -1297,7 +1326,7 @@ fn unapplied_release_is_relayed_after_the_record_is_written() {
             .iter()
             .any(|action| matches!(action, Action::Relay(..)))
     };
-    fixture.handle(at(10), Event::Resign(web()));
+    fixture.handle(at(10), Event::Resign(web(), ReleaseCause::NotRequested));
     assert!(
         !relays(fixture.handle(at(300), Event::Tick)),
         "the gate may still be open"
@@ -1321,7 +1350,10 @@ fn unapplied_release_is_relayed_after_the_record_is_written() {
         [RelayedProposal {
             group: web(),
             token,
-            change: GrantChange::Release { to: None }
+            change: GrantChange::Release {
+                to: None,
+                cause: ReleaseCause::NotRequested
+            }
         }]
     );
     fixture.commit(&actions);
@@ -1355,7 +1387,8 @@ fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
         [&Command::Release {
             group: web(),
             token,
-            to: None
+            to: None,
+            cause: ReleaseCause::NotRequested
         }]
     );
 }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::testing::first_member;
+use hamesh_state::cause::FenceCause;
 use hamesh_state::command::Leadership;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -149,7 +150,10 @@ fn ack_echoes_renewal_and_carries_effective_membership() {
 #[test]
 fn appended_session_end_stops_acks_until_truncated() {
     let endings = [
-        Command::Fence { sid: SID },
+        Command::Fence {
+            sid: SID,
+            cause: FenceCause::Idle,
+        },
         Command::Expire {
             sid: SID,
             measured_by: Leadership::default(),
@@ -189,7 +193,10 @@ fn fence_in_snapshot_stops_acks() {
             term: 1,
             node: NODE,
         },
-        &Command::Fence { sid: SID },
+        &Command::Fence {
+            sid: SID,
+            cause: FenceCause::Idle,
+        },
     );
     let mut voter = Voter::new(NODE, at(0));
     voter.handle(at(0), Event::Applied(4, &fenced, &voters(1, &[1])));
@@ -200,7 +207,10 @@ fn fence_in_snapshot_stops_acks() {
 fn fence_is_durable_only_after_flush() {
     let mut fenced = state();
     let mut voter = voter(&fenced);
-    let fence = Command::Fence { sid: SID };
+    let fence = Command::Fence {
+        sid: SID,
+        cause: FenceCause::Idle,
+    };
     voter.handle(at(1), Event::Appended(4, &fence));
     fenced.apply(
         4,

@@ -3,6 +3,7 @@
 //! [`crate::state::State::apply`] defines the effect of each command.
 
 use crate::address::MeshAddress;
+use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::FormatLevel;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
@@ -378,6 +379,7 @@ pub enum Command {
         token: FencingToken,
         /// The next holder, chosen by the leader.
         to: Option<SessionId>,
+        cause: ReleaseCause,
     },
     /// Names the successors for a planned move.
     ///
@@ -386,9 +388,9 @@ pub enum Command {
     PrepareTransfer {
         /// The current holder.
         sid: SessionId,
-        /// The successor for each group. The leader expands an empty list to all groups of the
-        /// session.
-        successors: Vec<(GroupName, SessionId)>,
+        /// The successor for each group. A stopping holder sends an empty list, which the leader
+        /// expands to all groups of the session.
+        successors: Vec<Handover>,
     },
     /// Changes the addresses of a group without moving it.
     ///
@@ -403,7 +405,7 @@ pub enum Command {
         definition: GroupDefinition,
     },
     /// Stops voters from acknowledging the renewals of a session.
-    Fence { sid: SessionId },
+    Fence { sid: SessionId, cause: FenceCause },
     /// Ends a fenced session whose lease has run out.
     Expire {
         sid: SessionId,
@@ -448,6 +450,17 @@ pub enum Command {
     /// Makes all nodes write their files at this level, which ends the possibility of a downgrade.
     /// Never lowers it.
     RaiseFormatLevel(FormatLevel),
+}
+
+/// The planned move of one group in a [`Command::PrepareTransfer`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Handover {
+    /// The group that moves.
+    pub group: GroupName,
+    /// The successor.
+    pub to: SessionId,
+    /// The leader's reason, which the holder repeats in its [`Command::Release`].
+    pub cause: ReleaseCause,
 }
 
 /// The SHA-256 of the text of a `cluster.toml`. It is displayed in hexadecimal.

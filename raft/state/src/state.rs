@@ -5,18 +5,21 @@
 //! still valid.
 
 mod error;
+mod releases;
 mod revisions;
 
 pub use error::CommandError;
 pub use revisions::{Revision, RevisionStatus, Revisions};
 
 use crate::address::MeshAddress;
+use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::{FIRST_LEVEL, FormatLevel};
 use crate::command::{
-    ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName,
+    ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, Handover,
     InvitationId, Leadership, LogOrigin, NewMember, NodeId, Outcome, RealServerOverride, Role,
     SessionId, WallTime, anycast_group, may_share_addresses, split_anycast_group,
 };
+use releases::Releases;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -49,6 +52,8 @@ pub struct State {
     pub revisions: Revisions,
     /// The tie-breaker that the operator has chosen. It has an effect only in a pair.
     pub tie_breaker: Option<IpAddr>,
+    releases: Releases,
+    /// The highest node ID that has been assigned.
     last_node: u64,
     /// Zero until the first [`Command::RaiseFormatLevel`].
     raised_level: FormatLevel,
@@ -176,6 +181,8 @@ pub struct Session {
     pub gate: GateId,
     /// The log index of the first [`Command::Fence`] for this session.
     pub fenced: Option<u64>,
+    /// The cause in that command.
+    pub fence_cause: Option<FenceCause>,
 }
 
 /// A VIP group.
@@ -186,6 +193,8 @@ pub struct Group {
     /// The grant that takes effect when the holder transfers or releases the group, or its session
     /// ends.
     pub successor: Option<Grant>,
+    /// Why the leader named `successor`.
+    pub transfer_cause: Option<ReleaseCause>,
     /// The sessions that can serve the group, normally including the holder.
     pub candidates: BTreeMap<SessionId, Candidate>,
     /// The preferred node; see [`Command::Pin`].
@@ -287,12 +296,13 @@ impl State {
                     lengthened,
                     gate,
                     fenced: None,
+                    fence_cause: None,
                 };
                 self.open_session(SessionId(index), session, closed_gate)
             }
             &Command::ShortenLease { sid, ttl, promise } => self.shorten_lease(sid, ttl, promise),
             Command::CloseSession { sid, grants } => self
-                .end_session(*sid, index)
+                .end_session(*sid, ReleaseCause::Stopped, index)
                 .map(|()| self.grant_if_possible(grants, index)),
             Command::DeclareCandidacy {
                 sid,
@@ -309,7 +319,12 @@ impl State {
                 self.declare_candidacy(*sid, group, candidate)
             }
             Command::WithdrawCandidacy { sid, group } => self.withdraw_candidacy(*sid, group),
-            Command::Release { group, token, to } => self.release(group, *token, *to, index),
+            Command::Release {
+                group,
+                token,
+                to,
+                cause,
+            } => self.release(group, *token, *to, *cause, index),
             Command::PrepareTransfer { sid, successors } => {
                 self.prepare_transfer(*sid, successors, index)
             }
@@ -318,7 +333,7 @@ impl State {
                 since,
                 definition,
             } => self.amend(group, *since, definition, index),
-            Command::Fence { sid } => self.fence(*sid, index),
+            Command::Fence { sid, cause } => self.fence(*sid, *cause, index),
             Command::Expire {
                 sid,
                 measured_by,
@@ -451,6 +466,7 @@ impl State {
             invitations: BTreeMap::new(),
             sessions: BTreeMap::new(),
             groups: BTreeMap::new(),
+            releases: Releases::default(),
             ..self.clone()
         })
     }
@@ -482,6 +498,17 @@ impl State {
     /// Returns the current grant of `group`.
     pub fn holder(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.holder.as_ref()
+    }
+
+    /// Why the grant of `group` with `token` ended. Known only for the last grant that has ended
+    /// recently.
+    pub fn release_cause(&self, group: &str, token: FencingToken) -> Option<ReleaseCause> {
+        self.releases.cause(group, token)
+    }
+
+    /// Whether `node` is a member that an operator has drained.
+    pub fn is_drained(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.drained)
     }
 
     /// Whether `node` has a session, and so may still be serving VIPs.
@@ -954,10 +981,15 @@ impl State {
             .sessions
             .iter()
             .filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate)
-            .map(|(sid, _)| *sid)
+            .map(|(sid, s)| (*sid, s.incarnation))
             .collect();
-        for old in superseded {
-            self.end_session(old, sid.0)?;
+        for (old, incarnation) in superseded {
+            let cause = if incarnation == session.incarnation {
+                ReleaseCause::RenewalFailed
+            } else {
+                ReleaseCause::Restarted
+            };
+            self.end_session(old, cause, sid.0)?;
         }
 
         self.sessions.insert(sid, session);
@@ -983,18 +1015,27 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn end_session(&mut self, sid: SessionId, index: u64) -> Result<()> {
+    /// Ends a session and its grants. The cause of a Fence takes precedence over `cause`, because
+    /// the Fence ended the lease first.
+    fn end_session(&mut self, sid: SessionId, cause: ReleaseCause, index: u64) -> Result<()> {
         let session = self
             .sessions
             .remove(&sid)
             .ok_or(CommandError::SessionEnded)?;
+
+        let cause = session.fence_cause.map_or(cause, ReleaseCause::Fenced);
+        let grants: Vec<_> = self
+            .held_by(sid)
+            .map(|(name, holder)| (name.clone(), holder.token))
+            .collect();
+        self.releases.record(index, grants, cause);
 
         let is_own =
             |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
         for group in self.groups.values_mut() {
             remove_candidate(group, sid, session.node);
             if is_own(&group.successor) {
-                Arc::make_mut(group).successor = None;
+                take_successor(Arc::make_mut(group));
             }
             if is_own(&group.holder) {
                 promote_successor(Arc::make_mut(group), index);
@@ -1037,12 +1078,13 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn fence(&mut self, sid: SessionId, index: u64) -> Result {
+    fn fence(&mut self, sid: SessionId, cause: FenceCause, index: u64) -> Result {
         let session = self
             .sessions
             .get_mut(&sid)
             .ok_or(CommandError::SessionEnded)?;
         session.fenced.get_or_insert(index);
+        session.fence_cause.get_or_insert(cause);
 
         for group in self.groups.values_mut() {
             remove_candidate(group, sid, session.node);
@@ -1066,7 +1108,7 @@ impl State {
 
         match self.sessions.get(&sid) {
             Some(session) if session.fenced.is_some() => self
-                .end_session(sid, index)
+                .end_session(sid, ReleaseCause::Fenced(FenceCause::Idle), index)
                 .map(|()| self.grant_if_possible(grants, index)),
             Some(_) => Err(CommandError::SessionNotFenced(self.session_owner(sid))),
             None => Err(CommandError::SessionEnded),
@@ -1169,16 +1211,16 @@ impl State {
     }
 
     /// An existing successor is never replaced, because it may already be serving the group.
-    fn prepare_transfer(
-        &mut self,
-        sid: SessionId,
-        successors: &[(GroupName, SessionId)],
-        index: u64,
-    ) -> Result {
+    fn prepare_transfer(&mut self, sid: SessionId, successors: &[Handover], index: u64) -> Result {
         let token = self.token_at(index);
         let mut prepared = false;
 
-        for (name, to) in successors {
+        for Handover {
+            group: name,
+            to,
+            cause,
+        } in successors
+        {
             // The successor takes over the holder's addresses, so they cannot conflict with another
             // group.
             let eligible = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();
@@ -1196,7 +1238,9 @@ impl State {
                 && candidate.definition == holder.definition
             {
                 let definition = candidate.definition.clone();
-                Arc::make_mut(group).successor = Some(Grant {
+                let group = Arc::make_mut(group);
+                group.transfer_cause = Some(*cause);
+                group.successor = Some(Grant {
                     sid: *to,
                     token,
                     since: index,
@@ -1218,6 +1262,7 @@ impl State {
         name: &GroupName,
         token: FencingToken,
         to: Option<SessionId>,
+        cause: ReleaseCause,
         index: u64,
     ) -> Result {
         let group = self
@@ -1238,8 +1283,9 @@ impl State {
 
         if holder.is_some() {
             promote_successor(Arc::make_mut(group), index);
+            self.releases.record(index, [(name.clone(), token)], cause);
         } else {
-            Arc::make_mut(group).successor = None;
+            take_successor(Arc::make_mut(group));
         }
 
         if to != Some(sid)
@@ -1365,10 +1411,16 @@ fn is_empty(group: &Group) -> bool {
 
 /// Ends the current grant. The successor, if any, becomes the holder.
 fn promote_successor(group: &mut Group, index: u64) {
-    group.holder = group.successor.take().map(|successor| Grant {
+    group.holder = take_successor(group).map(|successor| Grant {
         since: index,
         ..successor
     });
+}
+
+/// Ends the transfer of `group`, and returns the successor's grant.
+fn take_successor(group: &mut Group) -> Option<Grant> {
+    group.transfer_cause = None;
+    group.successor.take()
 }
 
 /// Removes the candidacy of `sid`, and with it any pin to its `node`.

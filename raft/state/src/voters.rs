@@ -351,6 +351,7 @@ mod tests {
             lengthened: false,
             gate,
             fenced: None,
+            fence_cause: None,
         };
         state.sessions.insert(SessionId(node), session);
     }

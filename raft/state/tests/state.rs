@@ -2,10 +2,11 @@
 //! at most one holder, its tokens only increase, and no address is held in two groups.
 
 use hamesh_state::address::MeshAddress;
+use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::codec;
 use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, Family, FencingToken, GateId, GroupDefinition, GroupName,
-    InvitationId, Leadership, NewMember, NodeId, Outcome, Role, SessionId,
+    Handover, InvitationId, Leadership, NewMember, NodeId, Outcome, Role, SessionId,
 };
 use hamesh_state::state::{Grant, State};
 use proptest::prelude::*;
@@ -315,7 +316,10 @@ fn expire_grants_only_to_current_candidates() {
         group: "dns".to_owned(),
     });
     assert!(log.state.may_change_voters());
-    log.apply(&Command::Fence { sid: first });
+    log.apply(&Command::Fence {
+        sid: first,
+        cause: FenceCause::Idle,
+    });
     assert!(
         !log.state.may_change_voters(),
         "a fenced session has not expired"
@@ -373,6 +377,7 @@ fn successor_becomes_holder_and_cannot_be_replaced() {
             group: "web".to_owned(),
             token,
             to: Some(other),
+            cause: ReleaseCause::NotRequested,
         },
         |sid, _, other| Command::CloseSession {
             sid,
@@ -394,7 +399,11 @@ fn successor_becomes_holder_and_cannot_be_replaced() {
         let (_, token) = log.holder("web").unwrap();
         let transfer = |to| Command::PrepareTransfer {
             sid: holder,
-            successors: vec![("web".to_owned(), to)],
+            successors: vec![Handover {
+                group: "web".to_owned(),
+                to,
+                cause: ReleaseCause::Pinned,
+            }],
         };
         assert!(refused(&log.apply(&transfer(holder))), "to itself");
         assert_eq!(log.apply(&transfer(successor)), Outcome::Done);
@@ -405,7 +414,10 @@ fn successor_becomes_holder_and_cannot_be_replaced() {
         );
         assert_eq!(log.holder("web"), Some((holder, token)));
         if is_fenced {
-            log.apply(&Command::Fence { sid: holder });
+            log.apply(&Command::Fence {
+                sid: holder,
+                cause: FenceCause::Idle,
+            });
         }
         assert_eq!(log.apply(&ending(holder, token, other)), Outcome::Done);
         assert_eq!(
@@ -439,7 +451,11 @@ fn successor_must_be_eligible_and_have_same_definition() {
         assert!(
             refused(&log.apply(&Command::PrepareTransfer {
                 sid: holder,
-                successors: vec![("web".to_owned(), to)]
+                successors: vec![Handover {
+                    group: "web".to_owned(),
+                    to,
+                    cause: ReleaseCause::Pinned
+                }]
             })),
             "{to}"
         );
@@ -455,7 +471,11 @@ fn holder_keeps_group_when_successor_leaves() {
     let held = log.holder("web");
     let transfer = Command::PrepareTransfer {
         sid: holder,
-        successors: vec![("web".to_owned(), successor)],
+        successors: vec![Handover {
+            group: "web".to_owned(),
+            to: successor,
+            cause: ReleaseCause::Pinned,
+        }],
     };
     log.apply(&candidate(successor, "web", &[10]));
     log.apply(&transfer);
@@ -464,7 +484,8 @@ fn holder_keeps_group_when_successor_leaves() {
         log.apply(&Command::Release {
             group: "web".to_owned(),
             token,
-            to: Some(successor)
+            to: Some(successor),
+            cause: ReleaseCause::NotRequested
         }),
         Outcome::Done
     );
@@ -563,12 +584,23 @@ impl History {
                 group: group(g),
                 token: pick(&self.tokens, *token)?,
                 to: to.as_ref().and_then(sid),
+                cause: ReleaseCause::NotRequested,
             },
             Step::PrepareTransfer(s, to) => Command::PrepareTransfer {
                 sid: sid(s)?,
-                successors: all(sid(to)?),
+                successors: all(sid(to)?)
+                    .into_iter()
+                    .map(|(group, to)| Handover {
+                        group,
+                        to,
+                        cause: ReleaseCause::Pinned,
+                    })
+                    .collect(),
             },
-            Step::Fence(s) => Command::Fence { sid: sid(s)? },
+            Step::Fence(s) => Command::Fence {
+                sid: sid(s)?,
+                cause: FenceCause::Idle,
+            },
             Step::Expire(s, measured_by, to) => Command::Expire {
                 sid: sid(s)?,
                 measured_by: leader(*measured_by),

@@ -85,7 +85,7 @@ impl Context {
         let mut resigned = BTreeSet::new();
         let mut end = self.holder_events.len();
         for (index, event) in self.holder_events.iter().enumerate() {
-            if let holder::Event::Resign(group) = event {
+            if let holder::Event::Resign(group, _) = event {
                 resigned.insert(group);
             } else if let holder::Event::Campaign(group, _) = event
                 && resigned.contains(group)
@@ -125,6 +125,7 @@ pub(super) fn earliest(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_state::cause::ReleaseCause;
     use hamesh_state::command::{Family, GroupDefinition};
     use hamesh_state::state::Candidate;
     use holder::Event::{Campaign, Resign, Tick};
@@ -146,7 +147,7 @@ mod tests {
                 },
             )
         };
-        let resign = |group: &str| Resign(group.to_owned());
+        let resign = |group: &str| Resign(group.to_owned(), ReleaseCause::NotRequested);
         let mut cx = Context::default();
         for event in [
             campaign("a"),

@@ -19,6 +19,7 @@ use hamesh_model::event::{Event, EventKind, Subject};
 use hamesh_model::link::Link;
 use hamesh_model::route::{Route, Routing};
 use hamesh_model::track::TrackEffect;
+use hamesh_state::cause::Fault;
 use hamesh_state::command::{Family, FencingToken, GroupDefinition, NodeId};
 use hamesh_vrrp::OWNER_PRIORITY;
 use hamesh_vrrp::address_lists::{AddressLists, are_disjoint};
@@ -412,12 +413,12 @@ impl Instance {
     }
 
     /// The reason why this instance puts its group into FAULT, if it does.
-    pub(super) fn fault_reason(&self) -> Option<&'static str> {
+    pub(super) fn fault_reason(&self) -> Option<Fault> {
         let faults = [
-            (!self.attachment.is_up(), "link_down"),
-            (self.off_lan.is_some(), "off_lan"),
-            (self.tracking.fault, "tracker"),
-            (self.tracking.services_pending, "services_pending"),
+            (!self.attachment.is_up(), Fault::LinkDown),
+            (self.off_lan.is_some(), Fault::OffLan),
+            (self.tracking.fault, Fault::Tracker),
+            (self.tracking.services_pending, Fault::ServicesPending),
         ];
         faults
             .into_iter()

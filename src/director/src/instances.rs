@@ -21,6 +21,7 @@ use hamesh_model::advertisement::ObservedAdvertisement;
 use hamesh_model::event::{EventKind, Subject};
 use hamesh_model::ipvs::ServiceGroup;
 use hamesh_model::track::TrackEffect;
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Family, FencingToken, GroupName, NodeId, split_anycast_group};
 use hamesh_state::state::Candidate;
 use hamesh_vrrp::address_lists::AddressLists;
@@ -236,12 +237,38 @@ impl Instances {
         }
 
         if effects.release_lease {
-            cx.push_holder_event(holder::Event::Resign(group));
+            let cause = self.resignation_cause(name, &group);
+            cx.push_holder_event(holder::Event::Resign(group, cause));
         } else if effects.campaign {
             self.campaign(cx, &group);
         }
 
         effects
+    }
+
+    /// Why the router of instance `name` does not request the lease of its `group`.
+    fn resignation_cause(&self, name: &str, group: &str) -> ReleaseCause {
+        if let Some(fault) = self.in_group(group).find_map(Instance::fault_reason) {
+            return ReleaseCause::Fault(fault);
+        }
+
+        let Some(router) = self.get(name).map(Instance::router) else {
+            return ReleaseCause::NotRequested;
+        };
+        if router.is_guard() {
+            return ReleaseCause::KeepalivedBackup;
+        }
+
+        let status = router.status();
+        match status.external_master {
+            Some(master) if status.state.followed_master() == Some(master.source) => {
+                ReleaseCause::ExternalMaster {
+                    source: master.source,
+                    priority: master.priority,
+                }
+            }
+            Some(_) | None => ReleaseCause::NotRequested,
+        }
     }
 
     /// Queues an event for every router of `group`.
@@ -557,7 +584,8 @@ impl Instances {
     pub(super) fn retire(&mut self, cx: &mut Context, name: &str) {
         self.retiring.insert(name.to_owned());
         if let Some(instance) = self.get(name) {
-            cx.push_holder_event(holder::Event::Resign(instance.group().to_owned()));
+            let group = instance.group().to_owned();
+            cx.push_holder_event(holder::Event::Resign(group, ReleaseCause::Reconfigured));
         }
     }
 
@@ -573,7 +601,10 @@ impl Instances {
     /// withheld before.
     pub(super) fn set_withheld(&mut self, cx: &mut Context, groups: BTreeSet<GroupName>) {
         for group in groups.difference(&self.withheld) {
-            cx.push_holder_event(holder::Event::Resign(group.clone()));
+            cx.push_holder_event(holder::Event::Resign(
+                group.clone(),
+                ReleaseCause::NotRequested,
+            ));
         }
 
         let previous = std::mem::replace(&mut self.withheld, groups);

@@ -123,7 +123,7 @@ impl Leases {
         }
 
         for event in &events {
-            if let holder::Event::Resign(group) = event {
+            if let holder::Event::Resign(group, _) = event {
                 self.resigned.push(group.clone());
             }
         }

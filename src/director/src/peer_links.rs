@@ -1,6 +1,6 @@
 //! The link states that directors exchange by gossip.
 
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{GroupName, NodeId};

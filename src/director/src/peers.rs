@@ -7,7 +7,7 @@ use super::instance::Instance;
 use super::instances::Instances;
 use super::peer_links::{PeerLinkState, PeerLinks};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId};

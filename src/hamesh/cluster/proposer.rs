@@ -10,7 +10,9 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Applied, ProposeError};
 use hamesh_state::codec::{LEVELS, WIRE};
-use hamesh_state::command::{Command, GroupName, Leadership, NodeId, Outcome, Role, SessionId};
+use hamesh_state::command::{
+    Command, GroupName, Handover, Leadership, NodeId, Outcome, Role, SessionId,
+};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -164,14 +166,20 @@ impl Proposer {
         };
 
         match command {
-            Command::Fence { sid } => tracing::info!(node = %owner(sid), "fencing session"),
+            Command::Fence { sid, cause } => {
+                tracing::info!(node = %owner(sid), %cause, "fencing session");
+            }
             Command::Expire { sid, grants, .. } => {
                 tracing::info!(node = %owner(sid), successors = %list(grants), "expiring session");
             }
             Command::PrepareTransfer { sid, successors } => {
+                let successors: Vec<_> = successors
+                    .iter()
+                    .map(|Handover { group, to, cause }| format!("{group}:{} ({cause})", owner(to)))
+                    .collect();
                 tracing::info!(
                     node = %owner(sid),
-                    successors = %list(successors),
+                    successors = %successors.join(","),
                     "preparing transfer"
                 );
             }
@@ -469,6 +477,7 @@ async fn submit_without_duplicates<F: Future<Output = ()> + Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_state::cause::FenceCause;
     use tokio::sync::oneshot;
 
     #[tokio::test]
@@ -490,6 +499,7 @@ mod tests {
                     leadership,
                     Command::Fence {
                         sid: SessionId(sid),
+                        cause: FenceCause::Idle,
                     },
                 ))
                 .unwrap();

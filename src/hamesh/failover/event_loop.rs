@@ -10,6 +10,7 @@ use futures_util::future::OptionFuture;
 use hamesh_config::Config;
 use hamesh_director::{DirectorStatus, Event, ReloadError};
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::Losses;
 use hamesh_fencing::grantor::{self, LogProgress};
 use hamesh_fencing::tie_breaker;
 use hamesh_gate::Gate;
@@ -46,9 +47,8 @@ pub struct FailoverStatus {
     pub tie_breaker: Option<tie_breaker::Status>,
     /// The members that are connected on the lease port.
     pub lease_peers: BTreeSet<NodeId>,
-    /// For each group and node: the number of recent lease losses, and the remaining hold-down
-    /// time.
-    pub losses: BTreeMap<(GroupName, NodeId), (u32, Duration)>,
+    /// The recent lease losses of each node, by group.
+    pub losses: BTreeMap<(GroupName, NodeId), Losses>,
     /// The VRRP packets dropped because the receive queue was full.
     pub dropped_adverts: u64,
     /// The ARP and NDP packets dropped because the receive queue was full.

@@ -16,7 +16,6 @@ use hamesh_state::codec::WIRE;
 use hamesh_state::command::{Command, GroupName, Leadership, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// The handles that the lease thread needs once Raft is running.
@@ -175,7 +174,7 @@ impl LeaseService {
     pub(super) fn losses(
         &self,
         now: LeaseInstant,
-    ) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+    ) -> BTreeMap<(GroupName, NodeId), grantor::Losses> {
         lock(&self.inputs.grantor).all_losses(now)
     }
 }

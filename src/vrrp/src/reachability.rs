@@ -9,7 +9,7 @@
 //! for packet loss.
 
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_model::address::Mac;
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

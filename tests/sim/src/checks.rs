@@ -5,6 +5,7 @@ use crate::environment::Environment;
 use crate::gate::Held;
 use crate::node::Node;
 use hamesh_config::LEASE_PROFILES;
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{
     FencingToken, GateId, GroupName, NodeId, SessionId, split_anycast_group,
 };
@@ -19,12 +20,22 @@ pub struct Checks {
     pub committed: Arc<State>,
     /// When the faults had ended and no node was paused any more.
     pub healed_at: Option<Time>,
+    /// The grants that have ended in the committed states, oldest first.
+    pub releases: Vec<Release>,
     committed_index: u64,
     session_opened_at: BTreeMap<SessionId, Time>,
     state_by_index: BTreeMap<u64, Arc<State>>,
     grantees: BTreeMap<(GroupName, FencingToken), SessionId>,
     /// For each group, the latest log index at which it was held, and its token at that index.
     latest_tokens: BTreeMap<GroupName, (u64, FencingToken)>,
+}
+
+/// The end of a grant.
+#[derive(Clone, Debug)]
+pub struct Release {
+    pub group: GroupName,
+    pub holder: NodeId,
+    pub cause: ReleaseCause,
 }
 
 /// An instance whose traffic passes a gate.
@@ -43,6 +54,7 @@ impl Checks {
             if index > self.committed_index {
                 count_preemptions(env, &state);
                 self.check_new_sessions(env, &state);
+                self.collect_releases(env, index, &state);
                 (self.committed_index, self.committed, changed) = (index, state, true);
             }
         }
@@ -215,6 +227,36 @@ impl Checks {
             }
             if index > *latest_index {
                 (*latest_index, *latest_token) = (index, token);
+            }
+        }
+    }
+
+    /// The log entry that ends a grant records a cause.
+    fn collect_releases(&mut self, env: &mut Environment, index: u64, state: &State) {
+        for group in state.changed_groups(&self.committed) {
+            let Some(old) = self.committed.holder(group) else {
+                continue;
+            };
+            if state
+                .holder(group)
+                .is_some_and(|new| new.token == old.token)
+            {
+                continue;
+            }
+
+            match state.release_cause(group, old.token) {
+                Some(cause) => self.releases.push(Release {
+                    group: group.clone(),
+                    holder: self.committed.sessions[&old.sid].node,
+                    cause,
+                }),
+                None if index == self.committed_index + 1 => {
+                    env.fail(format!(
+                        "true causes: entry {index} ends the grant of {group} without a cause"
+                    ));
+                }
+                // Several entries were applied at once, or a forced recovery has begun a new log.
+                None => {}
             }
         }
     }

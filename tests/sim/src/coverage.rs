@@ -84,6 +84,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "network: one-way cut",
     "network: partition",
     "network: second link lost",
+    "persistent: cause matches the faults",
     "persistent: crash with a new standby",
     "persistent: holder without the log is replaced",
     "persistent: holder without the log stays",

@@ -10,7 +10,7 @@ use crate::settings::{INSTANCES, Settings};
 use hamesh_config::{LEASE_PROFILES, LeaseProfile};
 use hamesh_director::PeerLinks;
 use hamesh_fencing::clock::MAX_CLOSE_DELAY;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_state::command::{Command, FencingToken, GroupName, NodeId, SessionId};
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};

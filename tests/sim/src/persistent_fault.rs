@@ -3,6 +3,7 @@
 use crate::clocks::Time;
 use crate::event::Message;
 use PersistentFault::*;
+use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
 use hamesh_state::command::NodeId;
 
 /// A fault of one node, or another reason for the VIP to leave it.
@@ -81,6 +82,35 @@ impl PersistentFaults {
 
     pub fn may_serve(&self, node: NodeId) -> bool {
         !self.has(node, &NODE_FAULTS) && !self.has(node, &HANDOVER_REASONS)
+    }
+
+    /// Whether the faults justify a release by `holder` with this cause.
+    pub fn explain(&self, holder: NodeId, cause: ReleaseCause) -> bool {
+        let has = |faults: &[PersistentFault]| self.has(holder, faults);
+        match cause {
+            ReleaseCause::Pinned => self.includes(&[Moved]),
+            ReleaseCause::Drained => has(&[Drained]),
+            ReleaseCause::Preempted { .. } => self.includes(&[PriorityLowered, BetterCandidate]),
+            ReleaseCause::LanUnreachable => has(&[LanDropsFrames]),
+            ReleaseCause::Fault(Fault::LinkDown) => has(&[LinkDown]),
+            ReleaseCause::Stopped => has(&[Stopped]),
+            ReleaseCause::Restarted | ReleaseCause::TokenExchanged | ReleaseCause::NotRequested => {
+                has(&[Restarted])
+            }
+            // A restart of another voter can interrupt the quorum.
+            ReleaseCause::RenewalFailed | ReleaseCause::Fenced(FenceCause::Idle) => {
+                has(&NODE_FAULTS) || self.includes(&[Restarted])
+            }
+            ReleaseCause::Fenced(FenceCause::Lagging) => {
+                has(&LOG_FAULTS) || has(&NODE_FAULTS) || has(&[Restarted])
+            }
+            ReleaseCause::PriorityZero
+            | ReleaseCause::Fault(_)
+            | ReleaseCause::ClaimFailed
+            | ReleaseCause::ExternalMaster { .. }
+            | ReleaseCause::KeepalivedBackup
+            | ReleaseCause::Reconfigured => false,
+        }
     }
 
     pub fn includes(&self, faults: &[PersistentFault]) -> bool {

@@ -15,11 +15,12 @@ use hamesh_director::membership::planner::{
     self, ClusterSnapshot, Planner, REACHABLE_WINDOW, is_demoted,
 };
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::grantor::{self, Grantor, LanReachability, LogProgress};
+use hamesh_fencing::grantor::{self, Grantor, LogProgress};
 use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message as LeaseMessage;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_state::command::{Command, Leadership, NodeId, SessionId};
+use hamesh_state::command::{Command, Handover, Leadership, NodeId, SessionId};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::followers::Followers;
 use hamesh_state::membership::Membership;
@@ -552,9 +553,9 @@ impl Replica {
                 grantor::Action::Propose(leadership, command) => {
                     if let Command::PrepareTransfer { successors, .. } = &command {
                         env.count("lease: grantor named a successor");
-                        for (group, _) in successors
+                        for Handover { group, .. } in successors
                             .iter()
-                            .filter(|(group, to)| self.is_preemption(group, *to))
+                            .filter(|handover| self.is_preemption(&handover.group, handover.to))
                         {
                             let grant = self.raft.state.holder(group);
                             env.observed

@@ -50,13 +50,14 @@ impl Version {
             *to = newest_candidate(state, group).unwrap_or(*to);
         } else if let Command::Grant { grants }
         | Command::CloseSession { grants, .. }
-        | Command::Expire { grants, .. }
-        | Command::PrepareTransfer {
-            successors: grants, ..
-        } = &mut command
+        | Command::Expire { grants, .. } = &mut command
         {
             for (group, to) in grants.iter_mut() {
                 *to = newest_candidate(state, group).unwrap_or(*to);
+            }
+        } else if let Command::PrepareTransfer { successors, .. } = &mut command {
+            for handover in successors {
+                handover.to = newest_candidate(state, &handover.group).unwrap_or(handover.to);
             }
         }
         command

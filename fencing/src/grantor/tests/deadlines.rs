@@ -1,6 +1,7 @@
 //! A grantor needs no ticks besides those at [`Grantor::next_deadline`].
 
 use super::*;
+use hamesh_state::cause::ReleaseCause;
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -135,6 +136,7 @@ impl Driver {
                     group,
                     token,
                     to: None,
+                    cause: ReleaseCause::NotRequested,
                 }));
             }
             Step::ToggleRenewals => self.renewing[director] ^= true,

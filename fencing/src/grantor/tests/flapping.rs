@@ -1,6 +1,7 @@
 //! The hold-down of directors that keep losing a group.
 
 use super::*;
+use hamesh_state::cause::ReleaseCause;
 
 /// The third director has the highest priority for `web`, preempts, and holds the group at first.
 struct Flapping {
@@ -44,6 +45,7 @@ impl Flapping {
             group: "web".to_owned(),
             token: from.token,
             to: Some(to),
+            cause: ReleaseCause::NotRequested,
         });
         let (group, definition) = ("web".to_owned(), candidacy.definition);
         let (priority, preempt) = (candidacy.priority, candidacy.preempt);
@@ -74,10 +76,12 @@ impl Flapping {
     }
 
     fn losses(&self) -> (u32, Duration) {
-        self.fixture
+        let losses = self
+            .fixture
             .grantor
             .losses
-            .get(at(self.millis), "web", NodeId(3))
+            .get(at(self.millis), "web", NodeId(3));
+        (losses.count, losses.hold_down)
     }
 }
 
@@ -127,6 +131,7 @@ fn losses_survive_leader_change_and_do_not_affect_free_groups() {
         group: "web".to_owned(),
         token,
         to,
+        cause: ReleaseCause::NotRequested,
     };
     let third = flapping.fixture.sids[2];
     flapping.fixture.tick(flapping.millis, &[]);
@@ -157,7 +162,7 @@ fn pin_drain_and_preemption_are_not_losses() {
             .grantor
             .losses
             .get(at(flapping.millis), "web", NodeId(1))
-            .0,
+            .count,
         0,
         "preempted"
     );

@@ -1,4 +1,6 @@
 use super::*;
+use hamesh_state::cause::ReleaseCause;
+use hamesh_state::command::Handover;
 
 impl Fixture {
     /// Reports that every node responds to heartbeats, and that `lagging` lacks the last entry.
@@ -21,14 +23,18 @@ impl Fixture {
         self.local_activity.insert(sid, activity);
         self.append(Command::PrepareTransfer {
             sid,
-            successors: vec![("web".to_owned(), self.sids[1])],
+            successors: vec![Handover {
+                group: "web".to_owned(),
+                to: self.sids[1],
+                cause: ReleaseCause::Pinned,
+            }],
         });
         self.now = at(start);
         self.deliver_state(&voters(1, &[1, 2, 3]));
         (0..10_000).step_by(50).find(|elapsed| {
             self.report_lag(start + elapsed, u64::from(stalled));
             self.tick(start + elapsed, &[(2, activity), (3, activity)])
-                .contains(&Command::Fence { sid })
+                .iter().any(|command| matches!(command, Command::Fence { sid: fenced, .. } if *fenced == sid))
         })
     }
 }
@@ -117,7 +123,13 @@ fn stalled_node_is_not_chosen_as_successor() {
 fn relayed_change_is_proposed_only_for_its_holder_and_until_applied() {
     let mut fixture = Fixture::new();
     let token = fixture.state.holder("web").unwrap().token;
-    for change in [GrantChange::Priority(50), GrantChange::Release { to: None }] {
+    for change in [
+        GrantChange::Priority(50),
+        GrantChange::Release {
+            to: None,
+            cause: ReleaseCause::NotRequested,
+        },
+    ] {
         let relayed = |from| {
             Event::Relayed(
                 NodeId(from),

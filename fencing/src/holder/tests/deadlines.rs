@@ -1,6 +1,7 @@
 //! A holder needs no ticks besides those at [`Holder::next_deadline`].
 
 use super::*;
+use hamesh_state::cause::ReleaseCause;
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -116,7 +117,7 @@ impl Driver {
                     },
                 ));
             }
-            Step::Resign => self.handle(Event::Resign(web())),
+            Step::Resign => self.handle(Event::Resign(web(), ReleaseCause::NotRequested)),
             Step::ToggleQuorum => self.has_quorum = !self.has_quorum,
             Step::FailFencing => self.handle(Event::FencingFailed),
             Step::Restart => {

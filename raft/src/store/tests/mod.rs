@@ -4,6 +4,7 @@ mod power_loss;
 pub(crate) use faulty_disk::FaultyDisk;
 
 use super::*;
+use hamesh_state::cause::FenceCause;
 use hamesh_state::codec::{FIRST_LEVEL, LEVELS, LOG};
 use hamesh_state::command::{Command, Leadership, NodeId, SessionId};
 use hamesh_state::entry::EntryPayload;
@@ -30,6 +31,7 @@ fn entry(index: u64) -> LogEntry {
         leadership: LEADERSHIP,
         payload: EntryPayload::Command(Arc::new(Command::Fence {
             sid: SessionId(index),
+            cause: FenceCause::Idle,
         })),
     }
 }

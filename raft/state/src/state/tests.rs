@@ -1,6 +1,7 @@
 use super::*;
 use crate::address::MeshAddress;
-use crate::command::{ConfigDigest, Family, NewRevision, Trial};
+use crate::cause::{FenceCause, ReleaseCause};
+use crate::command::{ConfigDigest, Family, Handover, NewRevision, Trial};
 use std::net::Ipv4Addr;
 
 const LEADERSHIP: Leadership = Leadership {
@@ -176,7 +177,11 @@ fn named_successor_is_not_replaced() {
     assert!(log.grant("web", holder));
     let transfer = |to| Command::PrepareTransfer {
         sid: holder,
-        successors: vec![("web".to_owned(), to)],
+        successors: vec![Handover {
+            group: "web".to_owned(),
+            to,
+            cause: ReleaseCause::Pinned,
+        }],
     };
     assert_eq!(log.apply(&transfer(first)), Outcome::Done);
     assert!(matches!(log.apply(&transfer(second)), Outcome::Refused(_)));
@@ -194,7 +199,13 @@ fn expire_requires_fence_and_same_leadership() {
     log.declare(two, "web", 1);
     assert!(log.grant("web", one));
     assert!(!log.expire(one, LEADERSHIP, two), "not fenced");
-    assert_eq!(log.apply(&Command::Fence { sid: one }), Outcome::Done);
+    assert_eq!(
+        log.apply(&Command::Fence {
+            sid: one,
+            cause: FenceCause::Idle
+        }),
+        Outcome::Done
+    );
     assert!(
         !log.expire(
             one,
@@ -220,7 +231,10 @@ fn fenced_session_cannot_be_candidate_or_grantee() {
     let mut log = Log::new();
     let one = log.open(1, 1, 1, false).unwrap();
     log.declare(one, "web", 1);
-    log.apply(&Command::Fence { sid: one });
+    log.apply(&Command::Fence {
+        sid: one,
+        cause: FenceCause::Idle,
+    });
     assert!(!log.state.groups.contains_key("web"));
     assert!(matches!(log.declare(one, "web", 1), Outcome::Refused(_)));
     assert!(!log.grant("web", one));
@@ -230,9 +244,15 @@ fn fenced_session_cannot_be_candidate_or_grantee() {
 fn repeated_fence_keeps_first_index() {
     let mut log = Log::new();
     let one = log.open(1, 1, 1, false).unwrap();
-    log.apply(&Command::Fence { sid: one });
+    log.apply(&Command::Fence {
+        sid: one,
+        cause: FenceCause::Idle,
+    });
     let first = log.index;
-    log.apply(&Command::Fence { sid: one });
+    log.apply(&Command::Fence {
+        sid: one,
+        cause: FenceCause::Idle,
+    });
     assert_eq!(log.state.sessions[&one].fenced, Some(first));
 }
 
@@ -306,11 +326,15 @@ fn release_to_fenced_session_frees_group_and_withdraws_candidacy() {
     log.declare(two, "web", 1);
     assert!(log.grant("web", one));
     let token = log.state.holder("web").unwrap().token;
-    log.apply(&Command::Fence { sid: two });
+    log.apply(&Command::Fence {
+        sid: two,
+        cause: FenceCause::Idle,
+    });
     let release = Command::Release {
         group: "web".to_owned(),
         token,
         to: Some(two),
+        cause: ReleaseCause::NotRequested,
     };
     assert_eq!(log.apply(&release), Outcome::Done);
     assert_eq!(log.holder("web"), None);
@@ -357,7 +381,12 @@ fn pin_ends_with_candidacy_or_drain() {
                 grants: vec![],
             }));
         },
-        |log, sid| drop(log.apply(&Command::Fence { sid })),
+        |log, sid| {
+            drop(log.apply(&Command::Fence {
+                sid,
+                cause: FenceCause::Idle,
+            }));
+        },
         |log, sid| {
             drop(log.apply(&Command::WithdrawCandidacy {
                 sid,
@@ -379,6 +408,7 @@ fn pin_ends_with_candidacy_or_drain() {
             group: "web".to_owned(),
             token,
             to: Some(two),
+            cause: ReleaseCause::NotRequested,
         });
         log.declare(one, "web", 1);
         assert!(
@@ -400,6 +430,7 @@ fn release_to_self_issues_newer_token() {
         group: "web".to_owned(),
         token,
         to: Some(one),
+        cause: ReleaseCause::NotRequested,
     };
     assert_eq!(log.apply(&exchange), Outcome::Done);
     let holder = log.state.holder("web").unwrap();
@@ -607,7 +638,11 @@ fn amend_keeps_token_and_frees_removed_addresses() {
     let since = log.index - 1;
     log.apply(&Command::PrepareTransfer {
         sid: one,
-        successors: vec![("web".to_owned(), two)],
+        successors: vec![Handover {
+            group: "web".to_owned(),
+            to: two,
+            cause: ReleaseCause::Pinned,
+        }],
     });
     assert!(log.state.successor("web").is_some());
     assert!(
@@ -712,6 +747,7 @@ fn advanced_epoch_raises_later_tokens_once() {
         group: "web".to_owned(),
         token: old_token,
         to: Some(one),
+        cause: ReleaseCause::NotRequested,
     });
     assert_eq!(log.holder("web"), Some((one, 6002)));
 }
@@ -808,6 +844,7 @@ fn anycast_groups_share_an_address_only_with_each_other() {
             group: group.to_owned(),
             token,
             to: None,
+            cause: ReleaseCause::NotRequested,
         });
     }
     assert!(log.grant("web", two));
@@ -920,4 +957,72 @@ fn member_with_a_session_cannot_be_replaced() {
     );
     log.open(2, 1, 1, true).unwrap();
     assert_eq!(log.state.replaceable_member("lb2", Role::Director), None);
+}
+
+/// Lets `end` end the grant of lb1, and returns the recorded cause.
+fn cause_after(end: impl FnOnce(&mut Log, SessionId)) -> Option<ReleaseCause> {
+    let (mut log, holder, _) = holder_and_standby();
+    let token = log.state.holder("web").unwrap().token;
+    assert_eq!(log.state.release_cause("web", token), None);
+
+    end(&mut log, holder);
+    log.state.release_cause("web", token)
+}
+
+#[test]
+fn each_end_of_a_session_records_its_cause() {
+    let closed = cause_after(|log, sid| {
+        log.apply(&Command::CloseSession {
+            sid,
+            grants: vec![],
+        });
+    });
+    assert_eq!(closed, Some(ReleaseCause::Stopped));
+
+    let reopened = cause_after(|log, _| {
+        log.open(1, 1, 2, true);
+    });
+    assert_eq!(reopened, Some(ReleaseCause::RenewalFailed));
+
+    let restarted = cause_after(|log, _| {
+        log.register(1, 2);
+        log.open(1, 2, 1, true);
+    });
+    assert_eq!(restarted, Some(ReleaseCause::Restarted));
+
+    let fenced_first = cause_after(|log, sid| {
+        log.apply(&Command::Fence {
+            sid,
+            cause: FenceCause::Lagging,
+        });
+        log.open(1, 1, 2, true);
+    });
+    assert_eq!(
+        fenced_first,
+        Some(ReleaseCause::Fenced(FenceCause::Lagging))
+    );
+}
+
+#[test]
+fn cause_of_a_release_outlives_its_group() {
+    let mut log = Log::new();
+    let sid = log.open(1, 1, 1, false).unwrap();
+    log.declare(sid, "web", 1);
+    assert!(log.grant("web", sid));
+    let token = log.state.holder("web").unwrap().token;
+
+    let cause = ReleaseCause::Reconfigured;
+    log.apply(&Command::Release {
+        group: "web".to_owned(),
+        token,
+        to: None,
+        cause,
+    });
+
+    assert!(log.state.groups.is_empty());
+    assert_eq!(log.state.release_cause("web", token), Some(cause));
+    assert_eq!(
+        log.state.release_cause("web", FencingToken(token.0 - 1)),
+        None
+    );
 }

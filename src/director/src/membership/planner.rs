@@ -472,6 +472,7 @@ pub(super) mod tests {
                 lengthened: false,
                 gate,
                 fenced: None,
+                fence_cause: None,
             };
             state
                 .members

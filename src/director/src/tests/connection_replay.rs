@@ -1,6 +1,8 @@
 //! The replay of IPVS connections to other directors.
 
 use super::*;
+use hamesh_state::cause::ReleaseCause;
+use hamesh_state::command::Handover;
 
 const CONNECTION_SYNC: &str = "[ipvs]\nsync = { interface = 'eth0' }\n";
 
@@ -29,7 +31,11 @@ fn start_move(test: &mut Fixture, successor: SessionId) {
     test.actions.clear();
     test.commit(&Command::PrepareTransfer {
         sid: test.session(),
-        successors: vec![("a".into(), successor)],
+        successors: vec![Handover {
+            group: "a".into(),
+            to: successor,
+            cause: ReleaseCause::Pinned,
+        }],
     });
     while let Some(action) = test.director.poll_action(test.now, UNIX_TIME) {
         test.actions.push(action.clone());

@@ -2,7 +2,8 @@
 
 use super::*;
 use hamesh_model::route::Route;
-use hamesh_state::command::InvitationId;
+use hamesh_state::cause::ReleaseCause;
+use hamesh_state::command::{Handover, InvitationId};
 use hamesh_vrrp::router::StateKind;
 
 const PEER: NodeId = NodeId(2);
@@ -75,7 +76,11 @@ impl Fixture {
     pub(super) fn transfer(&mut self, from: SessionId, to: SessionId) -> FencingToken {
         self.commit(&Command::PrepareTransfer {
             sid: from,
-            successors: vec![("a".into(), to)],
+            successors: vec![Handover {
+                group: "a".into(),
+                to,
+                cause: ReleaseCause::Pinned,
+            }],
         });
         let token = FencingToken(self.index);
         self.send(Event::Tick);
@@ -191,6 +196,7 @@ fn successor_withdraws_if_it_will_not_claim() {
                 group: "a".into(),
                 token,
                 to: None,
+                cause: ReleaseCause::NotRequested,
             });
         },
         |test, _| test.now = test.now + SECOND * 2,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::action::SuspectedConflict;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::log_limiter::RecentSenders;
 

@@ -1,7 +1,7 @@
 //! A director whose interface is not on the LAN of a VRRP instance.
 
 use super::*;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 
 const PEER: NodeId = NodeId(2);
 const PEER_MAC: [u8; 6] = [4; 6];

@@ -1,6 +1,7 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
 use hamesh_director::rollout::message::{NodeCheck, VipCheck};
+use hamesh_fencing::placement::{self, Director, LanFailover, LanReachability, Reason};
 use hamesh_model::text::list_first;
 use hamesh_state::command::{NodeId, Role, Trial, split_anycast_group};
 use hamesh_state::state::State;
@@ -258,20 +259,8 @@ impl Plan {
             .find(|(_, check)| check.is_served)
             .map(|(node, _)| *node);
 
-        let eligible = directors.iter().filter(|(_, check)| check.is_eligible());
-        let next = eligible.max_by_key(|(node, check)| {
-            let is_drained = state.members.get(node).is_some_and(|member| member.drained);
-            HolderRank {
-                is_undrained: !is_drained,
-                is_pinned: state.is_pinned(&check.group, *node),
-                may_claim: check.is_served || !check.nopreempt,
-                priority: check.priority,
-                is_holder: check.is_served,
-            }
-        });
-
         let name = |node| state.node_name(node);
-        match (holder, next.map(|(node, _)| *node)) {
+        match (holder, next_holder(state, directors)) {
             (Some(_), None) => self
                 .risks
                 .push(format!("vip.{vip} would be left without a holder")),
@@ -293,14 +282,37 @@ impl Plan {
     }
 }
 
-/// The director with the highest rank becomes the holder. The fields are compared in order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct HolderRank {
-    is_undrained: bool,
-    is_pinned: bool,
-    may_claim: bool,
-    priority: Option<u8>,
-    is_holder: bool,
+/// The director that the placement rule would choose once all `directors` run the checked text.
+fn next_holder(state: &State, directors: &[(NodeId, &VipCheck)]) -> Option<NodeId> {
+    let mut holder = None;
+    let mut standbys = Vec::new();
+    for (node, check) in directors.iter().filter(|(_, check)| check.is_eligible()) {
+        // The forecast assumes a healthy LAN and no recent failures.
+        let director = Director {
+            id: (),
+            node: *node,
+            priority: check.priority,
+            preempt: !check.nopreempt,
+            is_pinned: state.is_pinned(&check.group, *node),
+            is_drained: state.is_drained(*node),
+            is_held_down: false,
+            reachability: Some(LanReachability::Holder),
+        };
+
+        if check.is_served && holder.is_none() {
+            holder = Some(director);
+        } else if !director.is_drained {
+            standbys.push(director);
+        }
+    }
+
+    let ranking = placement::rank(holder.as_ref(), standbys, LanFailover::Suspended);
+    let successor = ranking
+        .into_iter()
+        .find(|ranked| matches!(ranked.reason, Reason::Vacant | Reason::Displaces(_)))
+        .map(|ranked| ranked.director);
+
+    successor.or(holder).map(|director| director.node)
 }
 
 /// Returns the conditions that the checked text must meet once it is installed.

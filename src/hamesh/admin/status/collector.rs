@@ -567,7 +567,7 @@ impl<'a> StatusBuilder<'a> {
                 .sessions
                 .get(sid)
                 .map(|session| (group.to_owned(), session.node));
-            let (losses, hold_down) = key
+            let losses = key
                 .and_then(|key| snapshot.failover.losses.get(&key).copied())
                 .unwrap_or_default();
 
@@ -577,8 +577,8 @@ impl<'a> StatusBuilder<'a> {
                 ineligible_reason: snapshot
                     .ineligible_reason(group, *sid)
                     .map(|reason| reason.to_string()),
-                losses,
-                hold_down_ms: hold_down.as_millis(),
+                losses: losses.count,
+                hold_down_ms: losses.hold_down.as_millis(),
             }
         });
 

@@ -14,7 +14,7 @@ use crate::failover::GateStatus;
 use hamesh_config::{NotifyTrigger, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::power::Stage;
 use hamesh_gate::lease_now;
 use hamesh_gossip::live_facts;

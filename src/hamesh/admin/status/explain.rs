@@ -6,7 +6,8 @@ use crate::admin::status::report::{Health, VipStatus};
 use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause};
 use chrono::{DateTime, Utc};
 use hamesh_config::VipMode;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::Reason;
+use hamesh_state::cause::ReleaseCause;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use utoipa::ToSchema;
@@ -43,6 +44,7 @@ pub struct Explanation {
     pub events: Vec<Arc<Event>>,
 }
 
+/// The relation of one member to the VIP.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub struct NodeExplanation {
     pub node: String,
@@ -67,6 +69,7 @@ pub enum NodeStanding {
     Ineligible,
 }
 
+/// Explains `vip`. `problems` are those of all reachable nodes.
 pub(super) fn explain(
     snapshot: &Snapshot,
     standings: &Standings<'_>,
@@ -122,6 +125,7 @@ pub(super) fn explain(
     }
 }
 
+/// Writes the sentences of one [`Explanation`].
 struct Explainer<'a> {
     snapshot: &'a Snapshot,
     vip: &'a VipStatus,
@@ -131,6 +135,7 @@ struct Explainer<'a> {
 }
 
 impl Explainer<'_> {
+    /// Why the holder has the VIP, or why no node has it.
     fn placement(&self, history: &History) -> String {
         if !self.snapshot.quorum {
             return "this node has no quorum, so this is the last state that it received"
@@ -171,12 +176,7 @@ impl Explainer<'_> {
             .iter()
             .filter(|member| member.is_standby())
             .peekable();
-        let is_drained = self
-            .snapshot
-            .state
-            .members
-            .get(&holder.id)
-            .is_some_and(|member| member.drained);
+        let is_drained = self.snapshot.state.is_drained(holder.id);
 
         if !self.snapshot.quorum {
             "was the holder when this node last had a quorum"
@@ -192,7 +192,7 @@ impl Explainer<'_> {
             "holds it because `hamesh vip move` pinned it there"
         } else if standbys.peek().is_none() {
             "is the only director that can hold it"
-        } else if standbys.all(|standby| priority(standby) < priority(holder)) {
+        } else if standbys.all(|standby| standby.priority() < holder.priority()) {
             "has the highest priority"
         } else {
             "keeps it because no standby preempts"
@@ -208,77 +208,72 @@ impl Explainer<'_> {
             (NodeStanding::Ineligible, member.standing.to_string())
         };
 
-        // These problems lower the priority.
-        let lowers = |problem: &&Problem| {
-            [Problem::TRACKER_DOWN, Problem::PATH_DEGRADED].contains(&&*problem.code)
-        };
-        let own = self
-            .problems
-            .iter()
-            .filter(|problem| !problem.fault && problem.node.as_deref() == Some(member.name));
-        reason.extend(
-            own.filter(lowers)
-                .map(|problem| format!("; {}", problem.message)),
-        );
+        for problem in self.problems {
+            if problem.node.as_deref() == Some(member.name) && lowers_priority(problem) {
+                reason.push_str("; ");
+                reason.push_str(&problem.message);
+            }
+        }
 
         NodeExplanation {
             node: member.name.to_owned(),
             standing,
-            priority: priority(member),
+            priority: member.priority(),
             reason,
         }
     }
 
-    /// Follows the conditions of the leader's preemption rule.
+    /// Puts the standby's result under the placement rule into words.
     fn standby_reason(&self, standby: &RankedMember<'_>) -> String {
-        let (Some(holder), Some(candidate)) = (self.holder, standby.candidate) else {
-            if self.holder.is_none() && standby.candidate.is_some() {
-                return "is waiting for the lease".to_owned();
-            }
+        let Some(own) = standby.priority() else {
             return "requests the lease when the current MASTER stops advertising".to_owned();
         };
+        let (Some(holder), Some(reason)) = (self.holder, standby.reason) else {
+            return "is waiting for the lease".to_owned();
+        };
 
-        let own = candidate.priority;
-        let held = priority(holder).unwrap_or(0);
-        let hold_down = self
-            .vip
-            .candidates
-            .iter()
-            .find(|status| status.node == standby.name && status.hold_down_ms > 0);
-
-        if self.is_pinned(standby) {
-            "the VIP is being moved here".to_owned()
-        } else if self.is_pinned(holder) {
-            format!("the VIP is pinned to {}", holder.name)
-        } else if own < held {
-            format!("priority {own} is lower than {held} on {}", holder.name)
-        } else if own == held {
-            format!(
-                "priority {own} equals that of {}, and only a higher priority preempts",
-                holder.name
-            )
-        } else if !candidate.preempt {
-            format!(
+        let held = holder.priority().unwrap_or(0);
+        let holder = holder.name;
+        match reason {
+            Reason::Vacant | Reason::NotCandidate => "is waiting for the lease".to_owned(),
+            Reason::Displaces(ReleaseCause::Pinned) => "the VIP is being moved here".to_owned(),
+            Reason::Displaces(ReleaseCause::Drained) => {
+                format!("can take over from {holder}, which is drained")
+            }
+            Reason::Displaces(ReleaseCause::LanUnreachable) => {
+                format!("can take over from {holder}, which is unreachable on the LAN")
+            }
+            Reason::Displaces(_) => format!("priority {own} is higher, so it is about to preempt"),
+            Reason::HolderPinned => format!("the VIP is pinned to {holder}"),
+            Reason::LowerPriority => format!("priority {own} is lower than {held} on {holder}"),
+            Reason::EqualPriority => format!(
+                "priority {own} equals that of {holder}, and only a higher priority preempts"
+            ),
+            Reason::PreemptionDisabled => format!(
                 "priority {own} is higher, but preemption is disabled or preempt_delay has not \
                  passed"
-            )
-        } else if let Some(status) = hold_down {
-            let seconds = status.hold_down_ms.div_ceil(1000);
-            format!(
-                "priority {own} is higher, but after {} recent failures it waits {seconds} s more",
-                status.losses
-            )
-        } else if matches!(
-            standby.reachability,
-            Some(LanReachability::Holder | LanReachability::AdvertsOnly | LanReachability::Routed)
-        ) {
-            format!("priority {own} is higher, so it is about to preempt")
-        } else {
-            format!(
-                "priority {own} is higher, but it preempts only once it reaches {} on the LAN",
-                holder.name
-            )
+            ),
+            Reason::HeldDown => {
+                format!("priority {own} is higher, but {}", self.hold_down(standby))
+            }
+            Reason::HolderNotReached => format!(
+                "priority {own} is higher, but it preempts only once it reaches {holder} on the LAN"
+            ),
         }
+    }
+
+    /// Describes how long `standby` must wait before it preempts.
+    fn hold_down(&self, standby: &RankedMember<'_>) -> String {
+        let candidates = &self.vip.candidates;
+        let Some(status) = candidates.iter().find(|status| status.node == standby.name) else {
+            return "it waits after recent failures".to_owned();
+        };
+
+        let seconds = status.hold_down_ms.div_ceil(1000);
+        format!(
+            "after {} recent failures it waits {seconds} s more",
+            status.losses
+        )
     }
 
     fn is_pinned(&self, member: &RankedMember<'_>) -> bool {
@@ -286,6 +281,6 @@ impl Explainer<'_> {
     }
 }
 
-fn priority(member: &RankedMember<'_>) -> Option<u8> {
-    member.candidate.map(|candidate| candidate.priority)
+fn lowers_priority(problem: &Problem) -> bool {
+    !problem.fault && [Problem::TRACKER_DOWN, Problem::PATH_DEGRADED].contains(&&*problem.code)
 }

@@ -4,10 +4,9 @@ use super::problem_kind::NO_LEASE_QUORUM;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
 use hamesh_config::VipMode;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::{self, Director, LanFailover, Reason};
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::{Candidate, CommandError, Member};
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// The relation of one member to one VIP. `Display` gives the reason of an ineligible member.
@@ -45,32 +44,25 @@ pub(super) enum Standing<'a> {
     Refused(CommandError),
 }
 
-/// A member's standing, with the values that rank it.
+/// A member's standing, with its place under the placement rule.
 pub(super) struct RankedMember<'a> {
     pub(super) id: NodeId,
     pub(super) name: &'a str,
     pub(super) standing: Standing<'a>,
     /// `None` while the member is not a candidate, as in guard mode or behind an external MASTER.
     pub(super) candidate: Option<&'a Candidate>,
-    pub(super) reachability: Option<LanReachability>,
+    /// Why the member does or does not displace the holder. `None` for a holder.
+    pub(super) reason: Option<Reason>,
 }
 
 impl RankedMember<'_> {
     pub(super) fn is_standby(&self) -> bool {
         matches!(self.standing, Standing::Standby)
     }
-}
 
-/// The sort key of a member. The order of the variants and of the fields is significant.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    Holder,
-    Standby {
-        is_unpinned: bool,
-        is_isolated: bool,
-        priority: Reverse<Option<u8>>,
-    },
-    Ineligible,
+    pub(super) fn priority(&self) -> Option<u8> {
+        self.candidate.map(|candidate| candidate.priority)
+    }
 }
 
 /// Ranks the members for each VIP.
@@ -112,43 +104,79 @@ impl<'a> Standings<'a> {
     pub(super) fn rank(&self, vip: &'a str) -> Vec<RankedMember<'a>> {
         let state = &self.snapshot.state;
         let mode = self.snapshot.mode_of(vip);
-        let members = state.members.iter().map(|(id, member)| {
+
+        let mut holders = Vec::new();
+        let mut others = Vec::new();
+        for (id, member) in &state.members {
             let group = &*self.snapshot.group_on(vip, *id);
+            let director = self.director(vip, group, *id, member);
+            if state.holder_node(group) == Some(*id) {
+                holders.push(director);
+            } else {
+                others.push(director);
+            }
+        }
+
+        let describe = |director: &Director<&'a Member>, reason| {
+            let group = &*self.snapshot.group_on(vip, director.node);
             RankedMember {
-                id: *id,
-                name: &member.name,
-                standing: self.standing(vip, mode, group, *id, member),
-                candidate: state
-                    .candidate_on(group, *id)
-                    .and_then(|sid| state.groups.get(group)?.candidates.get(&sid)),
-                reachability: self
-                    .snapshot
-                    .peer_links()
-                    .get(vip, *id)
-                    .map(|link| link.reachability),
+                id: director.node,
+                name: &director.id.name,
+                standing: self.standing(vip, mode, group, director.node, director.id),
+                candidate: self.candidate(group, director.node),
+                reason,
             }
-        });
-        let mut members: Vec<_> = members.collect();
+        };
 
-        let group = &*self.snapshot.group_of(vip);
-        members.sort_by_key(|member| {
-            if matches!(member.standing, Standing::Holder) {
-                return Rank::Holder;
-            }
-            if !member.is_standby() {
-                return Rank::Ineligible;
-            }
+        // Each anycast director has a group of its own, so none displaces another.
+        let holder = if mode == VipMode::Anycast {
+            None
+        } else {
+            holders.first()
+        };
+        let (standbys, mut ineligible): (Vec<_>, Vec<_>) =
+            placement::rank(holder, others, LanFailover::Allowed)
+                .iter()
+                .map(|ranked| describe(&ranked.director, Some(ranked.reason)))
+                .partition(RankedMember::is_standby);
+        ineligible.sort_by_key(|member| member.id);
 
-            Rank::Standby {
-                is_unpinned: !state.is_pinned(group, member.id),
-                is_isolated: member.reachability == Some(LanReachability::Isolated),
-                priority: Reverse(member.candidate.map(|candidate| candidate.priority)),
-            }
-        });
-
-        members
+        let holders = holders.iter().map(|holder| describe(holder, None));
+        holders.chain(standbys).chain(ineligible).collect()
     }
 
+    /// Describes a member for the placement rule. `group` is the lease of `vip` on that member.
+    fn director(
+        &self,
+        vip: &str,
+        group: &str,
+        node: NodeId,
+        member: &'a Member,
+    ) -> Director<&'a Member> {
+        let state = &self.snapshot.state;
+        let candidate = self.candidate(group, node);
+        let losses = self.snapshot.failover.losses.get(&(group.to_owned(), node));
+        let link = self.snapshot.peer_links().get(vip, node);
+
+        Director {
+            id: member,
+            node,
+            priority: candidate.map(|candidate| candidate.priority),
+            preempt: candidate.is_some_and(|candidate| candidate.preempt),
+            is_pinned: state.is_pinned(group, node),
+            is_drained: member.drained,
+            is_held_down: losses.is_some_and(|losses| losses.is_held_down()),
+            reachability: link.map(|link| link.reachability),
+        }
+    }
+
+    fn candidate(&self, group: &str, node: NodeId) -> Option<&'a Candidate> {
+        let state = &self.snapshot.state;
+        let sid = state.candidate_on(group, node)?;
+        state.groups.get(group)?.candidates.get(&sid)
+    }
+
+    /// Whether the member `id` could take over `vip`, whose lease on that member is `group`.
     fn standing(
         &self,
         vip: &str,
@@ -192,13 +220,9 @@ impl<'a> Standings<'a> {
             };
         };
 
-        let definition = state
-            .groups
-            .get(group)
-            .and_then(|group| Some(&group.candidates.get(&sid)?.definition));
-        if state
-            .holder(group)
-            .is_some_and(|holder| Some(&holder.definition) != definition)
+        if let Some(holder) = state.holder(group)
+            && let Some(candidate) = self.candidate(group, id)
+            && candidate.definition != holder.definition
         {
             return Standing::DefinitionMismatch;
         }
@@ -207,5 +231,64 @@ impl<'a> Standings<'a> {
             Some(reason) => Standing::Refused(reason),
             None => Standing::Standby,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+    use hamesh_state::cause::ReleaseCause;
+    use hamesh_state::command::Command;
+
+    /// The members in the order of their rank, each with its standing and its reason.
+    fn ranking(cluster: &TestCluster) -> Vec<(NodeId, String, Option<Reason>)> {
+        let snapshot = cluster.snapshot();
+        Standings::new(&snapshot, &[])
+            .rank(VIP)
+            .into_iter()
+            .map(|member| (member.id, member.standing.to_string(), member.reason))
+            .collect()
+    }
+
+    #[test]
+    fn holder_precedes_standbys_in_order_of_priority() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.declare_candidacy(LB3, 200);
+
+        assert_eq!(
+            ranking(&cluster),
+            [
+                (LB2, "holds the lease".into(), None),
+                (
+                    LB3,
+                    "can take over".into(),
+                    Some(Reason::PreemptionDisabled)
+                ),
+                (LB1, "can take over".into(), Some(Reason::EqualPriority)),
+            ]
+        );
+    }
+
+    #[test]
+    fn pinned_standby_comes_first_and_drained_member_last() {
+        let mut cluster = TestCluster::with_holder(LB1);
+        cluster.declare_candidacy(LB2, 200);
+        cluster.apply(&Command::Drain {
+            node: LB2,
+            drained: true,
+        });
+        cluster.apply(&Command::Pin {
+            group: VIP.to_owned(),
+            node: Some(LB3),
+        });
+
+        let ranking = ranking(&cluster);
+        let pinned = Reason::Displaces(ReleaseCause::Pinned);
+        assert_eq!(ranking[1], (LB3, "can take over".into(), Some(pinned)));
+        assert_eq!(
+            (ranking[2].0, &*ranking[2].1),
+            (LB2, "drained by an operator")
+        );
     }
 }

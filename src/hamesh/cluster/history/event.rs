@@ -240,6 +240,9 @@ impl NewEvent {
         let (vip, subject) = anycast.unwrap_or((group, group));
 
         let change = match (mode, from.as_deref(), to.as_deref()) {
+            (VipMode::Vrrp, Some(from), Some(to)) if from == to => {
+                format!("stays with {to}: {reason}")
+            }
             (VipMode::Vrrp, from, to) => format!(
                 "{} -> {}: {reason}",
                 from.unwrap_or("none"),

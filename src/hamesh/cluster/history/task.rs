@@ -1,12 +1,12 @@
 //! The history thread: it records changes of the replicated state, stores the history and
 //! replicates it.
 
-use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer};
+use super::event::{Event, EventKind, NewEvent, Severity, Transfer};
 use super::file::HistoryFile;
 use super::handle::History;
 use super::members::membership_events;
 use super::replication::Replicator;
-use super::transfers::{Circumstances, HolderChange, RecentPreemptors, find_changes};
+use super::transfers::{HolderChange, find_changes};
 use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
@@ -25,15 +25,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// How long the leader waits for the cause of a transfer before it records the event.
+/// How long the leader waits for the details of a transfer before it records the event.
 const LEADER_DELAY: Duration = Duration::from_millis(250);
 /// The other nodes wait longer, and record the transfer only if the leader's event has not arrived.
 const FOLLOWER_DELAY: Duration = Duration::from_millis(1000);
 /// How long a transfer waits for an exchange with the peers, which may be paused.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A reload counts as the cause of a release within this time.
-const RELOAD_WINDOW: TimeDelta = TimeDelta::seconds(3);
-/// A problem that ended this long before a release can still be its cause.
+/// A problem that ended this long before a release can still explain it.
 const REPORT_WINDOW: TimeDelta = TimeDelta::milliseconds(500);
 /// Written events are synced to disk after this time, so that they do not compete with Raft's
 /// writes during a failover.
@@ -92,7 +90,6 @@ impl HistoryTask {
             config,
             view,
             pending: Vec::new(),
-            preemptors: RecentPreemptors::default(),
         };
 
         let (flushes, flush_requests) = mpsc::channel(1);
@@ -193,7 +190,6 @@ struct Recorder {
     /// The last view that was examined.
     view: ClusterView,
     pending: Vec<HolderChange>,
-    preemptors: RecentPreemptors,
 }
 
 impl Recorder {
@@ -293,14 +289,11 @@ impl Recorder {
             }
         }
 
-        let now = Utc::now();
-        self.preemptors.update(&before.state, &self.view.state, now);
         find_changes(
             &mut self.pending,
             &before.state,
             &self.view.state,
-            now,
-            &self.preemptors,
+            Utc::now(),
         );
     }
 
@@ -309,10 +302,6 @@ impl Recorder {
         let config = self.config.borrow().clone();
         let facts = self.cluster.gossip.facts().borrow().clone();
         let links = LazyCell::new(|| peer_links(&live_facts(&facts)));
-        let reloads = self.history.query(&EventFilter {
-            kind: Some(EventKind::Config),
-            ..EventFilter::default()
-        });
 
         for change in self.pending.drain(..count) {
             let mut vips = config.instances_of(&change.group);
@@ -327,18 +316,7 @@ impl Recorder {
             let reports = self
                 .history
                 .reports_since(holder, change.released_at() - REPORT_WINDOW);
-            let name = self.view.state.node_name(holder);
-            let has_reloaded = reloads.iter().any(|event| {
-                event.node == name
-                    && event.severity == Severity::Info
-                    && (event.time - change.time()).abs() < RELOAD_WINDOW
-            });
-            let circumstances = Circumstances {
-                reports: &reports,
-                has_reloaded,
-            };
-
-            let Some(event) = change.into_event(vips, &circumstances) else {
+            let Some(event) = change.into_event(vips, &reports) else {
                 continue;
             };
 

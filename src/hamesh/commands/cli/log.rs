@@ -7,7 +7,7 @@ use hamesh_config::load_node_settings;
 use hamesh_model::address::format_addresses;
 use hamesh_raft::{Store, StoreError};
 use hamesh_state::command::{
-    Command, FencingToken, GroupName, NodeId, Outcome, RealServerOverride, SessionId,
+    Command, FencingToken, GroupName, Handover, NodeId, Outcome, RealServerOverride, SessionId,
 };
 use hamesh_state::entry::{EntryPayload, LogEntry};
 use hamesh_state::state::State;
@@ -248,20 +248,28 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
             "withdraw",
             format!("{} is no longer a candidate for {group}", owner(sid)),
         ),
-        Command::Release { group, token, to } => {
+        Command::Release {
+            group,
+            token,
+            to,
+            cause,
+        } => {
             let successor = match to {
                 Some(sid) => format!(" to {}", owner(sid)),
                 None => String::new(),
             };
             (
                 "release",
-                format!("{group} with token {token} was released{successor}"),
+                format!("{group} with token {token} was released{successor}: {cause}"),
             )
         }
-        Command::PrepareTransfer { sid, successors } => (
-            "transfer",
-            format!("{} prepares a handover{}", owner(sid), then(successors)),
-        ),
+        Command::PrepareTransfer { sid, successors } => {
+            let mut text = format!("{} prepares a handover", owner(sid));
+            for Handover { group, to, cause } in successors {
+                text += &format!("; {group} goes to {}: {cause}", owner(to));
+            }
+            ("transfer", text)
+        }
         Command::Amend {
             group, definition, ..
         } => (
@@ -271,9 +279,9 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
                 format_addresses(&definition.addresses)
             ),
         ),
-        Command::Fence { sid } => (
+        Command::Fence { sid, cause } => (
             "fence",
-            format!("{} may no longer renew its lease", owner(sid)),
+            format!("{} may no longer renew its lease: {cause}", owner(sid)),
         ),
         Command::Expire { sid, grants, .. } => (
             "expire",

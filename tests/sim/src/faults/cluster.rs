@@ -4,7 +4,8 @@ use super::network::{cut, isolate};
 use crate::environment::{NORMAL_DELAY_RATE, links_between};
 use crate::world::{World, max_voters};
 use hamesh_director::membership::planner::REACHABLE_WINDOW;
-use hamesh_state::command::{Command, NodeId};
+use hamesh_state::cause::{FenceCause, ReleaseCause};
+use hamesh_state::command::{Command, Handover, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -38,7 +39,11 @@ pub fn transfer(world: &mut World, _: NodeId) {
     {
         world.submit(Command::PrepareTransfer {
             sid: holder.sid,
-            successors: vec![(name, *successor)],
+            successors: vec![Handover {
+                group: name,
+                to: *successor,
+                cause: ReleaseCause::Pinned,
+            }],
         });
     }
 }
@@ -63,7 +68,13 @@ pub fn fence_healthy_holder(world: &mut World, _: NodeId) {
     let sessions: Vec<_> = grants.map(|grant| grant.sid).collect();
     if let (Some(leader), Some(sid)) = (world.leader(), world.env.rng.choice(sessions)) {
         world.env.count("lease: healthy holder fenced");
-        world.submit_at(leader, Command::Fence { sid });
+        world.submit_at(
+            leader,
+            Command::Fence {
+                sid,
+                cause: FenceCause::Idle,
+            },
+        );
     }
 }
 

@@ -17,7 +17,7 @@ use crate::world::World;
 use clock::*;
 use cluster::*;
 use forgery::*;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_state::command::NodeId;
 use host::*;
 use network::*;

@@ -3,7 +3,7 @@
 use crate::environment::{Links, NORMAL_DELAY_RATE, links_between};
 use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::world::World;
-use hamesh_fencing::grantor::LanReachability::{self, Holder, Isolated, Majority};
+use hamesh_fencing::placement::LanReachability::{self, Holder, Isolated, Majority};
 use hamesh_state::command::{GroupName, NodeId};
 
 /// Cuts mesh links for a random time.

@@ -7,7 +7,7 @@ use crate::event::ExecutorEvent;
 use crate::persistent_fault::PersistentFault::{self, *};
 use crate::persistent_fault::{HANDOVER_REASONS, LOG_FAULTS, NODE_FAULTS};
 use crate::world::World;
-use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_state::command::{Command, GroupName, NodeId};
 use hamesh_vrrp::LegacyPeers;
 use std::time::Duration;
@@ -49,7 +49,20 @@ pub fn run(world: &mut World) {
     if new_standby {
         check_new_standby(world, &target);
     } else {
+        world.checks.releases.clear();
         check_fault_pair(world, &target);
+        check_causes(world);
+    }
+}
+
+/// Each release since the first fault has a cause that matches the injected faults.
+fn check_causes(World { env, checks, .. }: &mut World) {
+    for release in &checks.releases {
+        if !env.persistent_faults.explain(release.holder, release.cause) {
+            let faults = &env.persistent_faults;
+            return env.fail(format!("true causes: {release:?} after {faults:?}"));
+        }
+        env.count("persistent: cause matches the faults");
     }
 }
 

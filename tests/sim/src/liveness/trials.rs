@@ -9,6 +9,7 @@ use crate::kernel::Kernel;
 use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::persistent_fault::PersistentFault;
 use crate::world::World;
+use hamesh_state::cause::{Fault, ReleaseCause};
 use hamesh_state::command::{Command, NodeId};
 use std::time::Duration;
 
@@ -53,6 +54,7 @@ pub fn run(world: &mut World) {
     ];
     world.env.rng.shuffle(&mut trials);
     for trial in &trials[..TRIALS_PER_SCHEDULE] {
+        world.checks.releases.clear();
         if !world.has_failed() && trial(world).is_some() {
             world.env.mesh_cuts.clear();
             wait_until_stable(world, RECOVERY_TIMEOUT);
@@ -98,6 +100,17 @@ fn expect_failover(world: &mut World, group: &str, from: NodeId, bound: Duration
                 .any(|node| node.id() != from && node.host.serves(world.env.now, group))
         },
     );
+}
+
+/// All releases of `group` by `holder` during this trial have the `expected` cause.
+fn expect_cause(world: &mut World, group: &str, holder: NodeId, expected: ReleaseCause) {
+    for release in &world.checks.releases {
+        if release.group == group && release.holder == holder && release.cause != expected {
+            world
+                .env
+                .fail(format!("true causes: {release:?} instead of {expected:?}"));
+        }
+    }
 }
 
 fn pin(group: &str, node: NodeId) -> Command {
@@ -327,6 +340,7 @@ fn move_to_broken_node(world: &mut World) -> Option<()> {
     world.submit(pin(&group, standby));
     world.run_for(Duration::from_millis(400));
     expect_failover(world, &group, standby, Duration::from_secs(1));
+    expect_cause(world, &group, standby, ReleaseCause::ClaimFailed);
     world.host(standby).faults.cannot_add_addresses = false;
     Some(())
 }
@@ -414,6 +428,7 @@ fn recreate_holder_link(world: &mut World) -> Option<()> {
     world.host(holder).externally_changed = true;
     world.change_links(holder, |kernel| kernel.delete_device(interface));
     expect_failover(world, &group, holder, TAKEOVER_TIME);
+    expect_cause(world, &group, holder, ReleaseCause::Fault(Fault::LinkDown));
     world.change_links(holder, |kernel| kernel.create_device(interface, None));
     let (bound, goal) = (
         TAKEOVER_TIME + world.env.baseline.legacy_wait(),

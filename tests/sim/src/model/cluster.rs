@@ -14,9 +14,10 @@ use hamesh_fencing::holder::{self, Action, Holder};
 use hamesh_fencing::message::{Ack, Message, Renew, SessionQuery};
 use hamesh_fencing::voter;
 use hamesh_state::address::MeshAddress;
+use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, FencingToken, InvitationId, Leadership, NewMember, NodeId,
-    Role, SessionId,
+    ClusterEpoch, ClusterId, Command, FencingToken, Handover, InvitationId, Leadership, NewMember,
+    NodeId, Role, SessionId,
 };
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -265,7 +266,10 @@ impl Cluster {
             Step::Fence => {
                 next.faults.fences -= 1;
                 if let Some(sid) = next.fenceable() {
-                    next.propose(Command::Fence { sid });
+                    next.propose(Command::Fence {
+                        sid,
+                        cause: FenceCause::Idle,
+                    });
                 }
             }
             Step::CatchUp => next.catch_up(),
@@ -606,7 +610,11 @@ impl Cluster {
             .filter(|_| state.holder_node(GROUP) == Some(NodeId(1)))?;
         Some(Command::PrepareTransfer {
             sid,
-            successors: vec![(GROUP.to_owned(), to)],
+            successors: vec![Handover {
+                group: GROUP.to_owned(),
+                to,
+                cause: ReleaseCause::Pinned,
+            }],
         })
     }
 }

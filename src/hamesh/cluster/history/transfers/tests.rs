@@ -4,13 +4,14 @@
 use super::*;
 use crate::cluster::history::event::{Event, TransferPhase};
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId, Leadership,
-    NewMember, Outcome, Role, SessionId, anycast_group,
+    ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, Handover, InvitationId,
+    Leadership, NewMember, Outcome, Role, SessionId, anycast_group,
 };
 use std::time::Duration;
 
 const LB1: NodeId = NodeId(1);
 const LB2: NodeId = NodeId(2);
+const TRACKER_FAULT: ReleaseCause = ReleaseCause::Fault(Fault::Tracker);
 
 #[derive(Default)]
 struct Cluster {
@@ -18,11 +19,9 @@ struct Cluster {
     index: u64,
     vrid: u8,
     pending: Vec<HolderChange>,
-    preemptors: RecentPreemptors,
     time: DateTime<Utc>,
     /// The report of the previous holder.
     report: ProblemReport,
-    has_reloaded: bool,
 }
 
 impl Cluster {
@@ -109,14 +108,7 @@ impl Cluster {
             !matches!(outcome, Outcome::Refused(_)),
             "{command:?}: {outcome:?}"
         );
-        self.preemptors.update(&before, &self.state, self.time);
-        find_changes(
-            &mut self.pending,
-            &before,
-            &self.state,
-            self.time,
-            &self.preemptors,
-        );
+        find_changes(&mut self.pending, &before, &self.state, self.time);
     }
 
     fn start(&mut self, node: NodeId, incarnation: u64) {
@@ -174,12 +166,13 @@ impl Cluster {
         anycast_group("web", &self.state.node_name(node))
     }
 
-    fn withdraw(&mut self, node: NodeId) {
+    fn withdraw(&mut self, node: NodeId, cause: ReleaseCause) {
         let group = self.anycast_group(node);
         self.apply(Command::Release {
             token: self.state.holder(&group).unwrap().token,
             group,
             to: None,
+            cause,
         });
     }
 
@@ -193,20 +186,26 @@ impl Cluster {
         });
     }
 
-    fn release(&mut self) {
+    fn release(&mut self, cause: ReleaseCause) {
         self.apply(Command::Release {
             group: "web".into(),
             token: self.state.holder("web").unwrap().token,
             to: None,
+            cause,
         });
     }
 
-    fn transfer_to_lb2(&mut self) {
+    fn transfer_to_lb2(&mut self, cause: ReleaseCause) {
+        let handover = Handover {
+            group: "web".into(),
+            to: self.session(LB2),
+            cause,
+        };
         self.apply(Command::PrepareTransfer {
             sid: self.session(LB1),
-            successors: self.to(LB2),
+            successors: vec![handover],
         });
-        self.release();
+        self.release(cause);
     }
 
     fn report(&mut self, code: &str, vip: &str, fault: bool, message: &str) {
@@ -224,14 +223,11 @@ impl Cluster {
     }
 
     fn events(&mut self) -> Vec<Event> {
-        let circumstances = Circumstances {
-            reports: &[Arc::new(self.report.clone())],
-            has_reloaded: self.has_reloaded,
-        };
+        let reports = [Arc::new(self.report.clone())];
         let events = self
             .pending
             .drain(..)
-            .filter_map(|change| change.into_event(vec!["web".into()], &circumstances));
+            .filter_map(|change| change.into_event(vec!["web".into()], &reports));
         events.map(|event| event.0).collect()
     }
 
@@ -263,7 +259,10 @@ fn expired_lease_names_the_holder_despite_its_outdated_report() {
     let mut cluster = Cluster::new();
     cluster.report(Problem::TRACKER_DOWN, "web", false, "script old is down");
     let sid = cluster.session(LB1);
-    cluster.apply(Command::Fence { sid });
+    cluster.apply(Command::Fence {
+        sid,
+        cause: FenceCause::Idle,
+    });
     cluster.apply(Command::Expire {
         sid,
         measured_by: Leadership::default(),
@@ -285,7 +284,7 @@ fn release_and_grant_become_one_event_with_the_fault() {
         true,
         "process haproxy is down",
     );
-    cluster.release();
+    cluster.release(TRACKER_FAULT);
     cluster.grant(LB2);
     assert_eq!(
         cluster.messages(),
@@ -296,13 +295,16 @@ fn release_and_grant_become_one_event_with_the_fault() {
 #[test]
 fn release_without_successor_is_critical_and_ordered_after_the_grant() {
     let mut cluster = Cluster::new();
-    cluster.release();
+    cluster.release(ReleaseCause::NotRequested);
     let [event] = &cluster.events()[..] else {
         unreachable!()
     };
     assert_eq!(
         (&*event.message, event.severity),
-        ("lb1 -> none: lb1 released it", Severity::Critical)
+        (
+            "lb1 -> none: lb1 no longer requested the lease",
+            Severity::Critical
+        )
     );
     assert_eq!(event.transfer_position(), Some((10, TransferPhase::Ended)));
 }
@@ -311,11 +313,11 @@ fn release_without_successor_is_critical_and_ordered_after_the_grant() {
 fn quick_succession_of_holders_gives_one_event_each() {
     let mut cluster = Cluster::new();
     for (old, new) in [(LB1, LB2), (LB2, LB1)] {
-        cluster.release();
+        cluster.release(ReleaseCause::NotRequested);
         cluster.grant(new);
         cluster.campaign(old, 100);
     }
-    cluster.release();
+    cluster.release(ReleaseCause::NotRequested);
     let holders = cluster
         .messages()
         .iter()
@@ -329,87 +331,88 @@ fn preemption_names_the_priorities_and_the_tracker() {
     let mut cluster = Cluster::new();
     cluster.report(Problem::TRACKER_DOWN, "web", false, "script load is down");
     cluster.campaign(LB1, 50);
-    cluster.transfer_to_lb2();
+    cluster.transfer_to_lb2(ReleaseCause::Preempted {
+        holder: 50,
+        successor: 100,
+    });
     let expected = "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1. On lb1, script load is down (token 12)";
     assert_eq!(cluster.messages(), [expected]);
 }
 
 #[test]
-fn transfer_names_a_lower_priority_that_has_just_been_restored() {
-    let cause_after = |priority, elapsed| {
-        let mut cluster = Cluster::new();
-        cluster.campaign(LB1, priority);
-        cluster.campaign(LB1, 200);
-        cluster.time += elapsed;
-        cluster.transfer_to_lb2();
-        cluster.cause()
-    };
+fn transfer_names_the_priorities_of_its_decision() {
+    let mut cluster = Cluster::new();
+    cluster.transfer_to_lb2(ReleaseCause::Preempted {
+        holder: 50,
+        successor: 100,
+    });
+
     assert_eq!(
-        cause_after(0, TimeDelta::seconds(1)),
-        TransferCause::PathDegraded
-    );
-    assert_eq!(
-        cause_after(50, TimeDelta::seconds(1)),
-        TransferCause::Preempted
-    );
-    assert_eq!(
-        cause_after(0, PREEMPTION_WINDOW),
-        TransferCause::LanUnreachable
+        cluster.messages(),
+        ["lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1 (token 11)"]
     );
 }
 
 #[test]
-fn each_planned_transfer_has_its_own_cause() {
-    let cause_after = |prepare: fn(&mut Cluster)| {
-        let mut cluster = Cluster::new();
-        prepare(&mut cluster);
-        cluster.transfer_to_lb2();
-        cluster.cause()
+fn unrelated_problems_do_not_change_the_cause() {
+    let external = ReleaseCause::ExternalMaster {
+        source: [10, 0, 0, 9].into(),
+        priority: 250,
     };
-    assert_eq!(
-        cause_after(|c| c.apply(Command::Pin {
-            group: "web".into(),
-            node: Some(LB2)
-        })),
-        TransferCause::Moved
-    );
-    assert_eq!(
-        cause_after(|c| c.apply(Command::Drain {
-            node: LB1,
-            drained: true
-        })),
-        TransferCause::Drained
-    );
-    assert_eq!(
-        cause_after(|c| c.report.stopping = true),
-        TransferCause::Stopped
-    );
-    assert_eq!(
-        cause_after(|c| c.report(Problem::PATH_DEGRADED, "web", false, "")),
-        TransferCause::PathDegraded
-    );
-    assert_eq!(cause_after(|_| {}), TransferCause::LanUnreachable);
+    let cases = [
+        (ReleaseCause::Pinned, TransferCause::Moved),
+        (ReleaseCause::Drained, TransferCause::Drained),
+        (ReleaseCause::Stopped, TransferCause::Stopped),
+        (ReleaseCause::LanUnreachable, TransferCause::LanUnreachable),
+        (ReleaseCause::Reconfigured, TransferCause::Reloaded),
+        (ReleaseCause::ClaimFailed, TransferCause::Fault),
+        (ReleaseCause::NotRequested, TransferCause::Released),
+        (external, TransferCause::ExternalRouter),
+    ];
+
+    for (recorded, expected) in cases {
+        let mut cluster = Cluster::new();
+        cluster.report(Problem::TRACKER_DOWN, "web", true, "script x is down");
+        cluster.report(Problem::FOREIGN_MASTER, "web", false, "");
+        cluster.report(Problem::PATH_DEGRADED, "web", false, "");
+        cluster.transfer_to_lb2(recorded);
+        assert_eq!(cluster.cause(), expected);
+    }
 }
 
 #[test]
-fn each_release_has_its_own_cause() {
-    let cause_after = |prepare: fn(&mut Cluster)| {
-        let mut cluster = Cluster::new();
-        prepare(&mut cluster);
-        cluster.release();
-        cluster.cause()
-    };
+fn priority_zero_is_a_degraded_path_only_if_the_holder_reports_one() {
+    let mut cluster = Cluster::new();
+    cluster.transfer_to_lb2(ReleaseCause::PriorityZero);
+    assert_eq!(cluster.cause(), TransferCause::Released);
+
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::PATH_DEGRADED, "web", false, "");
+    cluster.transfer_to_lb2(ReleaseCause::PriorityZero);
+    assert_eq!(cluster.cause(), TransferCause::PathDegraded);
+}
+
+#[test]
+fn fault_that_ended_before_any_report_is_named() {
+    let mut cluster = Cluster::new();
+    cluster.release(ReleaseCause::Fault(Fault::LinkDown));
+
     assert_eq!(
-        cause_after(|c| c.has_reloaded = true),
-        TransferCause::Reloaded
+        cluster.messages(),
+        ["lb1 -> none: lb1 entered FAULT: an interface went down or lost its address"]
     );
+}
+
+#[test]
+fn new_lease_of_the_same_holder_is_no_move() {
+    let mut cluster = Cluster::new();
+    cluster.start(LB1, 2);
+    cluster.campaign(LB1, 200);
+    cluster.grant(LB1);
+
     assert_eq!(
-        cause_after(|c| c.report(Problem::CLAIM_FAILED, "web", false, "")),
-        TransferCause::Fault
-    );
-    assert_eq!(
-        cause_after(|c| c.report(Problem::FOREIGN_MASTER, "web", false, "")),
-        TransferCause::ExternalRouter
+        cluster.messages(),
+        ["stays with lb1: hamesh restarted on lb1 (token 14)"]
     );
 }
 
@@ -463,15 +466,15 @@ fn routed_vip_reports_its_route() {
         node: LB1,
         drained: true,
     });
-    cluster.transfer_to_lb2();
+    cluster.transfer_to_lb2(ReleaseCause::Drained);
     assert_eq!(
         cluster.lines(),
         ["web route moved from lb1 to lb2: an operator drained lb1 (token 12)"]
     );
-    cluster.release();
+    cluster.release(ReleaseCause::NotRequested);
     assert_eq!(
         cluster.lines(),
-        ["web route withdrawn by lb2: lb2 released it"]
+        ["web route withdrawn by lb2: lb2 no longer requested the lease"]
     );
 }
 
@@ -491,13 +494,13 @@ fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
         node: LB2,
         drained: true,
     });
-    cluster.withdraw(LB2);
+    cluster.withdraw(LB2, ReleaseCause::Drained);
     assert_eq!(
         summary(&mut cluster),
         "info vip_withdrawn: lb2 withdrew web: an operator drained lb2"
     );
     cluster.report(Problem::TRACKER_DOWN, "web", true, "script bgp is down");
-    cluster.withdraw(LB1);
+    cluster.withdraw(LB1, TRACKER_FAULT);
     assert_eq!(
         summary(&mut cluster),
         "critical vip_lost: lb1 withdrew web: lb1 entered FAULT: script bgp is down"
@@ -505,7 +508,10 @@ fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
 
     let mut cluster = Cluster::anycast();
     let sid = cluster.session(LB1);
-    cluster.apply(Command::Fence { sid });
+    cluster.apply(Command::Fence {
+        sid,
+        cause: FenceCause::Idle,
+    });
     cluster.apply(Command::Expire {
         sid,
         measured_by: Leadership::default(),
