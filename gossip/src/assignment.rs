@@ -10,20 +10,16 @@ use std::collections::BTreeSet;
 
 /// Chooses up to `count` directors to check `target`.
 pub fn observers(target: TargetId, directors: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
-    let mut ranked: Vec<(u64, NodeId)> = directors
-        .iter()
-        .map(|node| (rank(target, *node), *node))
-        .collect();
-    ranked.sort_unstable();
+    let mut ranked: Vec<NodeId> = directors.iter().copied().collect();
+    ranked.sort_by_cached_key(|node| rank(target, *node));
 
-    ranked
-        .into_iter()
-        .take(count)
-        .map(|(_, node)| node)
-        .collect()
+    ranked.into_iter().take(count).collect()
 }
 
-/// Uses the finaliser of SplitMix64 (Steele, Lea and Flood, 2014) to spread consecutive node IDs.
+/// A pseudo-random number for `node` and `target`. The lowest ranks become the observers.
+///
+/// This is the finaliser of SplitMix64 (Steele, Lea and Flood, 2014), with its constants. It
+/// spreads consecutive node IDs.
 fn rank(target: TargetId, node: NodeId) -> u64 {
     let mut x = target.0 ^ node.0.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

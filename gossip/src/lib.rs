@@ -26,7 +26,7 @@ use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ListenerHandle,
     NodeState, VersionedValue, spawn_chitchat,
 };
-use failure_detector::FailureDetector;
+use failure_detector::{FailureDetector, Trigger};
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -42,9 +42,11 @@ const IDLE_ROUNDS: f32 = 2.5;
 /// The number of members that receive a change directly. chitchat uses the same number for its own
 /// exchanges.
 const FANOUT: usize = 3;
-/// Further received messages are dropped. Later rounds repeat their content.
+/// The number of received messages that can be queued. Further ones are dropped, and later rounds
+/// repeat their content.
 const INBOX_CAPACITY: usize = 256;
-/// Only affects chitchat's choice of gossip partners. [`FailureDetector`] decides liveness.
+/// The threshold of chitchat's own failure detector, which only affects its choice of gossip
+/// partners. [`FailureDetector`] decides liveness.
 const PHI_THRESHOLD: f64 = 8.0;
 /// How long a deletion is remembered. A node that is absent for longer receives the full state
 /// again.
@@ -97,6 +99,7 @@ struct Shared {
     wake: Notify,
 }
 
+/// The input that the [`Driver`] takes from the handles.
 #[derive(Default)]
 struct Pending {
     /// The latest value of each changed key. `None` deletes the key.
@@ -145,6 +148,8 @@ impl Gossip {
             }),
             wake: Notify::new(),
         });
+
+        // The empty prefix subscribes to the changes of all keys.
         let subscriber = shared.clone();
         let listener = chitchat
             .chitchat()
@@ -222,8 +227,7 @@ fn chitchat_config(
         cluster_id: cluster.to_owned(),
         gossip_interval: interval.mul_f32(IDLE_ROUNDS),
         listen_addr: address_of(local),
-        // chitchat cannot change its seeds at run time, so the driver contacts missing members
-        // instead.
+        // Seeds cannot change at run time, so the driver contacts missing members instead.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI_THRESHOLD,
@@ -234,8 +238,7 @@ fn chitchat_config(
         },
         marked_for_deletion_grace_period: TOMBSTONE_LIFETIME,
         catchup_callback: None,
-        // Stops chitchat from cloning all node states into a watch channel that is not used
-        // here.
+        // Stops chitchat from cloning all node states into an unused watch channel.
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }
@@ -261,31 +264,38 @@ struct Driver {
     shared: Arc<Shared>,
     output: watch::Sender<BTreeMap<NodeId, NodeFacts>>,
     detectors: BTreeMap<NodeId, FailureDetector>,
-    /// A fact of any node has changed since the last [`Self::spread_new_facts`].
+    /// Whether a fact of any node has changed since the last [`Self::spread_new_facts`].
     has_new_facts: bool,
-    /// No change has been spread in this round.
+    /// True until changes have been spread in this round.
     may_spread: bool,
     chitchat: ChitchatHandle,
+    /// Wakes the driver when a fact changes, until it is dropped.
     _listener: ListenerHandle,
+}
+
+/// chitchat's record of one start of a node.
+struct Incarnation<'a> {
+    id: &'a ChitchatId,
+    state: &'a NodeState,
 }
 
 impl Driver {
     async fn run(mut self, round_duration: Duration) {
-        // chitchat reports neither its rounds nor heartbeats, so failure detection needs its own
-        // timer.
+        // Failure detection needs its own timer: chitchat reports neither rounds nor heartbeats.
         let mut rounds = interval(round_duration);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             tokio::select! {
                 () = self.shared.wake.notified() => {
-                    self.synchronise(false).await;
+                    self.synchronise(Trigger::Change).await;
                     self.spread_new_facts();
                     // Batches a burst of changes.
                     sleep(round_duration / 10).await;
                 }
                 _ = rounds.tick() => {
-                    for node in self.synchronise(true).await {
+                    let missing = self.synchronise(Trigger::RoundEnded).await;
+                    for node in missing {
                         self.chitchat.gossip(address_of(node)).ok();
                     }
                     self.may_spread = true;
@@ -297,6 +307,7 @@ impl Driver {
         }
     }
 
+    /// Contacts [`FANOUT`] random live members if a fact has changed, at most once per round.
     fn spread_new_facts(&mut self) {
         if !self.has_new_facts || !self.may_spread {
             return;
@@ -314,14 +325,16 @@ impl Driver {
         }
     }
 
+    /// Passes the queued changes to chitchat, and publishes its state to the subscribers.
+    ///
     /// Returns the members that are dead or not yet known.
-    async fn synchronise(&mut self, round_ended: bool) -> Vec<NodeId> {
+    async fn synchronise(&mut self, trigger: Trigger) -> Vec<NodeId> {
         let Pending { changes, members } = self.shared.take_changes();
 
         let state = self.chitchat.chitchat();
         let mut state = state.lock().await;
         apply_changes(&mut state, changes);
-        let facts = self.snapshot(&state, &members, round_ended);
+        let facts = self.snapshot(&state, &members, trigger);
         drop(state);
 
         let is_alive = |node: &NodeId| facts.get(node).is_some_and(|facts| facts.alive);
@@ -339,11 +352,12 @@ impl Driver {
         missing
     }
 
+    /// Builds the facts to publish from chitchat's `state`, and updates the failure detectors.
     fn snapshot(
         &mut self,
         state: &Chitchat,
         members: &BTreeSet<NodeId>,
-        round_ended: bool,
+        trigger: Trigger,
     ) -> BTreeMap<NodeId, NodeFacts> {
         let published = self.output.borrow();
         let latest = self.latest_incarnations(state, members, &published);
@@ -356,13 +370,13 @@ impl Driver {
             facts.alive = false;
         }
 
-        for (node, (id, state)) in latest {
+        for (node, Incarnation { id, state }) in latest {
             let incarnation = id.generation_id;
             let detector = self
                 .detectors
                 .entry(node)
                 .or_insert(FailureDetector::new(incarnation, state.heartbeat()));
-            detector.update(incarnation, state.heartbeat(), round_ended);
+            detector.update(incarnation, state.heartbeat(), trigger);
             let alive = node == self.local || detector.is_alive();
 
             let version = state.max_version();
@@ -397,8 +411,8 @@ impl Driver {
         state: &'a Chitchat,
         members: &BTreeSet<NodeId>,
         published: &BTreeMap<NodeId, NodeFacts>,
-    ) -> BTreeMap<NodeId, (&'a ChitchatId, &'a NodeState)> {
-        let mut latest: BTreeMap<NodeId, (&ChitchatId, &NodeState)> = BTreeMap::new();
+    ) -> BTreeMap<NodeId, Incarnation<'a>> {
+        let mut latest: BTreeMap<NodeId, Incarnation<'a>> = BTreeMap::new();
         for (id, values) in state.node_states() {
             let Some(node) = node_at(id.gossip_advertise_addr) else {
                 continue;
@@ -407,8 +421,7 @@ impl Driver {
                 continue;
             }
 
-            // chitchat removes dead incarnations in any order, so an older one can outlast the
-            // latest.
+            // chitchat removes dead incarnations in any order, so an old one can be left last.
             let superseded = published
                 .get(&node)
                 .is_some_and(|known| id.generation_id < known.incarnation);
@@ -418,9 +431,9 @@ impl Driver {
 
             let newer = latest
                 .get(&node)
-                .is_none_or(|(known, _)| known.generation_id < id.generation_id);
+                .is_none_or(|known| known.id.generation_id < id.generation_id);
             if newer {
-                latest.insert(node, (id, values));
+                latest.insert(node, Incarnation { id, state: values });
             }
         }
 
@@ -428,6 +441,7 @@ impl Driver {
     }
 }
 
+/// Writes `changes` to this node's facts. `None` deletes a key.
 fn apply_changes(state: &mut Chitchat, changes: BTreeMap<String, Option<String>>) {
     for (key, value) in changes {
         // chitchat slices keys by byte and would panic, here and on every peer.
@@ -443,7 +457,9 @@ fn apply_changes(state: &mut Chitchat, changes: BTreeMap<String, Option<String>>
     }
 }
 
-/// Copies the values that are newer than `known`, and shares the others with it. A director's check
+/// Converts a node's `state` to facts.
+///
+/// Values that have not changed since `known` are shared with it, because a director's check
 /// results can amount to hundreds of kilobytes.
 fn copy_facts(state: &NodeState, known: Option<&NodeFacts>) -> Facts {
     let copy_value = |key: &str, fact: &VersionedValue| -> FactValue {

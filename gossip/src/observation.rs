@@ -4,6 +4,12 @@
 //! 1,250 targets a bucket has about 350 bytes. Weights and failure reasons have separate buckets,
 //! because most targets have neither.
 //!
+//! | Key | Entry for one target |
+//! |---|---|
+//! | `seen/BUCKET` | `TARGET`, then `u` for up or `d` for down |
+//! | `weight/BUCKET` | `TARGET[=N, +N or -N]%PERCENT;` |
+//! | `why/BUCKET` | `TARGET`, then the reason and a newline |
+//!
 //! [`Encoder`] and [`Decoder`] are incremental: a changed result causes no other result to be
 //! formatted or parsed.
 
@@ -21,8 +27,9 @@ const REASON_PREFIX: &str = "why/";
 const BUCKET_BITS: u32 = 6;
 /// A target is written as this many hexadecimal digits.
 const TARGET_BYTES: usize = 16;
-/// A bucket of states is a sorted list of targets, each followed by `u` or `d`.
+/// The length of one entry in a bucket of states, which is sorted by target.
 const STATE_BYTES: usize = TARGET_BYTES + 1;
+/// Longer failure reasons are truncated.
 const MAX_REASON_BYTES: usize = 100;
 /// Limits a bucket of reasons, because a fact must fit into one gossip message.
 const MAX_BUCKET_BYTES: usize = 8 * 1024;
@@ -96,16 +103,22 @@ impl TargetId {
     /// Colliding targets would share their observations. Among 10,000 targets the odds are 1 in 370
     /// billion.
     pub fn from_description(description: &str) -> Self {
-        let step =
-            |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3);
-        let hash = description.bytes().fold(0xCBF2_9CE4_8422_2325, step);
-        // The leading bits select the bucket, and FNV barely changes them for texts that differ
-        // only at the end.
-        Self((hash ^ (hash >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9))
+        const FNV_OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
+        const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
+        const MIX_MULTIPLIER: u64 = 0xBF58_476D_1CE4_E5B9;
+
+        let mut hash = FNV_OFFSET_BASIS;
+        for byte in description.bytes() {
+            hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
+        }
+
+        // Mix the result, because its leading bits select the bucket. FNV barely changes them for
+        // texts that differ only at the end.
+        Self((hash ^ (hash >> 29)).wrapping_mul(MIX_MULTIPLIER))
     }
 }
 
-/// The leading bits of a [`TargetId`].
+/// The targets that share a fact, identified by the leading bits of their [`TargetId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Bucket(u64);
 
@@ -127,10 +140,12 @@ impl Bucket {
 /// Keeps this director's results, and yields the facts that have changed.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// In their encoded form, because every target has a state.
+    /// The text of each bucket of states. Every target has a state, so the text is edited in place
+    /// instead of being formatted again.
     states: BTreeMap<Bucket, String>,
     weights: BTreeMap<TargetId, ObservedWeight>,
     reasons: BTreeMap<TargetId, String>,
+    /// The buckets to include in the next [`Self::take_changes`], for each kind of fact.
     changed_states: BTreeSet<Bucket>,
     changed_weights: BTreeSet<Bucket>,
     changed_reasons: BTreeSet<Bucket>,
@@ -154,10 +169,14 @@ impl Encoder {
             self.changed_states.insert(bucket);
         }
 
-        let weight = observation
-            .filter(|observation| observation.state == TargetState::Up)
-            .map(|up| up.weight)
-            .filter(|weight| *weight != ObservedWeight::default());
+        // Only the targets that are up and deviate from the default have a weight entry.
+        let weight = match observation {
+            Some(Observation {
+                state: TargetState::Up,
+                weight,
+            }) if weight != ObservedWeight::default() => Some(weight),
+            Some(_) | None => None,
+        };
         let weight_changed = set_entry(&mut self.weights, target, weight);
         if weight_changed {
             self.changed_weights.insert(bucket);
@@ -172,8 +191,9 @@ impl Encoder {
         }
     }
 
-    /// Returns the facts that were changed since the last call. `None` deletes the key of an empty
-    /// bucket.
+    /// Returns the key and value of each fact that has changed since the last call.
+    ///
+    /// The value is `None` if the bucket is now empty, and its key must be deleted.
     pub fn take_changes(&mut self) -> Vec<(String, Option<String>)> {
         let mut facts = Vec::new();
         let mut add = |key, fact: String| {
@@ -213,7 +233,8 @@ impl Encoder {
         fact
     }
 
-    /// Returns whether the state has changed.
+    /// Sets or removes the entry of `target` in its bucket of states. Returns whether
+    /// that changed it.
     fn set_state(&mut self, target: TargetId, state: Option<TargetState>) -> bool {
         let entry = match state {
             Some(TargetState::Up) => format!("{target}u"),
@@ -224,7 +245,9 @@ impl Encoder {
         let fact = self.states.entry(Bucket::of(target)).or_default();
         let digits = target.to_string();
         let position = state_entries(fact)
-            .binary_search_by(|other| other[..TARGET_BYTES].cmp(digits.as_bytes()));
+            .binary_search_by(|stored| stored[..TARGET_BYTES].cmp(digits.as_bytes()));
+
+        // The bytes of the existing entry, or the empty range at which it belongs.
         let range = match position {
             Ok(index) => index * STATE_BYTES..(index + 1) * STATE_BYTES,
             Err(index) => index * STATE_BYTES..index * STATE_BYTES,
@@ -250,36 +273,30 @@ impl Decoder {
     /// Switches to `facts`. Returns the targets whose observation has changed, each with its
     /// previous one.
     pub fn update(&mut self, facts: Arc<Facts>) -> BTreeMap<TargetId, Option<Observation>> {
-        let mut old_states = Vec::new();
-        let mut new_states = Vec::new();
-        for (old, new) in changed_buckets(STATE_PREFIX, &self.facts, &facts) {
+        let mut states = EntryChanges::new();
+        for BucketChange { old, new } in changed_buckets(STATE_PREFIX, &self.facts, &facts) {
             let (old, new) = trim_common_ends(state_entries(old), state_entries(new));
-            old_states.extend(old.iter().filter_map(parse_state));
-            new_states.extend(new.iter().filter_map(parse_state));
+            states.removed.extend(old.iter().filter_map(parse_state));
+            states.added.extend(new.iter().filter_map(parse_state));
         }
 
-        let mut old_weights = Vec::new();
-        let mut new_weights = Vec::new();
-        for (old, new) in changed_buckets(WEIGHT_PREFIX, &self.facts, &facts) {
-            old_weights.extend(old.split(';').filter_map(parse_weight));
-            new_weights.extend(new.split(';').filter_map(parse_weight));
+        let mut weights = EntryChanges::new();
+        for BucketChange { old, new } in changed_buckets(WEIGHT_PREFIX, &self.facts, &facts) {
+            weights
+                .removed
+                .extend(old.split(';').filter_map(parse_weight));
+            weights
+                .added
+                .extend(new.split(';').filter_map(parse_weight));
         }
 
-        let states = old_states
-            .iter()
-            .chain(&new_states)
-            .map(|(target, _)| *target);
-        let weights = old_weights
-            .iter()
-            .chain(&new_weights)
-            .map(|(target, _)| *target);
-        let mut previous: BTreeMap<_, _> = states
-            .chain(weights)
-            .map(|target| (target, self.get(target)))
-            .collect();
+        let mut previous = BTreeMap::new();
+        for target in states.targets().chain(weights.targets()) {
+            previous.insert(target, self.get(target));
+        }
 
-        replace_entries(&mut self.states, &old_states, new_states);
-        replace_entries(&mut self.weights, &old_weights, new_weights);
+        states.apply_to(&mut self.states);
+        weights.apply_to(&mut self.weights);
         self.facts = facts;
 
         previous.retain(|target, observation| *observation != self.get(*target));
@@ -347,35 +364,65 @@ fn set_entry<T: PartialEq>(
     previous.as_ref() != map.get(&target)
 }
 
-fn replace_entries<T>(
-    map: &mut BTreeMap<TargetId, T>,
-    old: &[(TargetId, T)],
-    new: Vec<(TargetId, T)>,
-) {
-    for (target, _) in old {
-        map.remove(target);
-    }
-    map.extend(new);
+/// The entries that differ between two versions of a director's facts. A target whose value has
+/// changed is in both lists.
+struct EntryChanges<T> {
+    removed: Vec<(TargetId, T)>,
+    added: Vec<(TargetId, T)>,
 }
 
-/// Returns the old and the new text of each bucket that differs. A missing bucket is empty.
-fn changed_buckets<'a>(prefix: &str, old: &'a Facts, new: &'a Facts) -> Vec<(&'a str, &'a str)> {
+impl<T> EntryChanges<T> {
+    fn new() -> Self {
+        Self {
+            removed: Vec::new(),
+            added: Vec::new(),
+        }
+    }
+
+    fn targets(&self) -> impl Iterator<Item = TargetId> {
+        let entries = self.removed.iter().chain(&self.added);
+        entries.map(|(target, _)| *target)
+    }
+
+    fn apply_to(self, map: &mut BTreeMap<TargetId, T>) {
+        for (target, _) in &self.removed {
+            map.remove(target);
+        }
+        map.extend(self.added);
+    }
+}
+
+/// The text of a bucket before and after a change. A missing bucket is empty.
+struct BucketChange<'a> {
+    old: &'a str,
+    new: &'a str,
+}
+
+/// Finds the buckets with this key `prefix` that differ between `old` and `new`.
+fn changed_buckets<'a>(prefix: &str, old: &'a Facts, new: &'a Facts) -> Vec<BucketChange<'a>> {
     let buckets = |facts: &'a Facts| {
         facts
             .range(prefix.to_owned()..)
             .take_while(|(key, _)| key.starts_with(prefix))
     };
 
-    let current =
-        buckets(new).map(|(key, fact)| (old.get(key).map_or("", |text| &**text), &**fact));
-    let deleted = buckets(old)
-        .filter(|(key, _)| !new.contains_key(*key))
-        .map(|(_, fact)| (&**fact, ""));
+    let mut changes = Vec::new();
+    for (key, fact) in buckets(new) {
+        let previous = old.get(key).map_or("", |text| &**text);
+        changes.push(BucketChange {
+            old: previous,
+            new: fact,
+        });
+    }
+    for (key, fact) in buckets(old) {
+        if !new.contains_key(key) {
+            changes.push(BucketChange { old: fact, new: "" });
+        }
+    }
 
-    current
-        .chain(deleted)
-        .filter(|(old, new)| !ptr::eq(*old, *new) && old != new)
-        .collect()
+    // Unchanged values are usually shared, which saves comparing their text.
+    changes.retain(|change| !ptr::eq(change.old, change.new) && change.old != change.new);
+    changes
 }
 
 /// Removes the elements with which both slices begin, and those with which both end.
@@ -398,6 +445,7 @@ fn trim_common_ends<'a, T: PartialEq>(old: &'a [T], new: &'a [T]) -> (&'a [T], &
     (&old[..old.len() - end], &new[..new.len() - end])
 }
 
+/// Splits a bucket of states into its entries.
 fn state_entries(fact: &str) -> &[[u8; STATE_BYTES]] {
     fact.as_bytes().as_chunks().0
 }

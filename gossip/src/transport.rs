@@ -18,6 +18,7 @@ pub trait GossipTransport: Send + Sync + 'static {
     fn send(&self, to: NodeId, bytes: Vec<u8>);
 }
 
+/// A received message that waits for chitchat to read it.
 pub(crate) struct Incoming {
     pub(crate) from: NodeId,
     pub(crate) bytes: Vec<u8>,
@@ -27,11 +28,12 @@ pub(crate) struct Incoming {
 /// Provides the single socket that chitchat opens.
 pub(crate) struct TransportAdapter(pub(crate) Mutex<Option<SocketAdapter>>);
 
+/// The socket that chitchat uses. It sends through `transport`, and receives from `incoming`.
 pub(crate) struct SocketAdapter {
     pub(crate) transport: Arc<dyn GossipTransport>,
     pub(crate) incoming: mpsc::Receiver<Incoming>,
-    /// Older messages are dropped. Replying to them would resend data, which makes an overload
-    /// worse.
+    /// Messages that have waited longer than this are dropped. Replying to them would resend data,
+    /// which makes an overload worse.
     pub(crate) max_age: Duration,
 }
 
@@ -84,20 +86,25 @@ impl Socket for SocketAdapter {
     }
 }
 
+/// Decodes exactly one message.
 pub(crate) fn decode(mut bytes: &[u8]) -> anyhow::Result<ChitchatMessage> {
     let message = ChitchatMessage::deserialize(&mut bytes)?;
     anyhow::ensure!(bytes.is_empty(), "{} trailing bytes", bytes.len());
     Ok(message)
 }
 
-/// A unique local prefix: `fd` followed by "hamesh" in ASCII. No packet is ever sent to it.
+/// The unique local prefix of [`address_of`]: `fd` followed by "hamesh" in ASCII. No packet is ever
+/// sent to it.
 const PREFIX: u64 = 0xfd68_616d_6573_6800;
+/// The arbitrary port of every such address.
+const PORT: u16 = 1;
 
-/// chitchat identifies peers by address. Deriving it from the node ID keeps it stable when the real
-/// address changes.
+/// The placeholder address by which chitchat identifies `node`.
+///
+/// It is derived from the node ID, so it stays the same when the real address changes.
 pub(crate) fn address_of(node: NodeId) -> SocketAddr {
     let ip = Ipv6Addr::from((u128::from(PREFIX) << 64) | u128::from(node.0));
-    SocketAddr::new(ip.into(), 1)
+    SocketAddr::new(ip.into(), PORT)
 }
 
 /// The inverse of [`address_of`].

@@ -17,19 +17,24 @@ pub type Facts = BTreeMap<String, FactValue>;
 #[derive(Clone)]
 pub struct FactValue(Arc<SharedValue>);
 
+/// A deserialized fact. Its type is erased, because only the readers know it.
+type ParsedValue = Box<dyn Any + Send + Sync>;
+
 struct SharedValue {
     text: Box<str>,
-    /// Contains `None` if the text is malformed.
-    parsed: OnceLock<Option<Box<dyn Any + Send + Sync>>>,
+    /// Set by the first reader, to `None` if the text is malformed.
+    parsed: OnceLock<Option<ParsedValue>>,
 }
 
 impl FactValue {
+    /// Returns the value as a `T`, and parses it on first use. `None` if the text is malformed, or
+    /// was first read as another type.
     pub(crate) fn parse_json<T: DeserializeOwned + Send + Sync + 'static>(&self) -> Option<&T> {
         let SharedValue { text, parsed } = &*self.0;
 
         // `get_or_init` would make the thread that runs Raft wait while another thread parses.
         if parsed.get().is_none() {
-            let value: Option<Box<dyn Any + Send + Sync>> = match serde_json::from_str::<T>(text) {
+            let value: Option<ParsedValue> = match serde_json::from_str::<T>(text) {
                 Ok(value) => Some(Box::new(value)),
                 Err(_) => None,
             };

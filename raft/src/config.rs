@@ -17,6 +17,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// flushes its vote.
 const VOTE_TIMEOUT: Duration = HUNG_WRITE.saturating_mul(2);
 
+/// Derives openraft's configuration from `timing`, and validates it.
 pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
     let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
 
@@ -24,6 +25,7 @@ pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
         cluster_name: "hamesh".into(),
         heartbeat_interval: ms(timing.heartbeat),
         // The module `election` replaces openraft's election timer, pre-vote and leader lease.
+        // The election timeout then only limits vote requests. Its range must not be empty.
         enable_elect: false,
         election_timeout_min: ms(VOTE_TIMEOUT),
         election_timeout_max: ms(VOTE_TIMEOUT) + 1,

@@ -8,6 +8,10 @@
 //! While a node flushes a vote, it neither starts nor supports another election. An election thus
 //! lasts as long as the disks need, and no timeout has to grow. These rules only affect liveness:
 //! openraft decides every real vote.
+//!
+//! The *leader lease* is unrelated to the leases of VIPs. It lasts [`Timing::election_max`],
+//! counted on a follower from the last append, and on the leader from the last request that a
+//! quorum accepted. While it is valid, a node only votes in a leadership transfer.
 
 use crate::adapter::OpenRaft;
 use crate::store::Store;
@@ -37,12 +41,19 @@ pub(crate) struct Election {
     contacts: Mutex<Contacts>,
 }
 
+/// This node's recent exchanges with the leader, or with its own followers.
 #[derive(Default)]
 struct Contacts {
-    /// The sender and the arrival time of the last append.
-    leader: Option<(NodeId, Instant)>,
-    /// Of this node's latest leadership.
+    /// The last append from a leader that was not outdated.
+    leader: Option<LeaderContact>,
+    /// The responses to this node's latest leadership, which may have ended.
     followers: Option<Followers>,
+}
+
+#[derive(Clone, Copy)]
+struct LeaderContact {
+    node: NodeId,
+    received_at: Instant,
 }
 
 impl Election {
@@ -65,20 +76,24 @@ impl Election {
     pub(crate) fn append_received(&self, sender: Leadership) {
         let vote = self.store.vote();
         if vote.is_none_or(|vote| vote.leadership <= sender) {
-            self.contacts().leader = Some((sender.node, Instant::now()));
+            self.contacts().leader = Some(LeaderContact {
+                node: sender.node,
+                received_at: Instant::now(),
+            });
         }
     }
 
-    /// Updates the record of `leadership`, unless this node has had a later one.
+    /// Calls `update` on the record of the followers of `leadership`, and creates it if necessary.
+    ///
+    /// Does nothing if this node has since had a later leadership.
     pub(crate) fn update_followers(
         &self,
         leadership: Leadership,
         update: impl FnOnce(&mut Followers),
     ) {
         let followers = &mut self.contacts().followers;
-        if followers
-            .as_ref()
-            .is_some_and(|followers| followers.leadership() < leadership)
+        if let Some(known) = followers
+            && known.leadership() < leadership
         {
             *followers = None;
         }
@@ -105,19 +120,19 @@ impl Election {
         }
     }
 
-    /// Empty unless this node is the leader.
+    /// The followers that are persistently behind. Empty unless this node is the leader.
     pub(crate) fn lagging_followers(&self) -> BTreeSet<NodeId> {
         let lagging = self.read_followers(|followers| followers.lagging(Instant::now()));
         lagging.unwrap_or_default()
     }
 
-    /// The other node whose lease as the leader is valid.
+    /// The leader, if it is another node and its lease is valid.
     pub(crate) fn remote_leader(&self) -> Option<NodeId> {
-        let (leader, received_at) = self.contacts().leader?;
-        (received_at.elapsed() < self.timing.election_max).then_some(leader)
+        let leader = self.contacts().leader?;
+        (leader.received_at.elapsed() < self.timing.election_max).then_some(leader.node)
     }
 
-    /// Whether the lease of a leader is valid, be it this node or another.
+    /// Whether this node or another one holds a valid leader lease.
     pub(crate) fn has_leader(&self) -> bool {
         self.remote_leader().is_some()
             || self
@@ -131,9 +146,10 @@ impl Election {
             .is_some_and(|time| time >= self.timing.election_max)
     }
 
+    /// Whether this leader must omit its heartbeats at the moment.
+    ///
     /// A leader that can send but not receive would prevent an election. Without a quorum it
-    /// therefore alternates between silence, for long enough that the followers' timers expire, and
-    /// sending.
+    /// therefore alternates between sending and a silence in which the followers' timers expire.
     pub(crate) fn pauses_heartbeats(&self) -> bool {
         let lease = self.timing.election_max;
         let Some(overdue) = self
@@ -143,6 +159,7 @@ impl Election {
             return false;
         };
 
+        // Silence and sending take turns, for two leases each.
         let phase = overdue.as_nanos() / (2 * lease).as_nanos();
         phase.is_multiple_of(2)
     }
@@ -158,7 +175,7 @@ impl Election {
             return false;
         }
 
-        let (_, own_last) = self.store.log_bounds();
+        let own_last = self.store.log_bounds().last;
         let rank = |id: Option<LogId>| id.map(|id| (id.leadership, id.index));
         rank(last) >= rank(own_last)
     }
@@ -176,7 +193,6 @@ impl Election {
     {
         let mut server = raft.server_metrics();
         let mut last_round = Instant::now();
-
         let mut timeout = self.random_timeout();
 
         loop {
@@ -192,11 +208,14 @@ impl Election {
 
             last_round = Instant::now();
             timeout = self.random_timeout();
-            if !self.wins_pre_vote(last_round, &request_pre_votes).await {
+            let has_won = self.wins_pre_vote(last_round, &request_pre_votes).await;
+            if !has_won {
                 continue;
             }
 
-            if raft.trigger().elect(false).await.is_err() {
+            let repeat_pre_vote = false;
+            let result = raft.trigger().elect(repeat_pre_vote).await;
+            if result.is_err() {
                 return;
             }
         }
@@ -216,6 +235,7 @@ impl Election {
         }
     }
 
+    /// Runs the pre-vote round that began at `started`. Returns whether to start a real election.
     async fn wins_pre_vote<S>(
         &self,
         started: Instant,
@@ -249,13 +269,13 @@ impl Election {
         self.timer_start(started) == started
     }
 
-    /// The election timeout counts from the last round, the last vote, or the end of the leader's
-    /// lease.
+    /// The time from which the election timeout counts: the last round, the last vote, or the end
+    /// of the leader's lease, whichever is latest.
     fn timer_start(&self, last_round: Instant) -> Instant {
         let lease_end = self
             .contacts()
             .leader
-            .map(|(_, received_at)| received_at + self.timing.election_max);
+            .map(|leader| leader.received_at + self.timing.election_max);
         lease_end
             .into_iter()
             .chain(self.store.voted_at())
@@ -277,12 +297,15 @@ impl Election {
         self.view.borrow().effective.voters() == [self.me].into()
     }
 
-    /// `None` unless this node is the leader.
+    /// The time since a quorum last accepted this node as its leader. `None` unless it
+    /// is the leader.
     fn time_without_quorum(&self) -> Option<Duration> {
         let membership = self.view.borrow().effective.clone();
         self.read_followers(|followers| followers.time_without_quorum(Instant::now(), &membership))
     }
 
+    /// Calls `read` on the record of the followers, if this node's current vote is for the
+    /// leadership that it belongs to.
     fn read_followers<T>(&self, read: impl FnOnce(&Followers) -> T) -> Option<T> {
         let leadership = self.store.vote()?.leadership;
         self.contacts()
@@ -297,8 +320,9 @@ impl Election {
     }
 }
 
-/// Runs openraft's timer only on the leader, which needs it for heartbeats. It wakes five times per
-/// heartbeat interval.
+/// Enables openraft's timer only while this node is the leader, which needs it for heartbeats.
+///
+/// The timer wakes five times per heartbeat interval, which would be wasted on a follower.
 pub(crate) async fn tick_while_leading(raft: OpenRaft) {
     let mut server = raft.server_metrics();
     loop {

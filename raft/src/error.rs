@@ -36,8 +36,9 @@ pub enum BootstrapError {
     Stopped(#[from] Stopped),
 }
 
-/// A failed proposal. The command may still take effect after `LeadershipLost` and `Stopped`, but
-/// not otherwise.
+/// A failed proposal.
+///
+/// The command may still take effect after `LeadershipLost` and `Stopped`, but not otherwise.
 #[derive(Debug, Error)]
 pub enum ProposeError {
     /// This node is not the leader, or the required leadership has ended. Contains the current
@@ -58,6 +59,7 @@ pub enum ProposeError {
         "the command is not available at format level {0}; \
          upgrade all nodes and run `hamesh upgrade --finalize`"
     )]
+    /// The command does not exist at the cluster's format level. Contains that level.
     NeedsNewerFormat(FormatLevel),
     /// Raft has stopped.
     #[error(transparent)]
@@ -101,6 +103,7 @@ pub enum ServeError {
     Stopped(#[from] Stopped),
 }
 
+/// Converts openraft's error for a proposal.
 pub(crate) fn write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     match error {
         ClientWriteError::ForwardToLeader(ForwardToLeader {
@@ -116,6 +119,7 @@ pub(crate) fn write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     }
 }
 
+/// Converts openraft's error for a membership change.
 pub(crate) fn change_error(
     error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
 ) -> MembershipChangeError {
@@ -148,9 +152,10 @@ pub(crate) fn change_error(
 /// before its cause.
 pub(crate) fn fatal_cause(error: &impl ToString) -> String {
     let text = error.to_string();
-    text.split_once("::Error: ")
-        .map_or(text.as_str(), |(_, cause)| cause)
-        .to_owned()
+    match text.split_once("::Error: ") {
+        Some((_, cause)) => cause.to_owned(),
+        None => text,
+    }
 }
 
 impl From<Fatal<TypeConfig>> for Stopped {

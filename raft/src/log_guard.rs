@@ -8,8 +8,10 @@ use hamesh_state::log_status::{LogFault, LogStatus};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Keeps a node with an unusable log out of Raft, and a node that is still catching up out of
-/// elections.
+/// Decides which Raft requests this node may serve.
+///
+/// A node with an unusable log serves none. A node that is still catching up takes no
+/// part in elections.
 #[derive(Clone)]
 pub(crate) struct LogGuard {
     store: Store,
@@ -26,12 +28,15 @@ impl LogGuard {
         }
     }
 
+    /// Watches for a fault that is found while the node runs.
     pub(crate) fn new_fault(&self) -> watch::Receiver<Option<LogFault>> {
         self.new_fault.subscribe()
     }
 
-    /// Fails if the node must not accept entries. For the arguments, see
-    /// [`hamesh_state::log_status::FollowerLog::find_fault`].
+    /// Fails if the node must not accept entries, and abandons the log if the request reveals a
+    /// fault in it.
+    ///
+    /// For the arguments, see [`hamesh_state::log_status::FollowerLog::find_fault`].
     pub(crate) fn check_replication(
         &self,
         leader: Vote,
@@ -60,6 +65,7 @@ impl LogGuard {
         }
     }
 
+    /// Marks the log as unusable, and informs the observer and the watchers of [`Self::new_fault`].
     pub(crate) fn abandon_log(&self, fault: LogFault) {
         self.store.mark_unusable(fault);
         self.notifier.votes_from(self.store.status().votes_from());

@@ -34,6 +34,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+/// How long to wait for openraft to shut down before closing the store anyway.
+///
 /// openraft cannot shut down while it waits for a failed disk. Closing the store ends that wait.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -46,6 +48,13 @@ pub struct Applied {
     pub outcome: Outcome,
 }
 
+/// The fate of the nodes that lose their vote in a membership change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FormerVoters {
+    BecomeLearners,
+    Leave,
+}
+
 /// A cloneable handle to the local Raft node.
 #[derive(Clone)]
 pub struct Raft {
@@ -54,7 +63,7 @@ pub struct Raft {
     notifier: Arc<LogNotifier>,
     watches: StatusWatches,
     election: Arc<Election>,
-    /// Aborted when the last handle is dropped.
+    /// The tasks of [`spawn_timers`], which are aborted when the last handle is dropped.
     _timers: Arc<JoinSet<()>>,
     guard: LogGuard,
     store: Store,
@@ -106,6 +115,7 @@ impl Raft {
             let timers = spawn_timers(&inner, clients);
             let runtime = Handle::current();
             let guard = LogGuard::new(store.clone(), notifier.clone());
+
             Ok(Self {
                 me,
                 inner,
@@ -157,24 +167,14 @@ impl Raft {
         self.write(command, Some(leadership)).await
     }
 
+    /// Proposes `command`. If `leadership` is given, the proposal is only valid under it.
     fn write(
         &self,
         command: Command,
         leadership: Option<Leadership>,
     ) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
-            let level = self.view().borrow().state.format_level();
-            let bytes = LOG.encode(level, &command);
-            if bytes.len() > MAX_COMMAND {
-                return Err(ProposeError::TooLong(bytes.len()));
-            }
-
-            // This resets the fields that the level lacks, so that older and newer builds apply the
-            // same command.
-            let command = LOG
-                .decode(&bytes, MAX_COMMAND)
-                .map_err(|_| ProposeError::NeedsNewerFormat(level))?;
-
+            let command = self.at_cluster_level(&command)?;
             self.check_quorum()?;
 
             let (responder, response) =
@@ -200,7 +200,23 @@ impl Raft {
         })
     }
 
-    /// An entry that cannot be committed now could surprise its proposer much later.
+    /// Returns `command` with the fields reset that the cluster's format level lacks, so that older
+    /// and newer builds apply the same command.
+    fn at_cluster_level(&self, command: &Command) -> Result<Command, ProposeError> {
+        let level = self.view().borrow().state.format_level();
+        let bytes = LOG.encode(level, command);
+        if bytes.len() > MAX_COMMAND {
+            return Err(ProposeError::TooLong(bytes.len()));
+        }
+
+        LOG.decode(&bytes, MAX_COMMAND)
+            .map_err(|_| ProposeError::NeedsNewerFormat(level))
+    }
+
+    /// Fails if this node is a leader that has lost its quorum.
+    ///
+    /// An entry appended then could be committed much later, when its proposer no
+    /// longer expects it.
     fn check_quorum(&self) -> Result<(), ProposeError> {
         if self.election.has_lost_quorum() {
             Err(ProposeError::NoQuorum)
@@ -242,9 +258,10 @@ impl Raft {
         Box::pin(async move {
             self.check_quorum()?;
 
+            let wait_for_catch_up = false;
             let written = self
                 .inner
-                .add_learner(node.0, EmptyNode::new(), false)
+                .add_learner(node.0, EmptyNode::new(), wait_for_catch_up)
                 .await
                 .map_err(change_error)?;
 
@@ -271,7 +288,8 @@ impl Raft {
     ) -> Result<Applied, MembershipChangeError> {
         let members =
             ChangeMembers::ReplaceAllVoters(voters.into_iter().map(|node| node.0).collect());
-        self.change(members, true, expected).await
+        self.change(members, FormerVoters::BecomeLearners, expected)
+            .await
     }
 
     /// Removes the learner `node`, if `expected` is the last membership in the log. Its ID must not
@@ -286,13 +304,14 @@ impl Raft {
         }
 
         let members = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
-        self.change(members, false, expected).await
+        self.change(members, FormerVoters::Leave, expected).await
     }
 
+    /// Changes the membership, provided that `expected` is still the last one in the log.
     fn change(
         &self,
         members: ChangeMembers<u64, EmptyNode>,
-        retain: bool,
+        former_voters: FormerVoters,
         expected: &Membership,
     ) -> BoxFuture<'static, Result<Applied, MembershipChangeError>> {
         if let Err(error) = self.check_quorum() {
@@ -304,6 +323,7 @@ impl Raft {
             last_membership_log_id,
         };
 
+        let retain = former_voters == FormerVoters::BecomeLearners;
         let raft = self.inner.clone();
         // Spawned so that cancelling the caller cannot leave the membership joint.
         let change = self.runtime.spawn(async move {
@@ -401,6 +421,7 @@ impl Raft {
     }
 }
 
+/// Spawns the election timer, and the task that controls openraft's heartbeat timer.
 fn spawn_timers(raft: &OpenRaft, clients: ClientFactory) -> JoinSet<()> {
     let mut timers = JoinSet::new();
     timers.spawn(election::tick_while_leading(raft.clone()));

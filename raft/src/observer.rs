@@ -8,6 +8,7 @@ use hamesh_state::{ClusterView, LogEntry};
 /// Raft.
 pub trait LogObserver: Send + Sync + 'static {
     /// `entries` were appended, and are not yet flushed, replicated or applied.
+    ///
     /// At startup, this reports all unapplied entries of the log.
     fn appended(&self, entries: &[LogEntry]);
     /// The uncommitted entries at index `from` and above were removed.
@@ -21,7 +22,9 @@ pub trait LogObserver: Send + Sync + 'static {
     /// A snapshot can advance [`ClusterView::applied`] past entries that were never reported as
     /// appended, and past appended entries that were never committed.
     fn applied(&self, view: &ClusterView);
-    /// Memberships before `index` give this node no vote; see [`hamesh_state::LogStatus::votes_from`].
-    /// This is the first call at startup, and is repeated when the log becomes unusable.
+    /// Memberships before `index` give this node no vote.
+    ///
+    /// This is the first call at startup, and is repeated when the log becomes
+    /// unusable. See [`hamesh_state::LogStatus::votes_from`].
     fn votes_from(&self, index: u64);
 }

@@ -1,4 +1,8 @@
 //! Raft RPCs: the wire format, validation, the server side and the client side.
+//!
+//! [`Request`] and [`Response`] are this crate's own wire types. [`serve`] validates a request,
+//! and passes it to openraft. openraft sends its requests through one [`Client`] per peer,
+//! which [`ClientFactory`] creates.
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft, to_openraft};
 use crate::election::Election;
@@ -32,9 +36,10 @@ pub const MAX_COMMAND: usize = 192 << 10;
 /// maximum size.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-/// The timeout for an append that carries entries, in heartbeat intervals. The follower waits for
-/// its disk during one of them. With four, the next heartbeat still arrives within the leader
-/// lease.
+/// The timeout for an append that carries entries, in heartbeat intervals.
+///
+/// The follower waits for its disk during one of them. With four, the next heartbeat still arrives
+/// within the leader lease.
 const APPEND_TIMEOUT_HEARTBEATS: u32 = 4;
 
 /// Carries Raft RPCs to other nodes.
@@ -57,9 +62,11 @@ pub trait RaftTransport: Send + Sync + 'static {
 #[error("{0}")]
 pub struct Unreachable(pub String);
 
+/// A Raft request in its wire format. `last` is always the last entry of the sender's log.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
+    /// Replicates the `entries` that follow `previous`. Without entries it is a heartbeat.
     Append {
         leader: Vote,
         previous: Option<LogId>,
@@ -68,19 +75,21 @@ pub enum Request {
         /// An entry that the recipient has confirmed to this leader.
         acknowledged: Option<LogId>,
     },
+    /// Requests a vote.
     Vote {
         candidate: Vote,
         last: Option<LogId>,
+        /// Whether the previous leader has handed over to the candidate.
         transfer: bool,
     },
+    /// Queries whether the recipient would grant a vote, without changing its state.
     PreVote {
         candidate: Vote,
         last: Option<LogId>,
     },
-    Snapshot {
-        leader: Vote,
-        snapshot: Snapshot,
-    },
+    /// Replaces the state of a follower that is too far behind.
+    Snapshot { leader: Vote, snapshot: Snapshot },
+    /// Hands the leadership over to the voter `to`.
     Transfer {
         leader: Vote,
         to: NodeId,
@@ -88,6 +97,7 @@ pub enum Request {
     },
 }
 
+/// The response to a [`Request`]. `Vote` also answers a pre-vote.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
@@ -103,21 +113,28 @@ pub enum Response {
     Transfer(TransferResult),
 }
 
+/// A follower's response to an append.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppendResult {
     Success,
+    /// The follower has confirmed the log only up to this entry.
     Partial(Option<LogId>),
+    /// The follower lacks the previous entry.
     Conflict,
+    /// The follower has this vote, which is higher than the sender's.
     HigherVote(Vote),
 }
 
+/// The response to a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferResult {
     Done,
+    /// The recipient's vote is no longer the one for the sender.
     VoteChanged {
         expected: Vote,
         actual: Vote,
     },
+    /// The recipient has not flushed the sender's whole log.
     NotFlushed {
         expected: Option<LogId>,
         actual: Option<LogId>,
@@ -149,8 +166,8 @@ impl Request {
         }
     }
 
-    /// Describes the first violated precondition of openraft, which would otherwise panic or
-    /// misbehave.
+    /// Describes the first precondition of openraft that the request violates. openraft would panic
+    /// or misbehave on such a request.
     fn find_violation(&self) -> Option<&'static str> {
         match self {
             Self::Append {
@@ -210,6 +227,7 @@ fn find_append_violation(
     (!leader.committed).then_some("append from an unelected node")
 }
 
+/// Whether there is one voter set, or two during a change, and none is empty.
 fn has_valid_voter_sets(membership: &Membership) -> bool {
     (1..=2).contains(&membership.voter_sets.len())
         && membership.voter_sets.iter().all(|set| !set.is_empty())
@@ -235,7 +253,26 @@ pub(crate) async fn serve(
         .map_err(ServeError::Malformed)?;
     validate_request(&request, from)?;
 
-    match &request {
+    admit_request(&request, election, guard)?;
+
+    // Refusing makes the leader treat this node as unreachable, so requests do not pile up behind
+    // the failed disk.
+    if let Some(fault) = election.store.disk_health().fault {
+        return Err(ServeError::Disk(fault));
+    }
+
+    let response = dispatch_request(raft, election, request).await?;
+    Ok(WIRE.encode(level, &response))
+}
+
+/// Fails if the status of this node's log forbids serving `request`. An append that passes also
+/// restarts the election timer.
+fn admit_request(
+    request: &Request,
+    election: &Election,
+    guard: &LogGuard,
+) -> Result<(), ServeError> {
+    match request {
         Request::Append {
             leader,
             previous,
@@ -245,24 +282,18 @@ pub(crate) async fn serve(
         } => {
             guard.check_replication(*leader, *acknowledged, log_ids(*previous, entries))?;
             election.append_received(leader.leadership);
+            Ok(())
         }
         Request::Snapshot { leader, snapshot } => {
-            guard.check_replication(*leader, None, snapshot.last.into_iter())?;
+            guard.check_replication(*leader, None, snapshot.last.into_iter())
         }
         Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => {
-            guard.check_vote()?;
+            guard.check_vote()
         }
     }
-
-    // The leader then treats this node as unreachable, and requests do not pile up behind the disk.
-    if let Some(fault) = election.store.disk_health().fault {
-        return Err(ServeError::Disk(fault));
-    }
-
-    let response = dispatch_request(raft, election, request).await?;
-    Ok(WIRE.encode(level, &response))
 }
 
+/// Fails if `request` has a false sender, is inconsistent, or needs a newer build.
 fn validate_request(request: &Request, from: NodeId) -> Result<(), ServeError> {
     if request.sender() != from {
         return Err(ServeError::Refused {
@@ -314,7 +345,7 @@ async fn dispatch_request(
         Request::PreVote { candidate, last } => Response::Vote {
             vote: election.store.vote().unwrap_or(candidate),
             granted: election.grants_pre_vote(last),
-            last: election.store.log_bounds().1,
+            last: election.store.log_bounds().last,
         },
         Request::Snapshot { leader, snapshot } => {
             let snapshot = to_openraft::snapshot(&snapshot);
@@ -368,9 +399,11 @@ fn log_ids(previous: Option<LogId>, entries: &[LogEntry]) -> impl Iterator<Item 
         .chain(entries.iter().map(LogEntry::log_id))
 }
 
+/// Passes an append to openraft, and responds in time even if the disk is slow.
+///
 /// openraft responds only when all earlier writes are flushed, even to a heartbeat. If that takes
-/// too long, this confirms the part of the request that is already durable. The leader keeps its
-/// lease, and sends the rest again.
+/// too long, this confirms the part of the request that is already durable. The leader then keeps
+/// its lease, and sends the rest again.
 async fn serve_append(
     raft: &OpenRaft,
     election: &Election,
@@ -410,8 +443,9 @@ async fn serve_append(
     })
 }
 
-/// The response to an append whose previous entry and new entries are `ids`. `None` if nothing can
-/// be confirmed.
+/// The response that confirms the durable part of an append. `None` if there is no such part.
+///
+/// `ids` are the append's previous entry and its new entries.
 fn durable_part(election: &Election, leader: Leadership, ids: &[LogId]) -> Option<AppendResult> {
     let count = election.store.count_durable(leader, ids)?;
     if count == ids.len() {
@@ -438,6 +472,7 @@ fn vote_response(response: &VoteResponse<TypeConfig>) -> Response {
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
+/// Creates the [`Client`] for each peer, for openraft and for pre-votes.
 #[derive(Clone)]
 pub(crate) struct ClientFactory {
     pub(crate) transport: Arc<dyn RaftTransport>,
@@ -466,7 +501,7 @@ impl ClientFactory {
         };
         let request = Request::PreVote {
             candidate,
-            last: store.log_bounds().1,
+            last: store.log_bounds().last,
         };
         let timeout = timing.election_min;
 
@@ -490,9 +525,10 @@ pub(crate) struct Client {
     to: NodeId,
     transport: Arc<dyn RaftTransport>,
     election: Arc<Election>,
-    /// The batch size limit. It halves after a failure, doubles after a response within one
-    /// heartbeat interval, and grows slowly otherwise. With a fixed size, a slow link could time
-    /// out on every retry.
+    /// The maximum number of entries per append.
+    ///
+    /// It halves after a failure, doubles after a response within one heartbeat interval, and grows
+    /// slowly otherwise. With a fixed size, a slow link could time out on every retry.
     max_entries: usize,
 }
 
@@ -507,6 +543,7 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 }
 
 impl Client {
+    /// Sends `request` and decodes the response. `kind` only labels the error for a timeout.
     async fn call(
         &self,
         kind: RPCTypes,
@@ -592,6 +629,29 @@ impl Client {
         Ok(result)
     }
 
+    /// Converts the follower's `result` for `append` to the response that openraft expects.
+    fn append_response(
+        &self,
+        append: &SentAppend,
+        result: AppendResult,
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+        Ok(match result {
+            AppendResult::Success if append.is_truncated => {
+                AppendEntriesResponse::PartialSuccess(append.last)
+            }
+            AppendResult::Success => AppendEntriesResponse::Success,
+            AppendResult::Partial(matched) => {
+                AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id))
+            }
+            // A conflict at the start of the log is impossible, and would make openraft panic.
+            AppendResult::Conflict if append.from_start => return Err(self.unexpected_response()),
+            AppendResult::Conflict => AppendEntriesResponse::Conflict,
+            AppendResult::HigherVote(vote) => {
+                AppendEntriesResponse::HigherVote(to_openraft::vote(vote))
+            }
+        })
+    }
+
     /// Updates the leader's record of this follower.
     fn record_response(&self, append: &SentAppend, result: &AppendResult) {
         let is_current = match result {
@@ -611,13 +671,17 @@ impl Client {
     }
 }
 
-/// The properties of an append that give its response a meaning.
+/// The properties of a sent append that are needed to interpret its response.
 struct SentAppend {
     leadership: Leadership,
     sent_at: Instant,
     /// The last entry, or the previous one in a heartbeat.
     last: Option<LogIdOf<TypeConfig>>,
     committed: Option<LogIdOf<TypeConfig>>,
+    /// Whether the append has no previous entry.
+    from_start: bool,
+    /// Whether the batch size limit has cut off some of the entries that openraft passed.
+    is_truncated: bool,
 }
 
 impl RaftNetworkV2<TypeConfig> for Client {
@@ -628,8 +692,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         mut rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let from_start = rpc.prev_log_id.is_none();
-        let is_complete = rpc.entries.len() <= self.max_entries;
+        let is_truncated = rpc.entries.len() > self.max_entries;
         rpc.entries.truncate(self.max_entries);
         let count = rpc.entries.len();
 
@@ -643,6 +706,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 .map(|entry| entry.log_id)
                 .or(rpc.prev_log_id),
             committed: rpc.leader_commit,
+            from_start: rpc.prev_log_id.is_none(),
+            is_truncated,
         };
         self.election
             .update_followers(leader.leadership, |followers| {
@@ -665,21 +730,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let result = self.send_append(request, count, option.hard_ttl()).await?;
         self.record_response(&append, &result);
 
-        Ok(match result {
-            AppendResult::Success if !is_complete => {
-                AppendEntriesResponse::PartialSuccess(append.last)
-            }
-            AppendResult::Success => AppendEntriesResponse::Success,
-            AppendResult::Partial(matched) => {
-                AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id))
-            }
-            // A conflict at the start of the log is impossible, and would make openraft panic.
-            AppendResult::Conflict if from_start => return Err(self.unexpected_response()),
-            AppendResult::Conflict => AppendEntriesResponse::Conflict,
-            AppendResult::HigherVote(vote) => {
-                AppendEntriesResponse::HigherVote(to_openraft::vote(vote))
-            }
-        })
+        self.append_response(&append, result)
     }
 
     async fn vote(

@@ -17,7 +17,8 @@ use tokio::time::sleep;
 
 /// A follower becomes unresponsive after this many heartbeat intervals without an acknowledgement.
 const UNRESPONSIVE_HEARTBEATS: u32 = 4;
-/// The metrics stop changing when the disk hangs, so they cannot trigger an update then.
+/// How often the status is recomputed to notice a change in the disk's health. The metrics cannot
+/// trigger that update, because they stop changing when the disk hangs.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Metrics = RaftMetrics<TypeConfig>;
@@ -29,14 +30,17 @@ pub struct RaftStatus {
     pub leader: Option<NodeId>,
     /// The highest known term.
     pub term: u64,
-    /// This node's leadership, for [`crate::Raft::propose_under`]. Set once the leader has applied
-    /// an entry of its own, and therefore all earlier commits. Unset while its disk does not work.
+    /// This node's leadership, for [`crate::Raft::propose_under`].
+    ///
+    /// It is set once the leader has applied an entry of its own, and therefore all earlier
+    /// commits. It is `None` while the disk does not work.
     pub leading: Option<Leadership>,
     /// The reason why Raft has stopped on this node. Recovery requires a restart.
     pub fatal: Option<String>,
 }
 
 impl RaftStatus {
+    /// Derives the status from `metrics`. `running` is false once openraft has shut down.
     fn new(metrics: &Metrics, running: bool, election: &Election) -> Self {
         let fatal = match &metrics.running_state {
             Err(error) => Some(fatal_cause(error)),
@@ -74,8 +78,9 @@ impl RaftStatus {
     }
 }
 
-/// The progress of the followers, including learners. Has the default value unless this node is the
-/// leader.
+/// The progress of the followers, including learners.
+///
+/// It has the default value unless this node is the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationStatus {
     /// The index of the last entry in the leader's log.
@@ -100,8 +105,8 @@ impl ReplicationStatus {
             .map(|(node, id)| (NodeId(*node), id.map_or(0, |id| id.index)))
             .collect();
         let responsive = ack_ages(metrics)
-            .filter(|(_, age)| *age < timeout)
-            .map(|(node, _)| node)
+            .filter(|ack| ack.age < timeout)
+            .map(|ack| ack.follower)
             .collect();
 
         Self {
@@ -113,6 +118,7 @@ impl ReplicationStatus {
     }
 }
 
+/// The channels on which both statuses are published.
 #[derive(Clone)]
 pub(crate) struct StatusWatches {
     pub(crate) status: watch::Receiver<RaftStatus>,
@@ -124,19 +130,20 @@ impl StatusWatches {
     pub(crate) fn spawn(raft: &OpenRaft, election: Arc<Election>) -> Self {
         let timeout = election.timing.heartbeat * UNRESPONSIVE_HEARTBEATS;
         let mut updates = raft.metrics();
-        let (status_tx, status) =
-            watch::channel(RaftStatus::new(&updates.borrow_watched(), true, &election));
+        let mut running = true;
+
+        let initial = RaftStatus::new(&updates.borrow_watched(), running, &election);
+        let (status_tx, status) = watch::channel(initial);
         let (replication_tx, replication) = watch::channel(ReplicationStatus::default());
 
         tokio::spawn(async move {
-            let mut running = true;
             loop {
                 // Cloned because openraft blocks while its metrics are borrowed.
                 let metrics = updates.borrow_watched().clone();
                 let next_timeout = next_check(&metrics, timeout, &election);
 
-                // Replication comes first, so that it is current when a watcher sees a new
-                // leadership.
+                // Replication comes first, so that it is already current when a watcher sees a
+                // new leadership.
                 send_if_changed(&replication_tx, ReplicationStatus::new(&metrics, timeout));
                 send_if_changed(&status_tx, RaftStatus::new(&metrics, running, &election));
                 if !running {
@@ -149,7 +156,7 @@ impl StatusWatches {
                 }
             }
 
-            // Watchers detect a stop through `fatal`, not through a closed channel.
+            // Keep the channels open, because watchers detect a stop through `fatal`.
             tokio::join!(status_tx.closed(), replication_tx.closed());
         });
 
@@ -163,25 +170,39 @@ impl StatusWatches {
 /// The time after which the status must be computed again, even if the metrics do not change.
 fn next_check(metrics: &Metrics, timeout: Duration, election: &Election) -> Option<Duration> {
     let until_unresponsive = ack_ages(metrics)
-        .filter_map(|(_, age)| timeout.checked_sub(age))
+        .filter_map(|ack| timeout.checked_sub(ack.age))
         .min();
     let checks_disk = metrics.state == ServerState::Leader || !election.store.can_write();
 
     until_unresponsive.or(checks_disk.then_some(DISK_CHECK_INTERVAL))
 }
 
+/// See [`crate::Raft::responded_within`].
 pub(crate) fn responded_within(raft: &OpenRaft, node: NodeId, span: Duration) -> bool {
-    ack_ages(&raft.metrics().borrow_watched()).any(|(follower, age)| follower == node && age < span)
+    ack_ages(&raft.metrics().borrow_watched()).any(|ack| ack.follower == node && ack.age < span)
 }
 
-/// For each follower, the time since the leader sent the last RPC that it acknowledged.
-fn ack_ages(metrics: &Metrics) -> impl Iterator<Item = (NodeId, Duration)> {
+/// The time since the leader sent the last RPC that `follower` has acknowledged.
+struct AckAge {
+    follower: NodeId,
+    age: Duration,
+}
+
+/// The ages of all followers that have acknowledged an RPC. Empty unless this node is the leader.
+fn ack_ages(metrics: &Metrics) -> impl Iterator<Item = AckAge> {
     let followers = metrics
         .heartbeat
         .iter()
         .flatten()
         .filter(|(node, _)| **node != metrics.id);
-    followers.filter_map(|(node, sent)| Some((NodeId(*node), (*sent)?.into_inner().elapsed())))
+
+    followers.filter_map(|(node, sent)| {
+        let sent_at = (*sent)?.into_inner();
+        Some(AckAge {
+            follower: NodeId(*node),
+            age: sent_at.elapsed(),
+        })
+    })
 }
 
 fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {

@@ -57,7 +57,8 @@ pub(crate) fn snapshot(meta: &SnapshotMetaOf<TypeConfig>, state: Arc<State>) -> 
     }
 }
 
-/// `id` is `None` for the empty membership of a new node.
+/// Converts the membership that the entry `id` has set. `id` is `None` for the empty membership of
+/// a new node.
 fn membership(id: Option<LogId>, members: &openraft::Membership<u64, EmptyNode>) -> Membership {
     let voter_sets = members
         .get_joint_config()

@@ -3,7 +3,7 @@
 use super::notifier::LogNotifier;
 use super::types::TypeConfig;
 use super::{from_openraft, to_openraft};
-use crate::store::{Store, StoreError, wait_for_flush};
+use crate::store::{LogBounds, Store, StoreError, wait_for_flush};
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -12,6 +12,8 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
+/// The Raft log as openraft sees it. Appends, truncations and flushes are also
+/// reported to `notifier`.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     pub(crate) store: Store,
@@ -36,7 +38,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let (purged, last) = self.store.log_bounds();
+        let LogBounds { purged, last } = self.store.log_bounds();
         Ok(LogState {
             last_purged_log_id: purged.map(to_openraft::log_id),
             last_log_id: last.map(to_openraft::log_id),
@@ -91,6 +93,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let generation = self.notifier.truncated(from);
         wait_for_flush(|done| self.store.truncate(from, done)).await?;
 
+        // Writes are flushed in order, so all remaining entries are durable now.
         if let Some(last) = from.checked_sub(1) {
             self.notifier.flushed(generation, last);
         }
@@ -99,7 +102,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, last: LogIdOf<TypeConfig>) -> io::Result<()> {
-        // Nothing depends on this flush, and a leader sends no heartbeats while it waits here.
+        // Do not wait for the flush. Nothing depends on it, and a leader would send no heartbeats.
         self.store
             .purge(from_openraft::log_id(&last), Box::new(drop));
         Ok(())

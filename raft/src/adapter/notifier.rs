@@ -7,8 +7,10 @@ use hamesh_state::membership::Membership;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// Serialises calls to the observer. The log, the disk writer and the state machine run on
-/// different threads.
+/// Reports changes to the observer, one at a time.
+///
+/// The log, the disk writer and the state machine run on different threads, so every call to the
+/// observer is made under the lock of `inner`.
 pub(crate) struct LogNotifier {
     observer: Arc<dyn LogObserver>,
     views: watch::Sender<ClusterView>,
@@ -17,13 +19,16 @@ pub(crate) struct LogNotifier {
 
 #[derive(Default)]
 struct Inner {
+    /// The number of truncations so far. See [`LogGeneration`].
     generation: u64,
-    /// In log order.
+    /// The memberships that are appended but not applied, in log order. The last one is in effect.
     unapplied_memberships: Vec<Membership>,
+    /// The last published view.
     view: ClusterView,
 }
 
-/// The number of truncations before a write was queued.
+/// The number of truncations before a write was queued. It reveals whether the flush of that
+/// write is outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogGeneration(u64);
 
@@ -40,6 +45,7 @@ impl LogNotifier {
         self.views.subscribe()
     }
 
+    /// Reports new entries. The result must be passed to [`Self::flushed`] once they are durable.
     pub(crate) fn appended(&self, entries: &[LogEntry]) -> LogGeneration {
         let mut inner = self.inner();
         for entry in entries {
@@ -56,6 +62,7 @@ impl LogNotifier {
         LogGeneration(inner.generation)
     }
 
+    /// Reports the removal of the entries at index `from` and above, and starts a new generation.
     pub(crate) fn truncated(&self, from: u64) -> LogGeneration {
         let mut inner = self.inner();
         inner.generation += 1;
@@ -84,11 +91,13 @@ impl LogNotifier {
         self.observer.flushed(index);
     }
 
+    /// See [`LogObserver::votes_from`].
     pub(crate) fn votes_from(&self, index: u64) {
         let _guard = self.inner();
         self.observer.votes_from(index);
     }
 
+    /// Reports and publishes a new applied state. Its effective membership is filled in here.
     pub(crate) fn applied(&self, applied: ClusterView) {
         let mut inner = self.inner();
         // This also drops uncommitted memberships that a snapshot has replaced.
@@ -106,6 +115,7 @@ impl LogNotifier {
         self.views.send_replace(inner.view.clone());
     }
 
+    /// Publishes the view again if an append or a truncation has changed the effective membership.
     fn publish_effective(&self, inner: &mut Inner) {
         let effective = inner
             .unapplied_memberships

@@ -21,17 +21,21 @@ pub(crate) type OpenRaft = openraft::Raft<TypeConfig, StateMachine>;
 pub(crate) struct StateMachine {
     store: Store,
     notifier: Arc<LogNotifier>,
+    /// The state after the last applied entry.
     current: Snapshot,
 }
 
+/// Saves the state that was current when openraft requested a snapshot.
 pub(crate) struct SnapshotBuilder {
     store: Store,
     snapshot: Snapshot,
 }
 
 impl StateMachine {
-    /// Loads the last snapshot and replays the committed entries after it. Then reports to the
-    /// observer the unapplied entries, the flushed index and the state, in that order.
+    /// Loads the last snapshot and replays the committed entries after it.
+    ///
+    /// The observer then receives the unapplied entries, the flushed index and the state,
+    /// in that order.
     pub(crate) fn restore(store: Store, notifier: Arc<LogNotifier>) -> Self {
         let current = store
             .snapshot()
@@ -71,6 +75,7 @@ impl StateMachine {
         }
     }
 
+    /// The index of the first unapplied entry.
     fn next_index(&self) -> u64 {
         self.current.last.map_or(0, |last| last.index + 1)
     }
@@ -90,6 +95,7 @@ impl StateMachine {
         }
     }
 
+    /// Passes the current state to the observer and to the watchers of the view.
     fn publish(&self) {
         self.notifier.applied(ClusterView {
             state: self.current.state.clone(),

@@ -55,7 +55,7 @@ pub(crate) fn snapshot(snapshot: &Snapshot) -> SnapshotOf<TypeConfig, Arc<State>
     }
 }
 
-/// Returns `None` for the empty membership of a new node.
+/// The ID of the entry that set `members`. `None` for the empty membership of a new node.
 pub(crate) fn membership_log_id(members: &Membership) -> Option<LogIdOf<TypeConfig>> {
     if *members == Membership::default() {
         return None;

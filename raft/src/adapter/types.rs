@@ -6,7 +6,9 @@ use openraft::EmptyNode;
 use std::sync::Arc;
 
 openraft::declare_raft_types!(
-    /// Uses the default leader ID, (term, node), which allows successive leaders in one term.
+    /// The types that openraft works with.
+    ///
+    /// The leader ID is the default, (term, node), which allows successive leaders in one term.
     pub(crate) TypeConfig:
         D = Proposal,
         R = Outcome,

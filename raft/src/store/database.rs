@@ -20,8 +20,12 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
+/// The log entries by index.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+/// All other records, by name.
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+
+// The keys of the table `META`.
 
 /// The format level, as one byte. A file without it has [`FIRST_LEVEL`].
 const LEVEL: &str = "level";
@@ -32,9 +36,12 @@ const SNAPSHOT: &str = "snapshot";
 const INCARNATION: &str = "incarnation";
 const STATUS: &str = "status";
 
-/// In bytes. Far above the size of any real snapshot.
+/// The key in a [`StoreError::Corrupt`] that concerns the database structure and not a record.
+pub(super) const WHOLE_FILE: &str = "file";
+
+/// The size limit of a record in bytes, far above the size of any real snapshot.
 const MAX_RECORD_SIZE: usize = 256 << 20;
-/// Only writes use the cache, because [`Contents`] serves the reads.
+/// The size of redb's cache. It is small, because [`Contents`] serves the reads.
 const CACHE_BYTES: usize = 1 << 20;
 
 /// The in-memory copy of the file.
@@ -58,12 +65,15 @@ pub(crate) type FlushCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 #[derive(Clone, Copy)]
 pub(super) struct CommitUpdate(pub Option<LogId>);
 
+/// A change that is queued for the writer thread.
 pub(super) enum Write {
     Append(Vec<LogEntry>, FlushCallback),
+    /// Removes the entries at this index and above.
     Truncate(u64, FlushCallback),
+    /// Removes the entries up to and including this one.
     Purge(LogId, FlushCallback),
     Vote(Vote, FlushCallback),
-    /// The vote on the disk has won its election.
+    /// Stores the vote on the disk again, now that it has won its election.
     Elected(Vote),
     Committed(Option<LogId>),
     Snapshot(Arc<Snapshot>, FlushCallback),
@@ -71,6 +81,7 @@ pub(super) enum Write {
     Status(LogStatus, FlushCallback),
     /// Removes the entries and the snapshot, and sets the vote and the status.
     Clear(Option<Vote>, LogStatus, FlushCallback),
+    /// Flushes the earlier writes and closes the file.
     Close(FlushCallback),
 }
 
@@ -92,7 +103,8 @@ impl Write {
         }
     }
 
-    /// The other writes wait for the next transaction, because a crash may lose them.
+    /// Whether this write starts a transaction. The others may be lost in a crash without harm, so
+    /// they wait for the next one.
     pub(super) fn needs_flush(&self) -> bool {
         !matches!(self, Self::Elected(_) | Self::Committed(_))
     }
@@ -106,6 +118,7 @@ impl Write {
         Some(entries.first()?.index)
     }
 
+    /// Passes `result` to the write's callback, if it has one.
     pub(super) fn report(self, result: Result<(), StoreError>) {
         match self {
             Self::Append(_, done)
@@ -151,16 +164,9 @@ fn write_batch(
     let mut log = transaction.open_table(LOG)?;
     let mut meta = transaction.open_table(META)?;
 
-    let stored = read_level(&meta)?;
-    let level = batch
-        .iter()
-        .filter_map(Write::required_level)
-        .chain(stored)
-        .fold(LEVELS.oldest, Ord::max);
-    if stored != Some(level) {
-        convert(&mut log, &mut meta, level)?;
-    }
+    let level = raise_level(&mut log, &mut meta, batch)?;
 
+    // Only the last snapshot of the batch is written.
     let mut snapshot = None;
     for write in batch {
         match write {
@@ -203,6 +209,26 @@ fn write_batch(
     }
 
     Ok(())
+}
+
+/// Converts the file if `batch` needs a higher format level. Returns the level to write at.
+fn raise_level(
+    log: &mut Table<'_, u64, &'static [u8]>,
+    meta: &mut Table<'_, &'static str, &'static [u8]>,
+    batch: &[Write],
+) -> Result<FormatLevel, redb::Error> {
+    let stored = read_level(&*meta)?;
+    let level = batch
+        .iter()
+        .filter_map(Write::required_level)
+        .chain(stored)
+        .fold(LEVELS.oldest, Ord::max);
+
+    if stored != Some(level) {
+        convert(log, meta, level)?;
+    }
+
+    Ok(level)
 }
 
 fn write_meta<T: Serialize>(
@@ -300,6 +326,7 @@ pub(super) fn open(backend: impl StorageBackend, path: &Path) -> Result<Database
         .map_err(|error| open_error(path, error))
 }
 
+/// Classifies an error from opening or closing the database.
 fn open_error(path: &Path, error: DatabaseError) -> StoreError {
     if matches!(
         error,
@@ -310,18 +337,19 @@ fn open_error(path: &Path, error: DatabaseError) -> StoreError {
         };
     }
 
+    // Invalid or missing data shows corruption. Other I/O errors do not.
     if let DatabaseError::Storage(StorageError::Io(io)) = &error
         && !matches!(io.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
     {
         return StoreError::io(path, std::io::Error::new(io.kind(), error));
     }
 
-    StoreError::corrupt(path, "file", error)
+    StoreError::corrupt(path, WHOLE_FILE, error)
 }
 
 /// Reads the whole file and checks that the log and the snapshot are consistent.
 pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreError> {
-    let corrupt_file = |error: &dyn std::fmt::Display| StoreError::corrupt(path, "file", error);
+    let corrupt_file = |error: &dyn std::fmt::Display| StoreError::corrupt(path, WHOLE_FILE, error);
     let transaction = database
         .begin_read()
         .map_err(|error| corrupt_file(&error))?;
@@ -361,7 +389,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
 
 /// Reads all entries, and checks that they are consecutive.
 fn read_entries(log: &LogTable, path: &Path) -> Result<BTreeMap<u64, LogEntry>, StoreError> {
-    let corrupt_file = |error: StorageError| StoreError::corrupt(path, "file", error);
+    let corrupt_file = |error: StorageError| StoreError::corrupt(path, WHOLE_FILE, error);
 
     let mut entries = BTreeMap::<u64, LogEntry>::new();
     for item in log.iter().map_err(corrupt_file)? {

@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// In bytes. Several times the size of the longest log of a cluster with a few hundred VIP groups.
+/// The minimum number of bytes to reserve. This is several times the size of the longest log of a
+/// cluster with a few hundred VIP groups.
 const MIN_RESERVATION: u64 = 8 << 20;
 
-/// The storage below a [`Database`].
+/// The storage below a [`Database`], on which it can be opened repeatedly.
 pub(crate) trait Medium: Send + 'static {
     /// Opens the database and verifies its checksums. Any earlier instance must have been dropped.
     fn open(&self) -> Result<Database, StoreError>;
@@ -28,8 +29,9 @@ pub(crate) trait Medium: Send + 'static {
     fn reserve_space(&self) -> Option<DiskSpace>;
 }
 
-/// An open file with an exclusive lock. The lock lasts while the database is reopened after an
-/// error.
+/// An open file with an exclusive lock.
+///
+/// The lock is kept while the database is reopened after an error.
 pub(super) struct StoreFile {
     path: PathBuf,
     file: Arc<File>,
@@ -85,7 +87,9 @@ pub(super) fn set_aside(path: &Path, new_path: &Path) -> Result<(), StoreError> 
     file.set_len(length).map_err(io)
 }
 
-/// The file is created atomically, so that an empty or partial one always indicates corruption.
+/// Creates an empty database at `path` in `dir`.
+///
+/// The file appears atomically, so an empty or partial one always indicates corruption.
 fn create(dir: &Path, path: &Path) -> Result<(), StoreError> {
     let temporary = path.with_extension("new");
     drop(std::fs::remove_file(&temporary)); // An interrupted start may have left one.
@@ -114,7 +118,11 @@ impl Medium for StoreFile {
             .len();
         // redb would initialise an empty file.
         if length == 0 {
-            return Err(StoreError::corrupt(&self.path, "file", "the file is empty"));
+            return Err(StoreError::corrupt(
+                &self.path,
+                database::WHOLE_FILE,
+                "the file is empty",
+            ));
         }
 
         let backend = ReservingBackend {
@@ -130,7 +138,10 @@ impl Medium for StoreFile {
     }
 }
 
-/// A failure is harmless while space is available, and the next probe tries again.
+/// Allocates blocks for the next growth of `file`, without changing its length.
+///
+/// A failure is only logged. It is harmless while space is available, and the next probe of the
+/// disk tries again.
 fn reserve(file: &File) {
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     // redb grows the file by doubling it.
@@ -141,6 +152,11 @@ fn reserve(file: &File) {
     }
 }
 
+fn has_room(file: &File) -> bool {
+    space(file).is_some_and(|space| !space.is_nearly_full())
+}
+
+/// The capacity of the file system that contains `file`.
 fn space(file: &File) -> Option<DiskSpace> {
     let status = fstatvfs(file).ok()?;
     Some(DiskSpace {
@@ -149,12 +165,11 @@ fn space(file: &File) -> Option<DiskSpace> {
     })
 }
 
-/// Keeps the reservation when redb shrinks the file.
+/// A file backend for redb that keeps the reserved space when redb shrinks the file.
 #[derive(Debug)]
 struct ReservingBackend {
     file: Arc<File>,
-    /// The length that redb has set. The file may be longer, which redb accepts when it opens the
-    /// file.
+    /// The length that redb has set. The file may be longer, which redb accepts on opening it.
     length: AtomicU64,
 }
 
@@ -175,9 +190,9 @@ impl StorageBackend for ReservingBackend {
         let zeros = vec![0; usize::try_from(reused).map_err(io::Error::other)?];
         self.file.write_all_at(&zeros, self.len()?)?;
 
-        // Truncation frees the reserved blocks, and another process could take them.
-        let has_room = || space(&self.file).is_some_and(|space| !space.is_nearly_full());
-        if length > file_length || has_room() {
+        // Do not shrink the file on a nearly full file system. Truncation frees the reserved
+        // blocks, and another process could take them.
+        if length > file_length || has_room(&self.file) {
             self.file.set_len(length)?;
             reserve(&self.file);
         }

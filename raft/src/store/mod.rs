@@ -43,6 +43,15 @@ struct Inner {
     writer: Writer,
 }
 
+/// The two ends of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LogBounds {
+    /// The last entry that was removed in favour of a snapshot.
+    pub(crate) purged: Option<LogId>,
+    /// The last entry, purged or not.
+    pub(crate) last: Option<LogId>,
+}
+
 impl Store {
     /// Opens or creates the store in `dir`. Blocks while it verifies and loads the whole file.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
@@ -88,18 +97,7 @@ impl Store {
         };
         let last = LogId { leadership, index };
 
-        let learners = state
-            .members
-            .keys()
-            .copied()
-            .filter(|node| *node != voter)
-            .collect();
-        let membership = Membership {
-            leadership,
-            index,
-            voter_sets: vec![[voter].into()],
-            learners,
-        };
+        let membership = sole_voter_membership(&state, last);
         let snapshot = Arc::new(Snapshot {
             last: Some(last),
             membership,
@@ -141,7 +139,7 @@ impl Store {
             .state
             .replayed(entries.iter().filter_map(LogEntry::command));
 
-        let (_, last_in_log) = self.log_bounds();
+        let last_in_log = self.log_bounds().last;
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let last_index = index(last_in_log).max(index(snapshot.last));
 
@@ -191,7 +189,7 @@ impl Store {
         })
     }
 
-    /// Returns the log that the entries belong to, or `None` if there are none.
+    /// Identifies the log that the stored entries belong to. `None` if the store is empty.
     pub fn log_origin(&self) -> Option<LogOrigin> {
         let contents = self.contents();
         if let Some(snapshot) = &contents.snapshot
@@ -200,7 +198,7 @@ impl Store {
             return Some(cluster.log_origin);
         }
 
-        // Every later log begins with a snapshot.
+        // This is the log of the first epoch, because those of later ones begin with a snapshot.
         (!contents.log.is_empty()).then(|| ClusterEpoch::FIRST.log_origin())
     }
 
@@ -220,7 +218,7 @@ impl Store {
 
     /// Whether the log has reached [`LogStatus::votes_from`].
     pub(crate) fn may_vote(&self) -> bool {
-        let (_, last) = self.log_bounds();
+        let last = self.log_bounds().last;
         last.map_or(0, |last| last.index) >= self.status().votes_from()
     }
 
@@ -260,8 +258,10 @@ impl Store {
         })
     }
 
-    /// Queues the writes that `change` returns as one transaction, and blocks until that is
-    /// durable. The last write must have the callback.
+    /// Calls `change` on the locked contents, and queues the writes that it returns as one
+    /// transaction. Blocks until that is durable.
+    ///
+    /// `change` must put the callback that it receives into the last write.
     fn write_and_wait(
         &self,
         change: impl FnOnce(&mut Contents, FlushCallback) -> Vec<Write>,
@@ -284,6 +284,7 @@ impl Store {
         self.inner.writer.progress().disk.health(Instant::now())
     }
 
+    /// Whether the disk has neither failed nor hung.
     pub(crate) fn can_write(&self) -> bool {
         self.disk_health().fault.is_none()
     }
@@ -320,6 +321,7 @@ impl Store {
                 .or(contents.purged);
             stored == Some(**id) && first_unflushed.is_none_or(|first| id.index < *first)
         };
+
         Some(ids.iter().take_while(is_durable).count())
     }
 
@@ -341,20 +343,25 @@ impl Store {
         (snapshot.state.clone(), entries)
     }
 
-    /// Returns the IDs of the last purged entry and of the last entry, purged or not.
-    pub(crate) fn log_bounds(&self) -> (Option<LogId>, Option<LogId>) {
+    /// Returns both ends of the log, including queued writes.
+    pub(crate) fn log_bounds(&self) -> LogBounds {
         let contents = self.contents();
         let last = contents
             .log
             .last_key_value()
             .map(|(_, entry)| entry.log_id());
-        (contents.purged, last.or(contents.purged))
+
+        LogBounds {
+            purged: contents.purged,
+            last: last.or(contents.purged),
+        }
     }
 
+    /// The positions that a leader's requests are compared with, to detect a fault in this log.
     pub(crate) fn follower_log(&self) -> FollowerLog {
         FollowerLog {
             vote: self.vote(),
-            last: self.log_bounds().1,
+            last: self.log_bounds().last,
             committed: self.committed(),
         }
     }
@@ -420,10 +427,11 @@ impl Store {
     pub(crate) fn purge(&self, last: LogId, done: FlushCallback) {
         let mut contents = self.contents();
         contents.log = contents.log.split_off(&(last.index + 1));
-        if contents
+
+        let is_newer = contents
             .purged
-            .is_none_or(|purged| purged.index < last.index)
-        {
+            .is_none_or(|purged| purged.index < last.index);
+        if is_newer {
             contents.purged = Some(last);
         }
 
@@ -434,6 +442,7 @@ impl Store {
         self.contents().vote
     }
 
+    /// Stores `vote`. `done` is called once its leadership is durable.
     pub(crate) fn save_vote(&self, vote: Vote, done: FlushCallback) {
         let mut contents = self.contents();
         let previous = contents.vote.map(|vote| vote.leadership);
@@ -445,8 +454,8 @@ impl Store {
             return;
         }
 
-        // Only `committed` has changed, which promises nothing. A flush of its own would prolong
-        // every election.
+        // Only `vote.committed` has changed, which Raft does not need to be durable. A flush of its
+        // own would prolong every election.
         self.queue(&mut contents, Write::Elected(vote));
         drop(contents);
         done(Ok(()));
@@ -467,16 +476,18 @@ impl Store {
         self.contents().snapshot.clone()
     }
 
-    /// Replaces the stored snapshot unless that is newer: the entries between the two may already
-    /// be purged.
+    /// Stores `snapshot`, unless the stored one is newer.
+    ///
+    /// An older snapshot must not replace it, because the entries between the two may
+    /// already be purged.
     pub(crate) fn save_snapshot(&self, snapshot: Arc<Snapshot>, done: FlushCallback) {
         let mut contents = self.contents();
         let index = |snapshot: &Snapshot| snapshot.last.map(|last| last.index);
-        if contents
+        let is_outdated = contents
             .snapshot
             .as_ref()
-            .is_none_or(|newest| index(newest) <= index(&snapshot))
-        {
+            .is_some_and(|stored| index(stored) > index(&snapshot));
+        if !is_outdated {
             contents.snapshot = Some(snapshot);
         }
 
@@ -507,6 +518,25 @@ impl Store {
             .contents
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The membership at the entry `id`, in which its leader is the only voter and the other members of
+/// `state` are learners.
+fn sole_voter_membership(state: &State, id: LogId) -> Membership {
+    let voter = id.leadership.node;
+    let learners = state
+        .members
+        .keys()
+        .copied()
+        .filter(|node| *node != voter)
+        .collect();
+
+    Membership {
+        leadership: id.leadership,
+        index: id.index,
+        voter_sets: vec![[voter].into()],
+        learners,
     }
 }
 

@@ -23,6 +23,7 @@ use tracing::{debug, error, info};
 /// The maximum number of queue items that are added to a transaction at once. This bounds the
 /// latency of the first one.
 const MAX_BATCH: usize = 256;
+/// The time between two attempts of a failed transaction.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Calls `queue_write` with a callback, and waits until the write is durable.
@@ -49,6 +50,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Notes that `write` has become durable.
     fn record_flush(&mut self, write: &Write) {
         if write.first_index().is_some() {
             self.unflushed_appends.pop_front();
@@ -63,17 +65,18 @@ impl Progress {
     }
 }
 
+/// The handle to the writer thread. Dropping it closes the store.
 #[derive(Debug)]
 pub(super) struct Writer {
     path: PathBuf,
-    /// The writes of one item go into the same transaction.
+    /// The channel to the thread. The writes of one item go into the same transaction.
     queue: Sender<Vec<Write>>,
     progress: Arc<Mutex<Progress>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Writer {
-    /// `database` must be open on `medium`, and contain `flushed_vote`.
+    /// Spawns the thread. `database` must be open on `medium`, and contain `flushed_vote`.
     pub(super) fn start(
         medium: impl Medium,
         database: Database,
@@ -126,6 +129,7 @@ impl Writer {
         lock(&self.progress)
     }
 
+    /// Flushes the queued writes, and waits for the thread to exit.
     pub(super) async fn close(&self) {
         if let Err(error) = wait_for_flush(|done| self.queue(vec![Write::Close(done)])).await {
             // Either the store was already closed, or the writer thread has logged the failure.
@@ -139,6 +143,7 @@ impl Writer {
         let Some(thread) = lock(&self.thread).take() else {
             return;
         };
+        // A callback on the writer thread may have dropped the last handle to the store.
         if thread.thread().id() == std::thread::current().id() {
             return;
         }
@@ -162,8 +167,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The state of the thread.
 struct Worker {
-    /// `None` after a failed write. It is declared first, so that it is closed before `medium`
-    /// releases its lock.
+    /// The open database, or `None` after a failed write. It is declared first, so that it is
+    /// closed before `medium` releases its lock.
     database: Option<Database>,
     medium: Box<dyn Medium>,
     path: PathBuf,
@@ -175,6 +180,9 @@ struct Worker {
 }
 
 impl Worker {
+    /// Commits batches until the store is closed.
+    ///
+    /// Once per [`PROBE_INTERVAL`] it commits even an empty batch, to probe the health of the disk.
     fn run(mut self, writes: &Receiver<Vec<Write>>) {
         self.reserve_space();
         let mut probe_at = Instant::now() + PROBE_INTERVAL;
@@ -187,12 +195,8 @@ impl Worker {
             }
 
             let result = self.flush();
-            // A node that cannot count its start, or begin its new log, must not run.
-            let is_starting = self
-                .batch
-                .iter()
-                .any(|write| matches!(write, Write::Incarnation(..)));
-            if self.is_closing() || (is_starting && result.is_err()) {
+            // A failure during the start is reported instead of retried.
+            if self.is_closing() || (self.is_starting() && result.is_err()) {
                 self.close(&result);
                 return;
             }
@@ -212,12 +216,15 @@ impl Worker {
         }
     }
 
-    /// Extends the batch. Waits for the first write, or after a failure for the next retry, until
-    /// `deadline`.
+    /// Adds queued writes to the batch.
+    ///
+    /// Normally this waits until `deadline` only for the first write. After a failure it keeps
+    /// collecting until `deadline`, which is the time of the next retry.
     fn receive(&mut self, writes: &Receiver<Vec<Write>>, deadline: Instant) {
+        let has_failed = self.database.is_none();
         let mut received = 0;
-        while received < MAX_BATCH || self.database.is_none() {
-            let waits = received == 0 || self.database.is_none();
+        while received < MAX_BATCH || has_failed {
+            let waits = received == 0 || has_failed;
             let timeout = if waits {
                 deadline.saturating_duration_since(Instant::now())
             } else {
@@ -249,7 +256,15 @@ impl Worker {
         }
     }
 
-    /// [`Self::receive`] adds no write after a `Close`.
+    /// Whether the batch stores the incarnation. A node that cannot record its start, or begin its
+    /// new log, must not run.
+    fn is_starting(&self) -> bool {
+        self.batch
+            .iter()
+            .any(|write| matches!(write, Write::Incarnation(..)))
+    }
+
+    /// Whether the batch has a `Close`. [`Self::receive`] adds no write after one.
     fn is_closing(&self) -> bool {
         matches!(self.batch.last(), Some(Write::Close(_)))
     }
@@ -273,6 +288,8 @@ impl Worker {
         result
     }
 
+    /// Commits the batch, and first reopens the database if the last attempt has failed.
+    ///
     /// A failed transaction may have reached the disk. Repeating it is harmless, because each write
     /// only sets or removes records. Opening rewrites and flushes the header, the only page whose
     /// state the failure left unknown.
@@ -306,6 +323,7 @@ impl Worker {
         lock(&self.progress).disk.set_space(space);
     }
 
+    /// Closes the file, and then reports `result` to all writes of the batch.
     fn close(mut self, result: &Result<(), StoreError>) {
         let batch = std::mem::take(&mut self.batch);
         drop(self); // Release the file lock before reporting `Close`.

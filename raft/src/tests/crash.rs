@@ -149,7 +149,10 @@ fn acknowledged_entries_and_votes_survive_sigkill() {
             "run {run}: lost the vote of term {term}"
         );
         vote = stored;
-        let first_index = store.log_bounds().0.map_or(0, |purged| purged.index + 1);
+        let first_index = store
+            .log_bounds()
+            .purged
+            .map_or(0, |purged| purged.index + 1);
         let log = store.entries(..);
         for (index, id) in entries.range(first_index..) {
             let entry = log.iter().find(|entry| entry.index == *index);

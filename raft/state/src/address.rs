@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 /// The maximum number of links of a node. Each link carries a copy of all mesh traffic.
 pub const MAX_LINKS: usize = 4;
-/// RFC 1035 section 2.3.4, without the length bytes.
+/// The maximum length of a host name in text form (RFC 1035 section 2.3.4).
 const MAX_HOST_NAME_LEN: usize = 253;
 
 /// An invalid address or list of addresses.
@@ -142,17 +142,21 @@ impl FromStr for DialAddress {
         }
 
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::Syntax)?;
-        let is_valid = host.len() <= MAX_HOST_NAME_LEN
-            && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
-            // Rejects a mistyped IPv4 address.
-            && host.chars().any(|c| c.is_ascii_alphabetic());
-        if !is_valid {
+        if !is_host_name(host) {
             return Err(AddressError::Syntax);
         }
 
         let port = port.parse().map_err(|_| AddressError::Syntax)?;
         Ok(Self::Name(host.to_owned(), port))
     }
+}
+
+fn is_host_name(host: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    // Requiring a letter rejects a mistyped IPv4 address.
+    let has_letter = host.chars().any(|c| c.is_ascii_alphabetic());
+
+    host.len() <= MAX_HOST_NAME_LEN && host.chars().all(is_allowed) && has_letter
 }
 
 impl TryFrom<String> for DialAddress {

@@ -115,7 +115,7 @@ pub enum DecodeError {
 /// A set of encoded types that is versioned as a whole.
 #[derive(Clone, Copy, Debug)]
 pub struct Format {
-    /// The name in messages.
+    /// The name of the format in error messages.
     pub name: &'static str,
     /// The versions that this build reads, in ascending order. Never empty.
     pub versions: &'static [u8],
@@ -206,16 +206,18 @@ pub fn decode_unversioned<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, 
 }
 
 thread_local! {
-    /// The version that is being encoded or decoded. serde cannot pass an argument to the function
-    /// of a field.
+    /// The version that is being encoded or decoded, or `u8::MAX` to include all fields.
+    ///
+    /// It is a thread-local because serde cannot pass an argument to the function of a field.
     static VERSION: Cell<u8> = const { Cell::new(u8::MAX) };
 }
 
-/// Calls `f`, during which [`Since`] applies the layout of `version`. Outside such a call, all
-/// fields are present.
-pub fn with_version<T>(version: u8, f: impl FnOnce() -> T) -> T {
+/// Runs `operation`, during which [`Since`] applies the layout of `version`.
+///
+/// Outside such a call, all fields are present.
+pub fn with_version<T>(version: u8, operation: impl FnOnce() -> T) -> T {
     let outer = VERSION.replace(version);
-    let result = f();
+    let result = operation();
     VERSION.set(outer);
     result
 }

@@ -4,16 +4,17 @@ use std::time::{Duration, Instant};
 
 /// The interval between test writes, which reveal a bad disk before a failover depends on it.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// A failover needs two writes in a row, so writes of this duration delay it by almost half a
-/// second.
+/// A disk is slow if its writes take this long. A failover needs two writes in a row, so they delay
+/// it by almost half a second.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
 /// A single write shows a slow disk once it has been pending for this long.
 const STALLED_WRITE: Duration = Duration::from_secs(2);
 /// A write that has been pending for this long counts as a failure.
 pub const HUNG_WRITE: Duration = Duration::from_secs(10);
-/// A file system is nearly full with less than a twentieth of its size available, and less than
-/// this many bytes.
+/// A file system with this many bytes available is never nearly full.
 const AMPLE_SPACE: u64 = 256 << 20;
+/// On a small file system, the size divided by this number is enough instead.
+const AMPLE_SPACE_DIVISOR: u64 = 20;
 
 /// Why a node cannot write its store. It takes no part in Raft meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +39,7 @@ pub struct DiskSpace {
 impl DiskSpace {
     /// Whether an operator should free some space.
     pub fn is_nearly_full(self) -> bool {
-        self.available < AMPLE_SPACE.min(self.size / 20)
+        self.available < AMPLE_SPACE.min(self.size / AMPLE_SPACE_DIVISOR)
     }
 }
 
@@ -47,9 +48,9 @@ impl DiskSpace {
 pub struct DiskHealth {
     /// The duration of a durable write, which consists of two flushes. A single outlier is ignored.
     pub write_time: Duration,
-    /// `None` while writes succeed.
+    /// Why the store cannot be written. `None` while writes succeed.
     pub fault: Option<DiskFault>,
-    /// As of the last probe. `None` if the file system does not report it.
+    /// The capacity at the last probe. `None` if the file system does not report it.
     pub space: Option<DiskSpace>,
 }
 
@@ -63,8 +64,11 @@ impl DiskHealth {
 /// Derives [`DiskHealth`] from the writes of one thread.
 #[derive(Clone, Debug, Default)]
 pub struct DiskMonitor {
+    /// The start of the pending write.
     writing_since: Option<Instant>,
+    /// The durations of the last two writes, the older one first.
     last_write_times: [Duration; 2],
+    /// The error of the last write, if it failed.
     error: Option<String>,
     space: Option<DiskSpace>,
 }
@@ -93,6 +97,8 @@ impl DiskMonitor {
         let pending = self
             .writing_since
             .map_or(Duration::ZERO, |started| now - started);
+
+        // The faster of the last two writes counts, so that one outlier has no effect.
         let [earlier, later] = self.last_write_times;
         let mut write_time = earlier.min(later);
         if pending >= STALLED_WRITE {

@@ -50,7 +50,7 @@ pub struct Vote {
 /// The state after applying the log up to and including `last`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// `None` before the first entry.
+    /// The last applied entry. `None` before the first one.
     pub last: Option<LogId>,
     /// The last applied membership.
     pub membership: Membership,
@@ -76,7 +76,7 @@ impl LogEntry {
         }
     }
 
-    /// Returns the level to which this entry raises the cluster.
+    /// Returns the new format level of the cluster, if this entry raises it.
     pub fn raised_level(&self) -> Option<FormatLevel> {
         let EntryPayload::Command(command) = &self.payload else {
             return None;

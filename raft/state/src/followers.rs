@@ -16,11 +16,11 @@ pub struct Followers {
     elected_at: Instant,
     /// The send time of the last request that each follower has accepted.
     accepted: BTreeMap<NodeId, Instant>,
-    /// The send time of the first request since each follower last had all committed entries on its
-    /// disk.
+    /// Since when each follower has been asked to confirm the committed entries, and has not. This
+    /// is the send time of the first request after its last confirmation.
     unconfirmed_since: BTreeMap<NodeId, Instant>,
-    /// The last entry that each follower has confirmed. Heartbeats carry it, so that an idle
-    /// follower notices its loss.
+    /// The last entry that each follower has confirmed. Heartbeats carry it, so that a follower
+    /// which has lost that entry notices even in an idle cluster.
     acknowledged: BTreeMap<NodeId, LogId>,
 }
 
@@ -77,8 +77,8 @@ impl Followers {
         self.acknowledged.remove(&follower);
     }
 
-    /// The followers that are persistently behind, whatever the cause. They cannot help to commit a
-    /// failover.
+    /// The followers that have been behind for several seconds, whatever the cause. They cannot
+    /// help to commit a failover.
     pub fn lagging(&self, now: Instant) -> BTreeSet<NodeId> {
         self.unconfirmed_since
             .iter()
@@ -89,22 +89,25 @@ impl Followers {
 
     /// The time since a quorum of `membership` last accepted this leader, or since its election.
     pub fn time_without_quorum(&self, now: Instant, membership: &Membership) -> Duration {
-        let has_quorum_since = |time: &Instant| {
-            let accepted = self
-                .accepted
-                .iter()
-                .filter(|(_, sent_at)| *sent_at >= time)
-                .map(|(node, _)| *node);
-            membership.is_quorum(&accepted.chain([self.leadership.node]).collect())
-        };
-        let latest = self
-            .accepted
-            .values()
-            .copied()
-            .chain([now])
-            .filter(has_quorum_since)
+        // `now` is a candidate too, because the leader may be a quorum by itself.
+        let candidates = self.accepted.values().copied().chain([now]);
+        let latest = candidates
+            .filter(|time| membership.is_quorum(&self.supporters_since(*time)))
             .max();
+
         now - latest.unwrap_or(self.elected_at)
+    }
+
+    /// The leader, and the followers that have accepted a request that was sent at `time` or later.
+    fn supporters_since(&self, time: Instant) -> BTreeSet<NodeId> {
+        let mut nodes = BTreeSet::from([self.leadership.node]);
+        for (follower, sent_at) in &self.accepted {
+            if *sent_at >= time {
+                nodes.insert(*follower);
+            }
+        }
+
+        nodes
     }
 }
 

@@ -1,8 +1,8 @@
 //! The replicated state of a hamesh cluster, and the rules that follow from it.
 //!
 //! [`state::State`] changes only by a [`command::Command`]. [`codec`] encodes both for the disk and
-//! the network. The other modules decide who votes ([`voters`]), which nodes can be trusted with the
-//! log ([`disk`], [`followers`], [`LogStatus`]) and how a member is reached ([`paths`]).
+//! the network. The other modules decide who votes ([`voters`]), which nodes can be trusted with
+//! the log ([`disk`], [`followers`], [`LogStatus`]) and how a member is reached ([`paths`]).
 //!
 //! This crate performs no I/O and reads no clock. `hamesh-raft` replicates the state, and the
 //! simulator runs the same code on its own model of Raft.

@@ -26,7 +26,8 @@ pub enum LogFault {
     Superseded,
 }
 
-/// The stage of a node's way back into the cluster. It is stored with the log.
+/// Whether a node may use its log, or how far it is on its way back into the cluster. The status is
+/// stored with the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogStatus {
     /// The node takes part in Raft.
@@ -62,7 +63,7 @@ impl LogStatus {
         }
     }
 
-    /// The fault, until the node is demoted.
+    /// Why the log is unusable. `None` if it is usable, or if the node has already been demoted.
     pub fn fault(self) -> Option<LogFault> {
         match self {
             Self::Unusable(fault) => Some(fault),
@@ -95,7 +96,7 @@ impl FollowerLog {
         mut leader_entries: impl Iterator<Item = LogId>,
     ) -> Option<LogFault> {
         // The log of a deposed leader may differ in any way.
-        if self.vote.is_some_and(|own| own > leader) {
+        if self.vote.is_some_and(|vote| vote > leader) {
             return None;
         }
 
@@ -106,10 +107,17 @@ impl FollowerLog {
         }
 
         let position = |id: LogId| (id.leadership, id.index);
-        (self.last.map(position) < acknowledged.map(position)).then_some(LogFault::Reverted)
+        // An empty log is `None`, which is less than any acknowledged entry.
+        if self.last.map(position) < acknowledged.map(position) {
+            return Some(LogFault::Reverted);
+        }
+
+        None
     }
 }
 
+/// Whether one log could contain both entries.
+///
 /// Within one log, each index has one entry, and leaderships never decrease.
 fn fit_in_one_log(one: LogId, other: LogId) -> bool {
     one.leadership == other.leadership

@@ -29,7 +29,7 @@ pub struct VoterSummary {
 }
 
 impl VoterSummary {
-    /// Orders memberships as Raft orders log entries.
+    /// The position of the membership's entry, as a key that sorts in the order of the Raft log.
     pub fn position(&self) -> (Leadership, u64) {
         (self.leadership, self.index)
     }
@@ -46,7 +46,8 @@ impl VoterSummary {
 }
 
 impl Membership {
-    /// Returns `None` if the membership is joint or empty.
+    /// Summarises the voters for a comparison with another node. `None` if the membership is
+    /// joint or empty.
     pub fn summary(&self) -> Option<VoterSummary> {
         let [voters] = self.voter_sets.as_slice() else {
             return None;
@@ -94,8 +95,9 @@ impl Membership {
                 .all(|set| set.intersection(nodes).count() * 2 > set.len())
     }
 
-    /// How many of `nodes` can fail while the rest is certain to be a quorum. `None` if `nodes` is
-    /// no quorum.
+    /// How many of `nodes` can fail while the rest is certain to be a quorum.
+    ///
+    /// Returns `None` if `nodes` is not a quorum.
     pub fn failure_margin(&self, nodes: &BTreeSet<NodeId>) -> Option<usize> {
         let margins = self.voter_sets.iter().map(|set| {
             set.intersection(nodes)

@@ -1,5 +1,8 @@
-//! Maps between a member's addresses on its links and the single address under which QUIC knows it,
-//! its alias.
+//! Maps between a member's addresses on redundant links and the single address under which QUIC
+//! knows the member, its *alias*.
+//!
+//! A datagram for an alias is sent once on every link ([`PathTable::destinations`]). The source of
+//! a received datagram is translated back into the alias ([`PathTable::receive`]).
 //!
 //! The alias is the first advertised address. If that is a host name, the alias is a reserved
 //! address that never appears on the network, so connections are independent of name resolution.
@@ -11,8 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A link is down after this long without a datagram. Keep-alives are sent at least four times per
-/// second.
+/// How long a link stays up without a datagram. Keep-alives are sent at least every 250 ms.
 const LINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of the last successful lookup of each link that advertises a host name.
@@ -45,7 +47,8 @@ struct Path {
     link: usize,
     alias: SocketAddr,
     advertised: DialAddress,
-    /// `None` while the name is unresolved, or if the address belongs to another member.
+    /// The address that datagrams are sent to. `None` while the host name is unresolved, or if the
+    /// address belongs to another member.
     remote: Option<SocketAddr>,
     /// The link counts as up until this time, in milliseconds.
     up_until: AtomicU64,
@@ -55,6 +58,7 @@ struct Path {
 #[derive(Debug)]
 pub struct PathTable {
     local: NodeId,
+    /// The address of the local socket on each link.
     listen: Vec<SocketAddr>,
     /// Maps a mesh address to the address of this kind of endpoint.
     endpoint_address: fn(SocketAddr) -> SocketAddr,
@@ -70,13 +74,12 @@ impl PathTable {
         listen: Vec<SocketAddr>,
         endpoint_address: fn(SocketAddr) -> SocketAddr,
     ) -> Self {
-        let names = ResolvedNames::default();
         Self {
             local,
             listen,
             endpoint_address,
             members: BTreeMap::new(),
-            names,
+            names: ResolvedNames::default(),
             paths: Vec::new(),
         }
     }
@@ -98,9 +101,10 @@ impl PathTable {
         self.rebuild();
     }
 
+    /// Recomputes the paths from the members and the resolved names. A path whose remote address is
+    /// unchanged keeps its link state.
     fn rebuild(&mut self) {
-        // An added link is used once it is registered. Until then, the peers would not recognise
-        // its address.
+        // An added link is used only once it is registered, so that the peers know its address.
         let registered = self
             .members
             .get(&self.local)
@@ -163,8 +167,8 @@ impl PathTable {
             return (self.endpoint_address)(first);
         }
 
-        // quinn dials only the family of the first socket. The prefixes are 0.0.0.0/8 and 100::/64
-        // (RFC 6890).
+        // Embed the node ID in a reserved prefix, 0.0.0.0/8 or 100::/64 (RFC 6890). quinn dials
+        // only the family of the first socket, so the alias must have that family.
         let [.., a, b, c] = node.0.to_be_bytes();
         let ip: IpAddr = match self.listen.first() {
             Some(SocketAddr::V6(_)) => {
@@ -175,8 +179,8 @@ impl PathTable {
         SocketAddr::new(ip, 1)
     }
 
-    /// The link and the remote address of each copy of a datagram, or `None` if `destination` is
-    /// not an alias.
+    /// Returns the link index and the remote address for each copy of a datagram that QUIC sends to
+    /// `destination`. Returns `None` if `destination` is not an alias.
     pub fn destinations(
         &self,
         destination: SocketAddr,
@@ -237,7 +241,7 @@ impl PathTable {
         links
     }
 
-    /// Ignores the IPv6 scope and flow label.
+    /// Returns the paths whose remote address is `address`, ignoring the IPv6 scope and flow label.
     fn paths_at(&self, address: SocketAddr) -> impl Iterator<Item = &Path> {
         let is_equal = move |remote: SocketAddr| {
             (remote.ip(), remote.port()) == (address.ip(), address.port())

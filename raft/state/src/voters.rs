@@ -9,8 +9,11 @@ use crate::command::{NodeId, Role};
 use crate::state::{Member, State};
 use std::collections::BTreeSet;
 
-/// Further members are learners.
+/// The maximum number of voters. Further members are learners, which replicate without voting.
 pub const MAX_VOTERS: usize = 5;
+
+/// The smallest number of voters that keeps a quorum when one of them fails.
+const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// The leader's knowledge of the members.
 #[derive(Clone, Debug, Default)]
@@ -20,13 +23,12 @@ pub struct Availability {
     pub ready: BTreeSet<NodeId>,
     /// The nodes that have been unavailable for long enough to be replaced.
     pub failed: BTreeSet<NodeId>,
-    /// The failed nodes that have been unavailable for long enough to lose their vote without a
-    /// replacement.
+    /// The failed nodes that have been away long enough to lose their vote without a replacement.
     pub absent: BTreeSet<NodeId>,
 }
 
-/// Returns the voters that should follow `voters`, or `None` if no change is due. They need not
-/// include the `leader`.
+/// Returns the set of voters that should replace `voters`, or `None` if no change is due. The new
+/// set need not include the `leader`.
 pub fn next(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -39,11 +41,14 @@ pub fn next(
         .filter(|node| state.members.contains_key(node))
         .collect();
     let kept = &members - &nodes.failed;
-    let filled = fill(state, kept, voters.len() | 1, nodes, leader);
+    let filled = fill(state, kept, round_up_to_odd(voters.len()), nodes, leader);
 
-    let next = if filled.len() < 3 {
-        // Three voters survive a failure again as soon as the missing one is back.
-        let awaits_voter = members.len() >= 3 && !(&members - &filled).is_subset(&nodes.absent);
+    let next = if filled.len() < MIN_REDUNDANT_VOTERS {
+        // Do not shrink to one voter during a short outage: three voters tolerate a failure again
+        // as soon as the missing one is back.
+        let missing = &members - &filled;
+        let awaits_voter =
+            members.len() >= MIN_REDUNDANT_VOTERS && !missing.is_subset(&nodes.absent);
         if awaits_voter {
             return None;
         }
@@ -57,8 +62,9 @@ pub fn next(
     (next != *voters).then_some(next)
 }
 
-/// Returns voters that keep a quorum after the stopping nodes have gone, or `None` if no running
-/// director remains.
+/// Returns voters that keep a quorum after the stopping nodes have gone.
+///
+/// Returns `None` if no running director remains.
 pub fn without_stopping(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -66,18 +72,20 @@ pub fn without_stopping(
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
     let kept = voters & &nodes.ready;
-    let count = voters.len().max(3) | 1;
+    let count = round_up_to_odd(voters.len().max(MIN_REDUNDANT_VOTERS));
     let filled = fill(state, kept, count, nodes, leader);
 
-    if filled.len() >= 3 {
+    if filled.len() >= MIN_REDUNDANT_VOTERS {
         Some(filled)
     } else {
         select_sole_voter(state, voters, nodes, leader)
     }
 }
 
-/// Whether the director `node` may receive the only vote from `previous`. A drained director is
-/// about to be stopped, so it receives the vote only from a witness.
+/// Whether `node` may replace `previous` as the only voter.
+///
+/// `node` must be a director. A drained director is about to be stopped, so it may
+/// replace only a witness.
 pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
     let Some(member) = state.members.get(&node) else {
         return false;
@@ -86,8 +94,13 @@ pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
     member.role == Role::Director && (!member.drained || !is_director(state, previous))
 }
 
-/// Adds learners to `voters` until there are `count`. Three or more voters are then reduced to an
-/// odd number.
+fn round_up_to_odd(count: usize) -> usize {
+    count | 1
+}
+
+/// Promotes learners until there are `count` voters, or no ready learner is left.
+///
+/// An even number of four or more voters is then reduced by one.
 fn fill(
     state: &State,
     mut voters: BTreeSet<NodeId>,
@@ -101,7 +114,8 @@ fn fill(
         voters.insert(learner);
     }
 
-    if voters.len() > 3 && voters.len().is_multiple_of(2) {
+    if voters.len() > MIN_REDUNDANT_VOTERS && voters.len().is_multiple_of(2) {
+        // Demote a follower, preferably one that is not ready.
         let followers = voters.iter().copied().filter(|node| *node != leader);
         let demoted = followers.max_by_key(|node| (!nodes.ready.contains(node), *node));
         voters.retain(|node| Some(*node) != demoted);
@@ -110,8 +124,8 @@ fn fill(
     voters
 }
 
-/// Adds two voters, unless a voter is unavailable. That voter would otherwise count towards the
-/// larger set.
+/// Promotes two learners. Returns `None` at the maximum size, without two ready learners, or while
+/// a voter is unavailable, because that voter would count towards the larger set.
 fn grow(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -145,7 +159,10 @@ fn improve_sole_voter(
     select_sole_voter(state, voters, nodes, leader)
 }
 
-/// Selects the director that holds most groups, so that losing any other machine costs no request.
+/// Selects the only voter of a cluster that cannot have three.
+///
+/// The director that holds most groups is preferred, because the groups of the only voter survive
+/// the loss of any other machine.
 fn select_sole_voter(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -169,8 +186,8 @@ fn select_sole_voter(
         return Some([best].into());
     }
 
-    // If both of two voters stop, the leader can at least start again alone. A witness waits for a
-    // director.
+    // No director is eligible. If both of two voters stop, a leading director takes the vote, so
+    // that it can start again alone. A witness takes it only in a cluster without directors.
     let has_director = state.members.keys().any(|node| is_director(state, *node));
     let keeps_vote = (voters.len() == 2 && is_director(state, leader)) || !has_director;
     keeps_vote.then(|| [leader].into())
@@ -200,7 +217,7 @@ fn rebalance(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let count = |member: &Member| voters_in_rack(state, voters, &member.rack);
+    let rack_voters = |member: &Member| voters_in_rack(state, voters, &member.rack);
     let promoted = best_learner(state, voters, nodes)?;
     let new = state.members.get(&promoted)?;
 
@@ -209,13 +226,13 @@ fn rebalance(
         .filter(|node| **node != leader)
         .filter_map(|node| Some((node, state.members.get(node)?)))
         .max_by_key(|(_, member)| DemotionRank {
-            voters_in_rack: count(member),
+            voters_in_rack: rack_voters(member),
             is_director: member.role != Role::Witness,
             shares_rack_with_promoted: member.rack == new.rack,
         })?;
 
-    let improves_spread = count(old) >= count(new) + 2;
-    let keeps_spread = count(old) > count(new) || old.rack == new.rack;
+    let improves_spread = rack_voters(old) >= rack_voters(new) + 2;
+    let keeps_spread = rack_voters(old) > rack_voters(new) || old.rack == new.rack;
     let adds_witness = new.role == Role::Witness && old.role != Role::Witness;
     let is_better = improves_spread || (adds_witness && keeps_spread);
     if !is_better {
@@ -260,8 +277,9 @@ fn voters_in_rack(state: &State, voters: &BTreeSet<NodeId>, rack: &str) -> usize
         .count()
 }
 
-/// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the
-/// lowest ID.
+/// Returns the ready learner whose rack has the fewest voters.
+///
+/// Ties go to a witness, and then to the lowest ID.
 fn best_learner(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<NodeId> {
     nodes
         .ready

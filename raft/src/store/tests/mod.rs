@@ -21,7 +21,9 @@ const LEADERSHIP: Leadership = Leadership {
 impl Store {
     /// Whether the store has no vote, entry or snapshot.
     pub(crate) fn is_blank(&self) -> bool {
-        self.vote().is_none() && self.log_bounds() == (None, None) && self.snapshot().is_none()
+        self.vote().is_none()
+            && self.log_bounds() == LogBounds::default()
+            && self.snapshot().is_none()
     }
 }
 
@@ -85,7 +87,7 @@ fn replaced_log_is_the_same_in_memory_and_on_disk() {
         index: 1000,
     });
     let assert_replaced = |store: Store| {
-        assert_eq!(store.log_bounds(), (last, last));
+        assert_eq!(store.log_bounds(), LogBounds { purged: last, last });
         assert_eq!(store.entries(..), []);
         assert_eq!(store.committed(), last);
         assert_eq!(
@@ -134,7 +136,7 @@ fn cleared_store_keeps_incarnation_and_votes_only_after_demotion() {
     let store = Store::open(dir.path()).unwrap();
     assert_eq!(
         (store.incarnation(), store.log_bounds(), store.log_origin()),
-        (7, (None, None), None)
+        (7, LogBounds::default(), None)
     );
     assert_eq!(
         store.vote(),
@@ -176,7 +178,13 @@ fn acknowledged_writes_survive_restart() {
             committed: true
         })
     );
-    assert_eq!(store.log_bounds(), (Some(log_id(9)), Some(log_id(29))));
+    assert_eq!(
+        store.log_bounds(),
+        LogBounds {
+            purged: Some(log_id(9)),
+            last: Some(log_id(29))
+        }
+    );
     assert_eq!(store.entries(..), (10..30).map(entry).collect::<Vec<_>>());
     assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
     assert_eq!(
@@ -226,7 +234,7 @@ fn append_with_gap_is_rejected() {
             )
             .is_err()
     );
-    assert_eq!(store.log_bounds().1, Some(log_id(39)));
+    assert_eq!(store.log_bounds().last, Some(log_id(39)));
 }
 
 #[test]
@@ -259,7 +267,7 @@ fn close_rejects_writes_and_releases_lock() {
     ));
     runtime.block_on(store.close());
     assert_eq!(
-        Store::open(dir.path()).unwrap().log_bounds().1,
+        Store::open(dir.path()).unwrap().log_bounds().last,
         Some(log_id(39))
     );
 }

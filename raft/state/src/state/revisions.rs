@@ -1,11 +1,14 @@
 //! The revisions of the replicated `cluster.toml`. The state holds their digests, never their text.
+//!
+//! A new revision starts as *pending*: the nodes run it on trial. The trial ends when the revision
+//! is either confirmed or rolled back.
 
 use super::error::CommandError;
 use crate::command::{ConfigDigest, NewRevision, Trial, WallTime};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Older revisions are forgotten, except the last confirmed one.
+/// How many revisions are kept. The last confirmed revision is kept even if it is older.
 const MAX_REVISIONS: usize = 16;
 
 /// The most recent revisions, oldest first. Only the last one can be pending. Successive states
@@ -22,7 +25,7 @@ pub struct Revision {
     pub digest: ConfigDigest,
     /// The user and node that created the revision, as `root@lb1`.
     pub author: String,
-    /// The wall clock of that node.
+    /// The time of creation, by the wall clock of the author's node.
     pub time: WallTime,
     /// Whether the revision is in effect.
     pub status: RevisionStatus,
@@ -31,7 +34,8 @@ pub struct Revision {
 /// The stage of a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RevisionStatus {
-    /// A local file that ran when the next revision was created. It is never distributed.
+    /// A record of the local file that was in effect when the next revision was created. The file
+    /// is never distributed.
     Local,
     /// In effect, and rolled back unless it passes this trial.
     Pending(Trial),
@@ -86,12 +90,15 @@ impl Revisions {
             .rfind(|revision| revision.status == RevisionStatus::Confirmed)
     }
 
+    /// Appends `new` as the pending revision.
+    ///
+    /// Fails if another revision is pending, or if `new` is not based on the newest revision.
     pub(super) fn start_trial(&mut self, new: &NewRevision) -> Result<(), CommandError> {
-        // This is a retry after a lost response.
-        if self
+        // The command is sent again if its response was lost.
+        let is_retry = self
             .iter()
-            .any(|revision| revision.digest == new.digest && revision.time == new.time)
-        {
+            .any(|revision| revision.digest == new.digest && revision.time == new.time);
+        if is_retry {
             return Ok(());
         }
 
@@ -132,6 +139,9 @@ impl Revisions {
             .retain(|revision| is_recent(revision.number) || Some(revision.number) == confirmed);
     }
 
+    /// Confirms the pending revision `number`, or rolls it back if there is a `failure`.
+    ///
+    /// Repeating the same outcome succeeds, so that the command can be retried.
     pub(super) fn end_trial(
         &mut self,
         number: u64,
