@@ -22,7 +22,9 @@ pub const MAX_CLOSE_DELAY: Duration = Duration::from_millis(12);
 /// reboots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseInstant {
+    /// `raw` plus the time that the machine has spent in suspend.
     with_suspend: Duration,
+    /// The reading of `CLOCK_MONOTONIC_RAW`.
     raw: Duration,
 }
 
@@ -32,7 +34,7 @@ impl LeaseInstant {
         Self { with_suspend, raw }
     }
 
-    /// The inverse of [`Self::from_parts`].
+    /// The raw monotonic time with and without suspend, in the order of [`Self::from_parts`].
     pub const fn to_parts(self) -> (Duration, Duration) {
         (self.with_suspend, self.raw)
     }
@@ -48,8 +50,9 @@ impl LeaseInstant {
         remaining(deadline.with_suspend, self.with_suspend).min(remaining(deadline.raw, self.raw))
     }
 
-    /// The time that both clocks have advanced since `earlier`. Use this to wait out another node's
-    /// permission.
+    /// The time that both clocks have advanced since `earlier`.
+    ///
+    /// Use this to wait until another node's permission has ended.
     pub fn since(&self, earlier: Self) -> Duration {
         let elapsed = |now: Duration, then: Duration| now.saturating_sub(then);
         elapsed(self.with_suspend, earlier.with_suspend).min(elapsed(self.raw, earlier.raw))
@@ -61,10 +64,11 @@ impl LeaseInstant {
         remaining(deadline.with_suspend, self.with_suspend).max(remaining(deadline.raw, self.raw))
     }
 
-    /// When the next of `timers` expires on both clocks. Expired timers are ignored.
+    /// The earliest time at which one of `timers` has expired on both clocks. Timers that have
+    /// already expired are ignored.
     ///
-    /// The result is not [`Self::reached`] yet, even if a suspend has moved one clock past the
-    /// timer.
+    /// The result is always in the future on both clocks, even if a suspend has moved one of them
+    /// past the timer.
     pub(crate) fn next_expiry(self, timers: impl IntoIterator<Item = Self>) -> Option<Self> {
         let shortest_wait = timers
             .into_iter()
@@ -75,7 +79,7 @@ impl LeaseInstant {
         Some(self + shortest_wait)
     }
 
-    /// The maximum of each clock.
+    /// The later of two instants, chosen separately for each clock.
     pub fn later(self, other: Self) -> Self {
         Self {
             with_suspend: self.with_suspend.max(other.with_suspend),
@@ -91,7 +95,6 @@ impl LeaseInstant {
             .as_nanos()
             .checked_rem(step.as_nanos())
             .unwrap_or_default();
-
         let excess = Duration::from_nanos(u64::try_from(excess).unwrap_or_default());
 
         Self {
@@ -100,7 +103,7 @@ impl LeaseInstant {
         }
     }
 
-    /// The minimum of each clock.
+    /// The earlier of two instants, chosen separately for each clock.
     pub fn earlier(self, other: Self) -> Self {
         Self {
             with_suspend: self.with_suspend.min(other.with_suspend),

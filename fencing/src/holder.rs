@@ -3,6 +3,21 @@
 //! A [`Holder`] opens a session, renews its lease with a quorum of voters, and claims the VIP
 //! groups that the replicated state grants to the session. If the lease expires, the holder closes
 //! the gate and opens a new session.
+//!
+//! The holder performs no I/O. Its caller passes each [`Event`] to [`Holder::handle`], and executes
+//! the returned [`Action`]s in order. This file manages the life cycle of the session, and
+//! delegates the rest:
+//!
+//! | Module | Task |
+//! |---|---|
+//! | `renewals` | Sends renewals, and derives the lease deadline from the acknowledgements |
+//! | `claims` | Claims and releases the granted groups |
+//! | `candidacy` | Tracks the groups that this director wants |
+//! | `deferral` | Lets other directors regain their groups after a loss of the quorum |
+//! | `lease_backoff` | Lengthens a lease that is lost repeatedly |
+//! | `relay` | Repeats proposals over the lease port |
+//!
+//! Names in quotation marks are rules of the safety argument in the [crate documentation](crate).
 
 mod action;
 mod candidacy;
@@ -40,14 +55,15 @@ pub const STANDBY_ROUND: u64 = 0;
 /// How long a stop waits for the cluster. After that the holder closes its gate and leaves the
 /// session to expire.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a resumed session waits for the log, if the lease is shorter. This allows for an
-/// election.
+/// The minimum time that a resumed session waits for the applied state to catch up. It normally
+/// waits one lease, but a short lease would not allow for an election.
 const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
-/// Limits the wait for an `OpenSession` that may have been lost.
+/// The longest wait before an `OpenSession` that may have been lost is proposed again.
 const MAX_OPEN_RETRY_INTERVAL: Duration = RETRY_INTERVAL.saturating_mul(8);
-/// Limits that wait while earlier attempts are committed too late, as they are on slow disks.
+/// Replaces [`MAX_OPEN_RETRY_INTERVAL`] while attempts are committed too late, as on slow disks.
 const SLOW_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
-/// A lost `ShortenLease` only prolongs the long lease, so it is repeated with a later renewal.
+/// The minimum time between two `ShortenLease` proposals. A lost one only prolongs the long lease,
+/// so the retry needs no timer and goes with a later renewal.
 const SHORTEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies the process that runs a holder.
@@ -109,10 +125,20 @@ pub struct ConfirmedHolder {
     pub node: NodeId,
     /// Its VRRP priority, unless it is no longer a candidate.
     pub priority: Option<u8>,
-    /// The time since the midpoint of its last lease; zero while it renews. A standby that has been
-    /// listening since then has at least half a lease to receive another router's advertisement
-    /// before the group is granted again.
+    /// The time since the midpoint of its last lease, which is zero while it renews.
+    ///
+    /// A standby that has been listening since then has at least half a lease to receive another
+    /// router's advertisement before the group is granted again.
     pub age: Duration,
+}
+
+/// A query about another node's session. See [`Holder::holder_queries`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HolderQuery {
+    /// The recipients.
+    pub voters: BTreeSet<NodeId>,
+    /// The message to send to each of them.
+    pub query: SessionQuery,
 }
 
 /// A snapshot of a holder's session.
@@ -126,6 +152,10 @@ pub struct Status {
     pub held: BTreeMap<GroupName, FencingToken>,
 }
 
+/// The stage of the session's life cycle.
+///
+/// A session goes from `Opening` to `Live`. If it is lost, `ClosingGate` leads back to `Opening`.
+/// An orderly stop passes through `Closing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     /// The session has ended. The next one cannot start until the kernel has closed the gate.
@@ -135,8 +165,8 @@ enum Phase {
     /// Waiting for this node's registration and then for its `OpenSession` to be applied.
     Opening {
         proposed_at: Option<LeaseInstant>,
-        /// Doubles with each attempt. Only the latest attempt is used, so slow commits would
-        /// otherwise never succeed.
+        /// How long to wait for the latest attempt. It doubles with each one, because an attempt
+        /// supersedes the previous one and slow commits would otherwise never succeed.
         timeout: Duration,
     },
     /// The session exists and is being renewed.
@@ -151,6 +181,14 @@ enum Phase {
     Stopped,
 }
 
+impl Phase {
+    /// The phase before the first attempt to open a session.
+    const UNOPENED: Self = Self::Opening {
+        proposed_at: None,
+        timeout: RETRY_INTERVAL,
+    };
+}
+
 /// The state machine for a director's sessions and leases.
 #[derive(Clone, Debug, Hash)]
 pub struct Holder {
@@ -160,20 +198,27 @@ pub struct Holder {
     timing: LeaseTiming,
     backoff: LeaseBackoff,
     shortening: Option<Shortening>,
+
     phase: Phase,
     /// How many `OpenSession` commands this process has proposed.
     attempt: u64,
+    /// When [`Event::Stop`] arrived.
     stopping_since: Option<LeaseInstant>,
+
     renewals: Renewals,
     claims: Claims,
     relay: RelayTimer,
     /// When a resumed session ends if the applied state is still too old to act on.
     catch_up_deadline: Option<LeaseInstant>,
+
     candidacies: BTreeMap<GroupName, Candidacy>,
     deferral: Deferral,
+
+    /// The log index of `state`.
     applied: u64,
     state: Arc<State>,
     membership: Membership,
+
     scan: Scan,
     /// When the next retry, backoff or timeout expires, as of the last scan.
     timer: Option<LeaseInstant>,
@@ -182,7 +227,7 @@ pub struct Holder {
 /// A session that uses a shorter lease than the applied state shows.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Shortening {
-    /// No deadline of the longer lease is after this time.
+    /// An upper bound for every deadline that the gate was armed for under the longer lease.
     long_lease_end: LeaseInstant,
     proposed_at: Option<LeaseInstant>,
 }
@@ -203,19 +248,16 @@ enum Scan {
 impl Holder {
     /// Creates a holder without a session. The gate must be closed.
     ///
-    /// The lease becomes longer than `timing` if it is lost twice within twice `damping`, and
-    /// returns to `timing` once that would have been enough for `damping`. Zero keeps the lease
-    /// fixed.
+    /// The lease is lengthened if it is lost twice within twice `damping`. It returns to `timing`
+    /// after a period of `damping` in which `timing` would have been enough. A `damping` of zero
+    /// keeps the lease fixed.
     pub fn new(identity: Identity, timing: LeaseTiming, damping: Duration) -> Self {
         Self {
             identity,
             timing,
             backoff: LeaseBackoff::new(timing, damping),
             shortening: None,
-            phase: Phase::Opening {
-                proposed_at: None,
-                timeout: RETRY_INTERVAL,
-            },
+            phase: Phase::UNOPENED,
             attempt: 0,
             stopping_since: None,
             renewals: Renewals::default(),
@@ -291,6 +333,7 @@ impl Holder {
         actions
     }
 
+    /// Records the effect of one event. Most of the resulting actions come from [`Self::advance`].
     fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Applied(index, state, membership) => {
@@ -332,10 +375,7 @@ impl Holder {
             Event::GateClosed => {
                 if let Phase::ClosingGate { .. } = self.phase {
                     self.claims = Claims::default();
-                    self.phase = Phase::Opening {
-                        proposed_at: None,
-                        timeout: RETRY_INTERVAL,
-                    };
+                    self.phase = Phase::UNOPENED;
                 }
             }
             Event::TransferReady(from, token) => self.claims.transfer_ready(from, token),
@@ -362,7 +402,8 @@ impl Holder {
             self.claims.set_registered(index, &self.state);
         }
 
-        // The retries have backed off during the outage, and the peer does not wait for long.
+        // After a loss of the quorum, another director defers to this one for a short time. The
+        // retries have backed off during the outage, so they must speed up again.
         if let Phase::Opening { timeout, .. } = &mut self.phase {
             let peer_is_waiting = self
                 .deferral
@@ -373,6 +414,7 @@ impl Holder {
         }
     }
 
+    /// Starts the stop by proposing a planned transfer of all held groups.
     fn handle_stop(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
         if self.stopping_since.is_some() {
             return;
@@ -389,8 +431,10 @@ impl Holder {
         }
     }
 
-    /// Each attempt to open a session supersedes the previous one, so retries must not outpace the
-    /// commits.
+    /// Lengthens the timeout for opening a session if `next`, the new applied state, shows that an
+    /// attempt was committed.
+    ///
+    /// Each attempt supersedes the previous one, so retries must not outpace the commits.
     fn detect_slow_commit(&mut self, next: &State) {
         let Identity {
             node, incarnation, ..
@@ -399,8 +443,8 @@ impl Holder {
             state
                 .sessions
                 .values()
-                .filter(|own| own.node == node && own.incarnation == incarnation)
-                .map(|own| own.attempt)
+                .filter(|session| session.node == node && session.incarnation == incarnation)
+                .map(|session| session.attempt)
                 .max()
         };
 
@@ -414,21 +458,25 @@ impl Holder {
 
     /// When to send [`Event::Tick`], or `now` if it is overdue. Any event can change the result.
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let session = if matches!(self.phase, Phase::Live { .. }) {
-            [
+        let earliest = if self.live_session().is_some() {
+            let deadlines = [
                 self.renewals.next_deadline(),
                 self.relay.deadline(),
                 self.catch_up_deadline,
-            ]
+                self.timer,
+            ];
+            deadlines
+                .into_iter()
+                .flatten()
+                .reduce(LeaseInstant::earlier)?
         } else {
-            [None; 3]
+            self.timer?
         };
 
-        let deadlines = session.into_iter().flatten().chain(self.timer);
-        let earliest = deadlines.reduce(LeaseInstant::earlier)?;
         Some(earliest.later(now))
     }
 
+    /// When the next retry, backoff or timeout of the current phase expires.
     fn next_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
         let stop = self
             .stopping_since
@@ -514,10 +562,7 @@ impl Holder {
     /// A standby that has just started cannot trust its log to name the holder. Its copy may be
     /// old, and even the current log names a dead holder while there is no quorum. A router outside
     /// the cluster may have taken over.
-    pub fn holder_queries<'a>(
-        &self,
-        groups: impl Iterator<Item = &'a str>,
-    ) -> Vec<(BTreeSet<NodeId>, SessionQuery)> {
+    pub fn holder_queries<'a>(&self, groups: impl Iterator<Item = &'a str>) -> Vec<HolderQuery> {
         let sessions: BTreeSet<_> = groups
             .filter(|group| self.state.holder_node(group) != Some(self.identity.node))
             .filter_map(|group| Some(self.state.holder(group)?.sid))
@@ -530,7 +575,10 @@ impl Holder {
                     sid,
                     round: STANDBY_ROUND,
                 };
-                (self.membership.voters(), query)
+                HolderQuery {
+                    voters: self.membership.voters(),
+                    query,
+                }
             })
             .collect()
     }
@@ -558,6 +606,7 @@ impl Holder {
         })
     }
 
+    /// Whether the applied state contains the registration of this process.
     fn is_registered(&self) -> bool {
         self.state
             .members
@@ -565,6 +614,7 @@ impl Holder {
             .is_some_and(|member| member.incarnation == self.identity.incarnation)
     }
 
+    /// Counts an acknowledgement, and arms the gate if it extends the lease.
     fn handle_ack(
         &mut self,
         now: LeaseInstant,
@@ -619,25 +669,38 @@ impl Holder {
                 timeout,
             } => self.open_session(now, proposed_at, timeout, actions),
             Phase::Closing { sid, proposed_at } => {
-                if !self.state.sessions.contains_key(&sid) {
-                    self.phase = Phase::Stopped;
-                    actions.push(Action::Stopped);
-                } else if now.since(proposed_at) >= RETRY_INTERVAL {
-                    self.phase = Phase::Closing {
-                        sid,
-                        proposed_at: now,
-                    };
-                    actions.push(Action::WriteRecord(None));
-                    actions.push(Action::Propose(Command::CloseSession {
-                        sid,
-                        grants: Vec::new(),
-                    }));
-                }
+                self.await_close(now, sid, proposed_at, actions);
             }
             Phase::Stopped => {}
         }
     }
 
+    /// Stops once `CloseSession` is applied, and repeats the proposal until then.
+    fn await_close(
+        &mut self,
+        now: LeaseInstant,
+        sid: SessionId,
+        proposed_at: LeaseInstant,
+        actions: &mut Vec<Action>,
+    ) {
+        if !self.state.sessions.contains_key(&sid) {
+            self.phase = Phase::Stopped;
+            actions.push(Action::Stopped);
+        } else if now.since(proposed_at) >= RETRY_INTERVAL {
+            self.phase = Phase::Closing {
+                sid,
+                proposed_at: now,
+            };
+            actions.push(Action::WriteRecord(None));
+            actions.push(Action::Propose(Command::CloseSession {
+                sid,
+                grants: Vec::new(),
+            }));
+        }
+    }
+
+    /// Starts the session once the latest `OpenSession` is applied. Until then, proposes a new
+    /// attempt after each `timeout`.
     fn open_session(
         &mut self,
         now: LeaseInstant,
@@ -672,6 +735,7 @@ impl Holder {
             self.run_session(now, sid, actions);
         } else if self.is_registered() && proposed_at.is_none_or(|at| now.since(at) >= timeout) {
             let timeout = if proposed_at.is_some() {
+                // `detect_slow_commit` may already have raised the timeout above the limit.
                 (timeout * 2).min(MAX_OPEN_RETRY_INTERVAL).max(timeout)
             } else {
                 timeout
@@ -701,7 +765,7 @@ impl Holder {
         }));
     }
 
-    /// `self.timing` must already hold the durations of the new session.
+    /// Enters [`Phase::Live`]. `self.timing` must already hold the durations of the new session.
     fn start_session(&mut self, now: LeaseInstant, sid: SessionId) {
         self.backoff.on_session_started(now, self.timing.ttl);
         self.deferral.on_session_opened(
@@ -716,6 +780,8 @@ impl Holder {
         self.claims = Claims::new(sid);
     }
 
+    /// Ends a live session that has expired, was fenced or cannot catch up, and
+    /// otherwise serves it.
     fn run_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         // Until this process's registration is applied, a state without the session may just be
         // outdated.
@@ -729,9 +795,8 @@ impl Holder {
             return;
         }
 
-        if self
-            .catch_up_deadline
-            .is_some_and(|deadline| now.reached(deadline))
+        if let Some(deadline) = self.catch_up_deadline
+            && now.reached(deadline)
         {
             self.catch_up_deadline = None;
             // Further renewals would keep the groups from other nodes, although this one cannot
@@ -742,6 +807,11 @@ impl Holder {
             }
         }
 
+        self.serve_session(now, sid, actions);
+    }
+
+    /// Brings the claims and candidacies of a live session up to date, and renews its lease.
+    fn serve_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         self.shorten_lease(now, sid, actions);
 
         let scan_due = self.scan == Scan::Due;
@@ -778,6 +848,7 @@ impl Holder {
         self.claims.may_arm(sid, &self.state) && self.claims.has_caught_up(self.applied)
     }
 
+    /// Claims the groups that the state grants to the session, and gives up the others.
     fn reconcile_claims(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         let record = self.empty_record(sid);
         self.claims.reconcile(
@@ -789,8 +860,8 @@ impl Holder {
             actions,
         );
 
-        // The claim may cause the next stall, during which the leader must not wait for a report of
-        // the grant.
+        // A claim may cause the next stall. Report the grant at once, so that the leader does not
+        // have to wait for that report during the stall.
         let is_claim = |action: &Action| matches!(action, Action::Claim(..));
         if self.is_lengthened() && actions.iter().any(is_claim) {
             self.renewals.send_now(now);
@@ -833,11 +904,13 @@ impl Holder {
         actions.push(Action::SendRenew(voters, renew));
     }
 
+    /// Whether the lease in use is longer than the configured one.
     fn is_lengthened(&self) -> bool {
         self.timing.ttl > self.backoff.configured().ttl
     }
 
-    /// Call this before ending a session that has expired or was fenced.
+    /// Informs the deferral and the lease backoff that the session has expired or was fenced. Call
+    /// this before [`Self::end_session`].
     fn note_loss(&mut self, now: LeaseInstant) {
         if self.renewals.is_stopped() {
             return;
@@ -871,12 +944,16 @@ impl Holder {
             self.shortening = None;
         }
 
-        let Some(session) = self
-            .state
-            .sessions
-            .get(&sid)
-            .filter(|session| session.ttl > self.timing.ttl)
-        else {
+        self.propose_shortening(now, sid, actions);
+    }
+
+    /// Proposes `ShortenLease` if the state has a longer lease than the one in use.
+    ///
+    /// It waits until the deadline of the short lease has overtaken every deadline of the long one,
+    /// because the voters stop waiting for the long lease once the command is applied.
+    fn propose_shortening(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        let session = self.state.sessions.get(&sid);
+        let Some(session) = session.filter(|session| session.ttl > self.timing.ttl) else {
             self.shortening = None;
             return;
         };
@@ -907,6 +984,7 @@ impl Holder {
         ]);
     }
 
+    /// Sends the proposals that have stayed unapplied over the lease port, if a batch is due.
     fn relay_unapplied(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         let unapplied = self.claims.unapplied(sid, &self.state, &self.candidacies);
         if let Some(batch) = self.relay.next_batch(now, &unapplied) {
@@ -916,7 +994,10 @@ impl Holder {
         }
     }
 
-    /// Removes the record first, so that the next process cannot resume the session after a crash.
+    /// Abandons the session and closes the gate for all groups.
+    ///
+    /// The record is removed first, so that the next process cannot resume the session
+    /// after a crash.
     fn end_session(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
         actions.push(Action::WriteRecord(None));
         actions.push(Action::CloseGate);
@@ -930,6 +1011,7 @@ impl Holder {
         self.phase = Phase::ClosingGate { requested_at: now };
     }
 
+    /// A lease record of the session without any grants, which [`Claims`] adds.
     fn empty_record(&self, sid: SessionId) -> LeaseRecord {
         let LeaseTiming { ttl, promise, .. } = self.timing;
         LeaseRecord {
@@ -942,8 +1024,9 @@ impl Holder {
         }
     }
 
-    /// Proposes each candidacy that differs from the applied state. Returns true if none is pending
-    /// or backing off.
+    /// Proposes each candidacy that differs from the applied state.
+    ///
+    /// Returns true if none is pending or backing off.
     fn reconcile_candidacies(
         &mut self,
         now: LeaseInstant,
@@ -957,52 +1040,32 @@ impl Holder {
                 .groups
                 .get(group)
                 .and_then(|group| group.candidates.get(&sid));
-            let must_wait = candidacy.is_backing_off(now)
-                || self.claims.is_leaving(group)
-                || self.deferral.is_deferred(now, group);
 
-            let Candidate {
-                definition,
-                priority,
-                preempt,
-            } = &candidacy.candidate;
-            let may_preempt = candidacy.may_preempt(now);
-            up_to_date &= !candidacy.is_wanted() || may_preempt == *preempt;
+            if candidacy.is_wanted() {
+                let is_leaving = self.claims.is_leaving(group);
+                let must_wait = candidacy.is_backing_off(now)
+                    || is_leaving
+                    || self.deferral.is_deferred(now, group);
 
-            let command = match (declared, candidacy.is_wanted()) {
-                (Some(_), false) => Command::WithdrawCandidacy {
-                    sid,
-                    group: group.clone(),
-                },
-                (None, true) if must_wait => {
-                    up_to_date = false;
-                    continue;
+                // The candidacy must be declared again when the backoff of preemption ends.
+                up_to_date &= candidacy.may_preempt(now) == candidacy.candidate.preempt;
+
+                match declared {
+                    None if must_wait => {
+                        up_to_date = false;
+                        continue;
+                    }
+                    // The pending Release withdraws the candidacy.
+                    Some(_) if is_leaving => continue,
+                    Some(declared) if candidacy.is_declared_as(now, declared) => continue,
+                    None | Some(_) => {}
                 }
-                // The pending Release withdraws the candidacy.
-                (Some(_), true) if self.claims.is_leaving(group) => continue,
-                (Some(declared), true)
-                    if declared.definition == *definition
-                        && declared.priority == *priority
-                        && declared.preempt == may_preempt =>
-                {
-                    continue;
-                }
-                (None | Some(_), true) => Command::DeclareCandidacy {
-                    sid,
-                    group: group.clone(),
-                    definition: definition.clone(),
-                    priority: *priority,
-                    preempt: may_preempt,
-                },
-                (None, false) => continue,
-            };
+            } else if declared.is_none() {
+                continue;
+            }
 
             up_to_date = false;
-            let is_due = candidacy
-                .proposed_at
-                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
-            if is_due {
-                candidacy.proposed_at = Some(now);
+            if let Some(command) = candidacy.poll_proposal(now, sid, group) {
                 actions.push(Action::Propose(command));
             }
         }

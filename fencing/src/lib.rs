@@ -1,7 +1,7 @@
 //! Quorum leases for VIPs.
 //!
-//! [`holder`], [`voter`], [`grantor`], [`power`] and [`tie_breaker`] are state machines that perform
-//! no I/O and read no clock. `hamesh-gate` enforces their leases in the kernel.
+//! [`holder`], [`voter`], [`grantor`], [`power`] and [`tie_breaker`] are state machines that
+//! perform no I/O and read no clock. `hamesh-gate` enforces their leases in the kernel.
 //!
 #![doc = include_str!("safety.md")]
 

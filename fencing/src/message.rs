@@ -21,8 +21,7 @@ pub enum Message {
     /// Holder to successor: the sender has closed its gate for all groups that are transferred
     /// under this token.
     TransferReady(FencingToken),
-    /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the
-    /// holder.
+    /// Holder to voters: proposals that have stayed unapplied, for the leader to propose.
     Relay(Vec<RelayedProposal>),
     /// Director to its peer, in a pair with a tie-breaker: requests confirmation that the peer is
     /// not taking over.
@@ -51,12 +50,12 @@ pub struct RelayedProposal {
     pub change: GrantChange,
 }
 
-/// A change that can cause a handover.
+/// A change to a grant that can move the group to another director.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum GrantChange {
     /// The gate is closed for the group, and the grant has been removed from the lease record.
     Release {
-        /// The sender's own session, if it only needs a newer token.
+        /// The next holder. The sender names its own session if it only needs a newer token.
         to: Option<SessionId>,
         /// Why the sender gives the group up.
         cause: ReleaseCause,
@@ -78,7 +77,7 @@ pub struct Renew {
     pub acted_index: u64,
 }
 
-/// A voter's promise not to support the session's expiry for
+/// A voter's promise not to support the session's expiry. It lasts for
 /// [`crate::holder::LeaseTiming::promise`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ack {

@@ -18,6 +18,9 @@ use std::time::Duration;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The agent is tested once per this many answered heartbeats: every minute.
 const TEST_PERIOD: u32 = 240;
+/// How many answered heartbeats refute a test that reported the peer as off. One is not enough,
+/// because it may have been sent before the peer lost its power.
+const REFUTING_ANSWERS: u8 = 2;
 
 /// The progress of a node since its machine booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +43,7 @@ pub enum Stage {
 /// The state that outlasts a process. It exists while power fencing is active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Valid only until the machine boots again.
+    /// The progress since the last boot. [`Self::after_boot`] resets it.
     pub stage: Stage,
     /// Whether the peer uses power fencing too, and therefore does not serve alone after a boot.
     pub peer_waits: bool,
@@ -71,8 +74,9 @@ impl Record {
     }
 }
 
-/// The reply to a heartbeat. With any of them, the sender gives up taking over on the basis of an
-/// earlier agent run.
+/// The reply to a heartbeat.
+///
+/// By sending either variant, a node gives up taking over on the basis of an earlier agent run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The sender has stored a [`Record`].
@@ -105,13 +109,16 @@ pub enum Power {
 pub struct PowerFencing {
     node: NodeId,
     record: Record,
-    /// The index of the membership under which the last answered heartbeat was sent.
+    /// The log index of the membership under which the peer last answered [`Answer::Active`]. This
+    /// node powers off its peer only while that membership is still the effective one.
     armed_under: Option<u64>,
     agent_task: Option<AgentTask>,
+    /// The number of consecutive heartbeats without an answer.
     missed: u32,
+    /// The number of answers before the next test of the agent.
     answers_until_test: u32,
-    /// After a test has reported the peer as off: the answers that are still needed to prove the
-    /// agent wrong.
+    /// The number of answers that would still be needed to prove the agent wrong. It is set when a
+    /// test reports the peer as off.
     answers_until_refuted: Option<u8>,
 }
 
@@ -140,8 +147,8 @@ impl PowerFencing {
         self.record
     }
 
-    /// The agent run that must be in progress. A run that this no longer names is killed, and its
-    /// result is discarded.
+    /// The agent run that must be in progress. The caller must kill any other run, and
+    /// discard its result.
     pub fn agent_task(&self) -> Option<AgentTask> {
         self.agent_task
     }
@@ -158,6 +165,7 @@ impl PowerFencing {
             return false;
         }
 
+        // The peer is alive, so any agent run that could lead to a takeover is cancelled.
         self.missed = 0;
         self.agent_task.take_if(|task| *task != AgentTask::Test);
         if let Stage::PoweringOff { .. } = self.record.stage {
@@ -178,16 +186,33 @@ impl PowerFencing {
         self.record.peer_waits = answer != Answer::Inactive;
         self.armed_under = (answer == Answer::Active).then_some(membership);
 
-        self.answers_until_refuted = self.answers_until_refuted.map(|answers| answers - 1);
-        if self.answers_until_refuted == Some(0) {
-            self.answers_until_refuted = None;
-            if self.record.agent_verified {
-                self.record.agent_verified = false;
-                // The result was merely old if this process was paused while the peer rebooted.
-                self.request_test();
-            }
+        self.check_off_report();
+        self.schedule_test();
+    }
+
+    /// Counts an answer against a test that reported the peer as off, and stops trusting the agent
+    /// once the report is refuted.
+    fn check_off_report(&mut self) {
+        let Some(answers) = &mut self.answers_until_refuted else {
+            return;
+        };
+
+        *answers -= 1;
+        if *answers > 0 {
+            return;
         }
 
+        self.answers_until_refuted = None;
+        if self.record.agent_verified {
+            self.record.agent_verified = false;
+            // The report may only have been outdated, if this process was paused while the peer
+            // rebooted. Another test shows that.
+            self.request_test();
+        }
+    }
+
+    /// Counts an answer towards the next test of the agent, and starts the test if it is due.
+    fn schedule_test(&mut self) {
         if self.answers_until_test == 0 {
             self.answers_until_test = TEST_PERIOD;
             self.agent_task = Some(AgentTask::Test);
@@ -206,13 +231,7 @@ impl PowerFencing {
         membership: &Membership,
         is_useful: bool,
     ) {
-        // The peer may really be off, so a test proves nothing. It is repeated once the peer
-        // answers.
-        let doubted_result = self.answers_until_refuted.take();
-        let running_test = self.agent_task.take_if(|task| *task == AgentTask::Test);
-        if doubted_result.is_some() || running_test.is_some() {
-            self.request_test();
-        }
+        self.postpone_test();
 
         if !is_useful && self.agent_task == Some(AgentTask::PowerOff) {
             self.agent_task = None;
@@ -242,16 +261,29 @@ impl PowerFencing {
         }
     }
 
-    /// Handles the end of the [current run](Self::agent_task). `power` is `None` if the agent has
-    /// failed.
+    /// Abandons a test that is running or whose result is in doubt, and repeats it once the peer
+    /// answers. A silent peer may really be off, so the test proves nothing.
+    fn postpone_test(&mut self) {
+        let doubted_result = self.answers_until_refuted.take();
+        let running_test = self.agent_task.take_if(|task| *task == AgentTask::Test);
+        if doubted_result.is_some() || running_test.is_some() {
+            self.request_test();
+        }
+    }
+
+    /// Handles the end of the [current run](Self::agent_task).
+    ///
+    /// `power` is `None` if the agent has failed.
     pub fn on_agent_exit(&mut self, power: Option<Power>) {
         match (self.agent_task.take(), power) {
             (Some(AgentTask::Test), Some(Power::On)) => self.record.agent_verified = true,
-            // The next answer may have been sent before the peer lost its power.
-            (Some(AgentTask::Test), Some(Power::Off)) => self.answers_until_refuted = Some(2),
+            (Some(AgentTask::Test), Some(Power::Off)) => {
+                self.answers_until_refuted = Some(REFUTING_ANSWERS);
+            }
             (Some(AgentTask::Query | AgentTask::PowerOff), Some(Power::Off)) => {
                 self.record.stage = Stage::PeerOff;
             }
+            // The peer is not known to be off, so the failure timeout starts again.
             (Some(AgentTask::Query | AgentTask::PowerOff), _) => {
                 self.missed = 0;
                 self.answers_until_test = 0;

@@ -18,11 +18,11 @@ pub struct LeaseRecord {
     pub ttl: Duration,
     /// The session's promise duration.
     pub promise: Duration,
-    /// The session can only be resumed with this gate.
+    /// The gate that enforces the session's lease. The session cannot be resumed with another one.
     pub gate: GateId,
     /// The grants that may be resumed.
     pub grants: BTreeSet<(GroupName, FencingToken)>,
-    /// The applied log index at the time of writing. An older state may list addresses that were
-    /// since given up.
+    /// The applied log index at the time of writing. The next process must not act on an older
+    /// state, which may list addresses that were since given up.
     pub applied: u64,
 }

@@ -28,29 +28,36 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The tie-breaker and the peer are reported as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
 
-/// A director's permission to serve. It is valid for [`MANDATE_DURATION`], and for one lease beyond
-/// that it can be extended.
+/// A director's permission to serve.
+///
+/// It permits promises for [`MANDATE_DURATION`] after its last confirmation. For one more lease it
+/// can still be confirmed again, and then it *lapses*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mandate {
-    /// A wait of the peer cannot have begun before this time.
+    /// The time of the last confirmation. The peer's wait for a takeover cannot have begun earlier.
     pub confirmed_at: LeaseInstant,
     /// After a takeover: the epoch that the log must reach before the mandate is used.
     pub pending_epoch: Option<ClusterEpoch>,
 }
 
-/// The state of a director that does not reach its peer. The lesser of two directors gives way.
+/// The state that a director broadcasts while it does not reach its peer.
+///
+/// If the directors receive each other's beacons, the one with the lesser beacon gives way. The
+/// fields are compared in the order of their declaration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Beacon {
     /// Whether the sender has a mandate. Otherwise it is waiting to take over.
     has_mandate: bool,
-    /// The low byte of the epoch's counter. When the mesh returns, the later epoch prevails too.
+    /// The low byte of the epoch's counter. The later epoch wins, as it does when the mesh returns.
     epoch: u8,
-    /// The voter can take over without a new log.
+    /// Whether the sender is the only voter, and so can take over without a new log.
     is_sole_voter: bool,
+    /// Whether the sender has the lower node ID, which decides if all else is equal.
     has_lower_id: bool,
 }
 
 impl Beacon {
+    /// Always set in the flags byte.
     const MARKER: u8 = 0x80;
     const HAS_MANDATE: u8 = 0x04;
     const IS_SOLE_VOTER: u8 = 0x02;
@@ -81,6 +88,12 @@ impl Beacon {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+struct SentBeacon {
+    beacon: Beacon,
+    sent_at: LeaseInstant,
+}
+
 /// The inputs that come from the rest of the node.
 #[derive(Clone, Copy, Debug)]
 pub struct Conditions {
@@ -103,9 +116,9 @@ pub struct Conditions {
 /// A probe of the tie-breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Its answer affects only [`Status::is_answering`].
+    /// A probe that only monitors the tie-breaker, for [`Status::is_answering`].
     Idle,
-    /// It must be broadcast, and carry this beacon.
+    /// A probe that must be broadcast, and carry this beacon.
     Beacon(Beacon),
 }
 
@@ -116,21 +129,20 @@ pub struct Round {
     pub ping: bool,
     /// The probe to send to the tie-breaker.
     pub probe: Option<Probe>,
-    /// Whether to probe a VIP, and report an answer as a [sign of the
-    /// peer](TieBreaker::on_peer_sign).
+    /// Whether to probe a VIP. An answer must be passed to [`TieBreaker::on_peer_sign`].
     pub probe_vip: bool,
 }
 
-/// What a director is doing about its peer.
+/// A director's state with respect to its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// The peer answers pings.
     Connected,
-    /// It serves without the peer.
+    /// The peer does not answer, and this director serves without it.
     Alone,
-    /// It does not serve.
+    /// The peer does not answer, and this director does not serve.
     Waiting,
-    /// It has passed the wait, and must begin this epoch.
+    /// This director has completed the wait, and must begin this epoch.
     TakingOver(ClusterEpoch),
 }
 
@@ -151,17 +163,21 @@ pub struct TieBreaker {
     conditions: Conditions,
     started_at: LeaseInstant,
     mandate: Option<Mandate>,
-    /// The peer has the better claim, so the mandate is not extended. Ends when it lapses, or the
-    /// peer answers a ping.
+    /// Whether this node gives way to its peer, and so does not extend its mandate. This ends when
+    /// the mandate lapses or the peer answers a ping.
     is_yielding: bool,
+
     /// The send time of the last ping that the peer has answered.
     confirmed_by_peer_at: Option<LeaseInstant>,
     /// The beacon of the last round, and its send time.
-    beacon: Option<(Beacon, LeaseInstant)>,
+    beacon: Option<SentBeacon>,
     /// Since when the tie-breaker has answered this node's beacons, and the peer has been silent.
     waiting_since: Option<LeaseInstant>,
+    /// When the tie-breaker last answered.
     answered_at: Option<LeaseInstant>,
+    /// The time of the last evidence that the peer is running. See [`Self::on_peer_sign`].
     peer_sign_at: Option<LeaseInstant>,
+
     next_round: LeaseInstant,
     next_ping: LeaseInstant,
     next_idle_probe: LeaseInstant,
@@ -190,7 +206,8 @@ impl TieBreaker {
         tie_breaker
     }
 
-    /// Call this before each [`Self::poll`], and when the epoch has changed.
+    /// Updates the conditions. Call this before each [`Self::poll`], and when the
+    /// epoch has changed.
     pub fn set_conditions(&mut self, conditions: Conditions) {
         self.conditions = conditions;
 
@@ -210,7 +227,9 @@ impl TieBreaker {
         Some(mandate.confirmed_at + MANDATE_DURATION)
     }
 
-    /// The mandate to keep for the next process. `None` if that process can ask the peer instead.
+    /// The mandate to store for the next process.
+    ///
+    /// `None` if the peer gave the last confirmation, because the next process can ping it instead.
     pub fn stored_mandate(&self) -> Option<Mandate> {
         self.mandate
             .filter(|mandate| Some(mandate.confirmed_at) != self.confirmed_by_peer_at)
@@ -264,7 +283,10 @@ impl TieBreaker {
         } else {
             self.own_beacon()
         };
-        self.beacon = beacon.map(|beacon| (beacon, now));
+        self.beacon = beacon.map(|beacon| SentBeacon {
+            beacon,
+            sent_at: now,
+        });
         let is_waiting = beacon.is_some_and(|beacon| !beacon.has_mandate);
         if !is_waiting {
             self.waiting_since = None;
@@ -286,14 +308,15 @@ impl TieBreaker {
         }
     }
 
-    /// Handles a ping from the peer. Returns whether to answer it, which confirms the peer's
-    /// mandate.
+    /// Handles a ping from the peer, and returns whether to answer it.
+    ///
+    /// An answer confirms the peer's mandate.
     pub fn on_ping(&mut self, now: LeaseInstant) -> bool {
         self.on_peer_sign(now);
         self.expire(now);
 
-        // The next process may still find the takeover in the stored mandate, so that must lapse
-        // first.
+        // A takeover cannot simply be cancelled, because the next process may still find it in the
+        // stored mandate. The ping stays unanswered until that mandate has lapsed.
         let is_taking_over = self.is_taking_over();
         self.is_yielding |= is_taking_over;
         !is_taking_over
@@ -320,8 +343,10 @@ impl TieBreaker {
         self.extend_mandate(confirmed_at);
     }
 
-    /// Handles any other message from the peer, its VRRP advertisement, or its answer for a VIP, as
-    /// of `time`.
+    /// Records that the peer was running at `time`, which restarts the wait for a takeover.
+    ///
+    /// Call this for any other message from the peer, its VRRP advertisement, or its answer
+    /// for a VIP.
     pub fn on_peer_sign(&mut self, time: LeaseInstant) {
         let latest = self
             .peer_sign_at
@@ -338,6 +363,8 @@ impl TieBreaker {
             self.on_peer_sign(now);
             return;
         };
+
+        // The peer gives way to this node, so its beacon does not restart the wait.
         if peer < own && self.conditions.can_serve {
             return;
         }
@@ -351,12 +378,13 @@ impl TieBreaker {
     pub fn on_answer(&mut self, now: LeaseInstant, arrived_after: LeaseInstant) {
         self.expire(now);
 
+        // A long gap between the answers interrupts the wait.
         let previous = self.answered_at.replace(now);
         if previous.is_none_or(|previous| now.reached(previous + MANDATE_DURATION)) {
             self.waiting_since = None;
         }
 
-        let Some((beacon, sent_at)) = self.beacon else {
+        let Some(SentBeacon { beacon, sent_at }) = self.beacon else {
             return;
         };
 
@@ -370,6 +398,8 @@ impl TieBreaker {
         }
     }
 
+    /// Starts or continues the wait, and takes over once the peer's mandate and lease
+    /// must have ended.
     fn continue_wait(&mut self, now: LeaseInstant, confirmed_at: LeaseInstant) {
         let since = *self.waiting_since.get_or_insert(now);
         let peer_deadline = MANDATE_DURATION + self.conditions.promise + MAX_ROUND_TRIP;
@@ -388,6 +418,7 @@ impl TieBreaker {
         }
     }
 
+    /// Drops the mandate if it has lapsed.
     fn expire(&mut self, now: LeaseInstant) {
         if self
             .mandate
@@ -422,7 +453,7 @@ impl TieBreaker {
             .is_some_and(|time| !now.reached(time + PEER_TIMEOUT))
     }
 
-    /// `None` if this node leaves the VIPs to its peer.
+    /// The beacon that describes this node. `None` if this node leaves the VIPs to its peer.
     fn own_beacon(&self) -> Option<Beacon> {
         let Conditions {
             epoch,

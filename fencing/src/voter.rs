@@ -25,8 +25,7 @@ pub enum Event<'a> {
     Flushed(u64),
     /// The last applied log index, the resulting state, and the last applied membership.
     Applied(u64, &'a State, &'a Membership),
-    /// Memberships before this log index give the node no vote, because it has lost entries since
-    /// then.
+    /// The node has lost log entries, and must not vote under any membership before this log index.
     VotesFrom(u64),
     /// While the state has an active tie-breaker, renewals are acknowledged only before this time;
     /// see [`crate::tie_breaker::TieBreaker::promises_until`].
@@ -47,25 +46,34 @@ pub enum Action {
 pub struct Voter {
     node: NodeId,
     started_at: LeaseInstant,
+    /// When this node applied the membership that made it a voter. `None` while it is not one.
     voting_since: Option<LeaseInstant>,
     /// See [`Event::VotesFrom`].
     votes_from: u64,
+    /// Whether the applied state has an active tie-breaker, so that `promises_until` applies.
     has_tie_breaker: bool,
     /// See [`Event::PromisesUntil`].
     promises_until: LeaseInstant,
     /// The last applied membership, followed by those that are only appended.
     memberships: Vec<Membership>,
+    /// The sessions in the applied state.
     sessions: BTreeMap<SessionId, TrackedSession>,
+    /// The appended but unapplied entries that end sessions, by log index.
     pending_ends: BTreeMap<u64, SessionEnd>,
+    /// The log is on disk up to this index.
     flushed_index: u64,
 }
 
+/// A session of the applied state, and this voter's promises to it.
 #[derive(Clone, Debug, Hash)]
 struct TrackedSession {
     node: NodeId,
     gate: GateId,
+    /// When this voter first saw the session in the applied state.
     opened_at: LeaseInstant,
+    /// When this voter last acknowledged a renewal.
     promised_at: Option<LeaseInstant>,
+    /// The highest [`Renew::acted_index`] that this voter has acknowledged.
     acted_index: u64,
     /// The log index of the applied Fence.
     fenced: Option<u64>,
@@ -74,7 +82,9 @@ struct TrackedSession {
 /// An unapplied log entry that ends sessions. Their renewals are no longer acknowledged.
 #[derive(Clone, Copy, Debug, Hash)]
 enum SessionEnd {
+    /// A `Fence`, `Expire` or `CloseSession` of this session.
     Session(SessionId),
+    /// An `OpenSession`, which ends the older sessions of `node` behind the closed `gate`.
     Superseded { node: NodeId, gate: GateId },
 }
 
@@ -136,13 +146,16 @@ impl Voter {
     /// The activity of a session. `None` if the session is unknown or this node is not a voter.
     pub fn activity(&self, now: LeaseInstant, sid: SessionId) -> Option<SessionActivity> {
         let tracked = self.sessions.get(&sid)?;
+
+        // Promises from before this time are unknown, so the voter assumes that it made one then.
         let tracked_since = self
             .started_at
             .later(self.voting_since?)
             .later(tracked.opened_at);
-        let last = tracked.promised_at.map_or(tracked_since, |promised_at| {
-            promised_at.later(tracked_since)
-        });
+        let last = match tracked.promised_at {
+            Some(promised_at) => promised_at.later(tracked_since),
+            None => tracked_since,
+        };
 
         Some(SessionActivity {
             idle_time: now.since(last),
@@ -168,6 +181,7 @@ impl Voter {
         self.sessions.keys().copied()
     }
 
+    /// Records `command` in `pending_ends` if it ends a session.
     fn handle_append(&mut self, index: u64, command: &Command) {
         let end = match command {
             Command::Fence { sid, .. }
@@ -213,6 +227,7 @@ impl Voter {
         self.pending_ends.insert(index, end);
     }
 
+    /// Follows the applied state, and drops the pending entries up to `index` that it now includes.
     fn apply(&mut self, now: LeaseInstant, index: u64, state: &State, membership: &Membership) {
         self.has_tie_breaker = state.active_tie_breaker().is_some();
 
@@ -247,6 +262,7 @@ impl Voter {
         membership.is_voter(self.node) && membership.index >= self.votes_from
     }
 
+    /// The reply to a message, if this voter owes one.
     fn reply(&mut self, now: LeaseInstant, from: NodeId, message: &Message) -> Option<Message> {
         match message {
             Message::Renew(renew) => self.promise(now, from, renew).map(Message::Ack),
@@ -271,6 +287,7 @@ impl Voter {
         }
     }
 
+    /// Records a promise and returns its acknowledgement, unless the renewal must be refused.
     fn promise(&mut self, now: LeaseInstant, from: NodeId, renew: &Renew) -> Option<Ack> {
         if self.has_tie_breaker && now.reached(self.promises_until) {
             return None;

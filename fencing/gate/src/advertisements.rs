@@ -19,11 +19,13 @@ pub(super) const RETENTION: Duration = Duration::from_secs(600);
 /// silent.
 #[derive(Default)]
 pub(super) struct AdvertisementLog {
-    /// The keys have an age of zero.
+    /// When the kernel's element for each advertisement times out. The `age` of a key is always
+    /// zero, so that a repeated advertisement has the same key.
     expiry_times: BTreeMap<ObservedAdvertisement, LeaseInstant>,
 }
 
 impl AdvertisementLog {
+    /// Merges the `elements` of the kernel's set for `family`, and drops the expired entries.
     pub(super) fn update(
         &mut self,
         now: LeaseInstant,
@@ -39,6 +41,7 @@ impl AdvertisementLog {
         self.expiry_times.retain(|_, expiry| !now.reached(*expiry));
     }
 
+    /// The recorded advertisements, each with its age at `now`.
     pub(super) fn list(&self, now: LeaseInstant) -> Vec<ObservedAdvertisement> {
         self.expiry_times
             .iter()
@@ -65,6 +68,7 @@ fn parse_element(
         }
     }
 
+    // The key is the device name, followed by the VRID and the priority.
     let (name, &[vrid, priority, ..]) = key?.split_at_checked(IFNAMSIZ)? else {
         return None;
     };

@@ -57,6 +57,7 @@ pub(super) const ACCEPT_IF_LEASED: &str = "accept_if_leased";
 /// The base chain of the `netdev` table.
 pub(super) const EGRESS: &str = "egress";
 
+// The names of other regular chains. "AH" is the authentication header of VRRPv2.
 const RECORD_PLAIN: &str = "record_plain";
 const RECORD_AH: &str = "record_ah";
 const ADVERT_AH: &str = "advert_ah";
@@ -68,7 +69,9 @@ const VERIFY_MESH: &str = "verify_mesh";
 
 /// Selects the kind of a tag. The remaining bits number the VIP.
 const TAG_KIND: u32 = 0xffff_0000;
+/// The kind of tag that records a packet's source VIP.
 const SOURCE_TAG: u32 = 0x7113_0000;
+/// The tag of a packet that this node's mesh has sent.
 const MESH_TAG: u32 = 0x7114_0000;
 
 // Chain priorities. Bridge netfilter needs the very first, and connection tracking the very last.
@@ -80,6 +83,7 @@ const BEFORE_IPVS: i32 = 97;
 /// The same position in the output hook, where IPVS has the priority `NF_IP_PRI_NAT_DST + 2`.
 const BEFORE_LOCAL_IPVS: i32 = -99;
 
+// IP protocol numbers.
 const UDP: u8 = 17;
 const AH: u8 = 51;
 const VRRP: u8 = 112;
@@ -88,6 +92,12 @@ const AH_LENGTH: u32 = 24;
 // ICMPv6 types (RFC 4861 sections 4.3 and 4.4).
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
+
+const ETHERTYPE_IPV4: u16 = 0x0800;
+const ETHERTYPE_ARP: u16 = 0x0806;
+const ETHERTYPE_IPV6: u16 = 0x86dd;
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
 
 pub(super) type Rule = Vec<Expressions>;
 
@@ -98,9 +108,18 @@ macro_rules! rule {
 
 pub(super) struct Chain {
     pub(super) name: &'static str,
-    /// The hook number and priority of a base chain.
-    pub(super) hook: Option<(u32, i32)>,
+    /// `None` for a regular chain, which packets only reach by a jump.
+    pub(super) hook: Option<ChainHook>,
     pub(super) rules: Vec<Rule>,
+}
+
+/// The place in the network stack where a base chain receives packets.
+#[derive(Clone, Copy)]
+pub(super) struct ChainHook {
+    /// The number of the hook. Its meaning depends on the table's family.
+    pub(super) number: u32,
+    /// Orders the chains of one hook. The lowest priority runs first.
+    pub(super) priority: i32,
 }
 
 fn regular(name: &'static str, rules: Vec<Rule>) -> Chain {
@@ -114,7 +133,10 @@ fn regular(name: &'static str, rules: Vec<Rule>) -> Chain {
 fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain {
     Chain {
         name,
-        hook: Some((hook, priority)),
+        hook: Some(ChainHook {
+            number: hook,
+            priority,
+        }),
         rules,
     }
 }
@@ -164,6 +186,7 @@ enum Field {
 }
 
 impl Field {
+    /// The fields that `table` fences.
     fn all(table: Table) -> &'static [Self] {
         use {Family::*, Field::*};
         match table {
@@ -195,7 +218,7 @@ impl Field {
     fn load(self, table: Table) -> Rule {
         let is_arp = || {
             if table == Table::Netdev {
-                has_ethertype(0x0806)
+                has_ethertype(ETHERTYPE_ARP)
             } else {
                 Rule::new()
             }
@@ -211,6 +234,7 @@ impl Field {
         }
     }
 
+    /// The set in which the field is looked up.
     fn set(self, scope: Scope) -> Set {
         match self {
             Self::InputDevice | Self::OutputDevice => Set::Devices(scope),
@@ -219,6 +243,7 @@ impl Field {
         }
     }
 
+    /// Matches if the field is in its set of `scope`.
     fn is(self, table: Table, scope: Scope) -> Rule {
         rule![self.load(table), is_in(self.set(scope).name())]
     }
@@ -228,6 +253,8 @@ impl Field {
         rule![self.is(table, Scope::Guarded), jump(self.chain_name())]
     }
 
+    /// The chain that [`Self::fence`] jumps to. It drops the packet unless the field is held and
+    /// the lease is valid.
     fn fence_chain(self, table: Table) -> Chain {
         let mut rules = match self {
             // keepalived receives the MASTER's advertisements on this device while it is BACKUP.
@@ -275,12 +302,13 @@ fn by_family<T>(family: Family, v4: T, v6: T) -> T {
     }
 }
 
+/// Matches the IP packets of `family`.
 fn is_family(table: Table, family: Family) -> Rule {
     if table == Table::Netdev {
-        has_ethertype(by_family(family, 0x0800, 0x86dd))
+        has_ethertype(by_family(family, ETHERTYPE_IPV4, ETHERTYPE_IPV6))
     } else {
-        // NFPROTO_IPV4 and NFPROTO_IPV6.
-        rule![meta(MetaKey::Nfproto), equal(&[by_family(family, 2, 10)])]
+        let protocol = by_family(family, NFPROTO_IPV4, NFPROTO_IPV6);
+        rule![meta(MetaKey::Nfproto), equal(&[protocol])]
     }
 }
 
@@ -295,6 +323,7 @@ fn accept_for_localnode(family: Family) -> Rule {
     ]
 }
 
+/// The base chains of the `arp` table, which fence requests for a VIP and all ARP from a VIP.
 fn arp_base_chains() -> [Chain; 2] {
     const INPUT: u32 = 0;
     const OUTPUT: u32 = 1;
@@ -323,30 +352,22 @@ fn arp_base_chains() -> [Chain; 2] {
     ]
 }
 
-fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
+/// The base chains of the `inet` table, in the order of their hooks.
+fn inet_base_chains(guard_mode: bool) -> Vec<Chain> {
+    let mut chains = Vec::from(inbound_chains());
+    chains.extend(outbound_chains(guard_mode));
+    chains
+}
+
+/// The base chains for packets that arrive from the network.
+fn inbound_chains() -> [Chain; 5] {
     use Family::{V4, V6};
 
     const PREROUTING: u32 = 0;
     const INPUT: u32 = 1;
     const FORWARD: u32 = 2;
-    const OUTPUT: u32 = 3;
-    const POSTROUTING: u32 = 4;
 
     let table = Table::Inet;
-    let tag_destination = |family| {
-        rule![
-            Field::Destination(family).is(table, Scope::Guarded),
-            jump(destination_tagger(family))
-        ]
-    };
-    let tag_source = |family| {
-        rule![
-            Field::Source(family).is(table, Scope::Guarded),
-            jump(source_tagger(family))
-        ]
-    };
-    let verify_destination = || rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)];
-
     let prerouting = vec![
         Field::InputDevice.fence(table),
         tag_destination(V4),
@@ -375,6 +396,23 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
 
     let forward = vec![tag_source(V4), tag_source(V6)];
 
+    [
+        base("prerouting", PREROUTING, FIRST, prerouting),
+        base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
+        base("prerouting_end", PREROUTING, LAST, prerouting_end),
+        base("input", INPUT, BEFORE_IPVS, input),
+        base("forward", FORWARD, FIRST, forward),
+    ]
+}
+
+/// The base chains for packets that this host sends or forwards.
+fn outbound_chains(guard_mode: bool) -> [Chain; 4] {
+    use Family::{V4, V6};
+
+    const OUTPUT: u32 = 3;
+    const POSTROUTING: u32 = 4;
+
+    let table = Table::Inet;
     let output = vec![
         // A packet that is already tagged has been redirected by IPVS. With a running daemon that
         // is a synchronized connection of the holder. Otherwise it may be a stale service.
@@ -402,16 +440,32 @@ fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     ];
 
     [
-        base("prerouting", PREROUTING, FIRST, prerouting),
-        base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
-        base("prerouting_end", PREROUTING, LAST, prerouting_end),
-        base("input", INPUT, BEFORE_IPVS, input),
-        base("forward", FORWARD, FIRST, forward),
         base("output", OUTPUT, FIRST, output),
         base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
         base("output_end", OUTPUT, LAST, output_end),
         base("postrouting", POSTROUTING, LAST, postrouting),
     ]
+}
+
+/// Sends a packet for a VIP to the chain that tags its destination.
+fn tag_destination(family: Family) -> Rule {
+    rule![
+        Field::Destination(family).is(Table::Inet, Scope::Guarded),
+        jump(destination_tagger(family))
+    ]
+}
+
+/// Sends a packet from a VIP to the chain that tags its source.
+fn tag_source(family: Family) -> Rule {
+    rule![
+        Field::Source(family).is(Table::Inet, Scope::Guarded),
+        jump(source_tagger(family))
+    ]
+}
+
+/// Sends a packet with a destination tag to the chain that drops it if it was translated.
+fn verify_destination() -> Rule {
+    rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)]
 }
 
 /// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a
@@ -447,7 +501,7 @@ fn fence_services() -> Vec<Rule> {
     rules
 }
 
-/// The chain [`EGRESS`].
+/// The chain [`EGRESS`], which fences the frames that local packet sockets send.
 pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     const HOOK: u32 = 1;
 
@@ -477,14 +531,17 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     base(EGRESS, HOOK, LAST, rules)
 }
 
+/// The name of the chain that tags packets with their destination VIP.
 fn destination_tagger(family: Family) -> &'static str {
     by_family(family, "tag_destination4", "tag_destination6")
 }
 
+/// The name of the chain that tags packets with their source VIP.
 fn source_tagger(family: Family) -> &'static str {
     by_family(family, "tag_source4", "tag_source6")
 }
 
+/// Matches packets with a tag of this `kind`, for any VIP.
 fn has_tag(kind: u32) -> Rule {
     rule![
         meta(MetaKey::Priority),
@@ -493,68 +550,81 @@ fn has_tag(kind: u32) -> Rule {
     ]
 }
 
+/// Replaces the packet's tag. Zero clears it.
 fn set_tag(tag: u32) -> Rule {
     rule![constant(&tag.to_ne_bytes()), store_meta(MetaKey::Priority)]
 }
 
-fn translation_chains() -> Vec<Chain> {
-    let table = Table::Inet;
-    // The sets only hold destination tags. This converts between the two kinds.
-    let toggle_kind = || {
-        rule![
-            meta(MetaKey::Priority),
-            and_xor(u32::MAX, DESTINATION_TAG ^ SOURCE_TAG),
-            store_meta(MetaKey::Priority)
-        ]
-    };
+/// Turns a destination tag into the source tag of the same VIP, or the reverse. The sets only hold
+/// destination tags.
+fn toggle_tag_kind() -> Rule {
+    rule![
+        meta(MetaKey::Priority),
+        and_xor(u32::MAX, DESTINATION_TAG ^ SOURCE_TAG),
+        store_meta(MetaKey::Priority)
+    ]
+}
 
+/// The chains that tag a packet before address translation, and verify the tag afterwards.
+fn translation_chains() -> Vec<Chain> {
     let mut chains = Vec::new();
-    let mut verify_destination = Vec::new();
-    let mut verify_source = vec![toggle_kind()];
+    let mut destination_rules = Vec::new();
+    let mut source_rules = vec![toggle_tag_kind()];
     for family in Family::ALL {
+        chains.extend(tagging_chains(family));
+
         let destination = Field::Destination(family);
         let source = Field::Source(family);
-        let skip_leased =
-            |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
-        let tag = |field: Field| {
-            rule![
-                field.load(table),
-                map(Set::TagMap(family).name()),
-                store_meta(MetaKey::Priority)
-            ]
-        };
         let is_unchanged = |field: Field| {
             rule![
-                field.load(table),
+                field.load(Table::Inet),
                 append_meta(family, MetaKey::Priority),
                 is_in(Set::Tags(family).name())
             ]
         };
-
-        let rules = vec![
-            skip_leased(destination),
-            accept_for_localnode(family),
-            tag(destination),
-        ];
-        chains.push(regular(destination_tagger(family), rules));
-
-        let rules = vec![skip_leased(source), rule![tag(source), toggle_kind()]];
-        chains.push(regular(source_tagger(family), rules));
-
-        verify_destination.push(rule![is_unchanged(destination), set_tag(0), leave_chain()]);
-        verify_source.push(rule![is_unchanged(source), set_tag(0), accept()]);
+        destination_rules.push(rule![is_unchanged(destination), set_tag(0), leave_chain()]);
+        source_rules.push(rule![is_unchanged(source), set_tag(0), accept()]);
     }
 
-    verify_destination.push(drop_packet());
-    verify_source.push(set_tag(0));
+    destination_rules.push(drop_packet());
+    source_rules.push(set_tag(0));
     chains.extend([
-        regular(VERIFY_DESTINATION, verify_destination),
-        regular(VERIFY_SOURCE, verify_source),
+        regular(VERIFY_DESTINATION, destination_rules),
+        regular(VERIFY_SOURCE, source_rules),
     ]);
 
     chains
 }
 
+/// The chains that tag a packet with its destination VIP or its source VIP, unless it is leased.
+fn tagging_chains(family: Family) -> [Chain; 2] {
+    let table = Table::Inet;
+    let skip_leased = |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
+    let tag = |field: Field| {
+        rule![
+            field.load(table),
+            map(Set::TagMap(family).name()),
+            store_meta(MetaKey::Priority)
+        ]
+    };
+
+    let destination = Field::Destination(family);
+    let destination_rules = vec![
+        skip_leased(destination),
+        accept_for_localnode(family),
+        tag(destination),
+    ];
+
+    let source = Field::Source(family);
+    let source_rules = vec![skip_leased(source), rule![tag(source), toggle_tag_kind()]];
+
+    [
+        regular(destination_tagger(family), destination_rules),
+        regular(source_tagger(family), source_rules),
+    ]
+}
+
+/// Matches the packets that this node's mesh sockets send.
 fn is_from_mesh(family: Family) -> Rule {
     let endpoint = rule![ip_source(family), append_source_port(family)];
     rule![
@@ -621,19 +691,26 @@ fn fence_announcements(table: Table) -> Vec<Rule> {
     ]
 }
 
+/// The chains that the rules of [`fence_announcements`] jump to.
 fn announcement_chains() -> [Chain; 4] {
     /// The header's length field counts 32-bit words, less two.
     const AH_WORDS: u8 = 4;
 
-    let other_ah = [(0, VRRP), (1, AH_WORDS)]
-        .map(|(offset, value)| rule![transport(offset, 1), not_equal(&[value]), leave_chain()]);
-    let ah_rules = [other_ah.into(), fence_advert(AH_LENGTH, Family::V4)].concat();
+    // The first two bytes of an authentication header are the next protocol and the length.
+    let mut ah_rules = vec![
+        rule![transport(0, 1), not_equal(&[VRRP]), leave_chain()],
+        rule![transport(1, 1), not_equal(&[AH_WORDS]), leave_chain()],
+    ];
+    ah_rules.extend(fence_advert(AH_LENGTH, Family::V4));
+
+    // The target address of neighbour discovery (RFC 4861 section 4.4).
+    let nd_target = transport(8, 16);
 
     [
         regular(advert_chain(Family::V4), fence_advert(0, Family::V4)),
         regular(advert_chain(Family::V6), fence_advert(0, Family::V6)),
         regular(ADVERT_AH, ah_rules),
-        regular(ND_TARGET, fence_payload(&transport(8, 16), Set::NdTargets)),
+        regular(ND_TARGET, fence_payload(&nd_target, Set::NdTargets)),
     ]
 }
 
@@ -674,6 +751,8 @@ fn record_adverts() -> [Rule; 2] {
     ]
 }
 
+/// A chain that records the device, VRID and priority of an advertisement that starts `offset`
+/// bytes after the IP header.
 fn record_chain(name: &'static str, offset: u32) -> Chain {
     let record = |family| {
         let key = rule![

@@ -7,6 +7,7 @@ use std::time::Duration;
 /// A measurement of the suspended time is repeated if it takes longer than this, because the delay
 /// distorts it.
 const MAX_READ_TIME: Duration = Duration::from_micros(20);
+/// The maximum number of such measurements. If all are slow, the fastest one is used.
 const MAX_ATTEMPTS: usize = 16;
 
 /// Reads both clocks. State machines take the time as a parameter instead.
@@ -16,8 +17,10 @@ pub fn lease_now() -> LeaseInstant {
     LeaseInstant::from_parts(raw + suspended, raw)
 }
 
-/// NTP slews `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC` equally, so their difference is the time spent
-/// in suspend.
+/// Measures the time that the machine has spent in suspend since it booted.
+///
+/// This is `CLOCK_BOOTTIME` minus `CLOCK_MONOTONIC`. NTP slews both equally, so it does not
+/// affect the difference.
 fn suspended_time() -> Duration {
     let mut fastest = Measurement {
         read_time: Duration::MAX,
@@ -41,9 +44,10 @@ fn suspended_time() -> Duration {
     fastest.suspended
 }
 
-/// Ordered by `read_time` first.
+/// One attempt of [`suspended_time`]. Measurements are ordered by `read_time` first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Measurement {
+    /// How long it took to read the clocks, which bounds the error of `suspended`.
     read_time: Duration,
     suspended: Duration,
 }

@@ -4,26 +4,29 @@ use hamesh_state::command::GroupDefinition;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// The settings that the gate needs besides the VIP groups. The named interfaces need not exist
-/// yet.
+/// The settings that the gate needs besides the VIP groups.
+///
+/// The named interfaces need not exist yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GateConfig {
     /// The interfaces that send advertisements. Frames from packet sockets are fenced on them.
     pub vrrp_interfaces: Vec<String>,
     /// The virtual MAC device of each instance that has one. The whole device is fenced with its
     /// instance.
-    pub virtual_macs: Vec<(GroupDefinition, String)>,
-    /// keepalived runs VRRP on this host. The gate then records its advertisements. keepalived also
-    /// creates the virtual MAC devices, so packet sockets are only fenced on the parent interfaces.
+    pub virtual_macs: Vec<VirtualMac>,
+    /// Whether keepalived runs VRRP on this host.
+    ///
+    /// The gate then records its advertisements. keepalived also creates the virtual MAC devices,
+    /// so packet sockets are only fenced on the parent interfaces.
     pub guard_mode: bool,
     /// The local UDP endpoints of the mesh, which are exempted from source NAT to a VIP.
     pub mesh_endpoints: Vec<SocketAddr>,
     /// The firewall marks of IPVS services. Marked packets are only delivered while the gate is
     /// armed.
     pub service_marks: BTreeSet<u32>,
-    /// The IP protocol number, address and port of each IPVS service that belongs to no VIP group.
-    /// Its packets are only delivered while the gate is armed. Port 0 stands for all ports.
-    pub service_endpoints: BTreeSet<(u8, SocketAddr)>,
+    /// The IPVS services that belong to no VIP group. Their packets are only delivered while the
+    /// gate is armed.
+    pub service_endpoints: BTreeSet<ServiceEndpoint>,
     /// The anycast addresses that are served even without a lease. The gate ignores them, whether
     /// or not they are held.
     pub exempt_addresses: BTreeSet<IpAddr>,
@@ -43,9 +46,27 @@ impl GateConfig {
     pub(super) fn egress_interfaces(&self) -> Vec<String> {
         let mut names: BTreeSet<_> = self.vrrp_interfaces.iter().collect();
         if !self.guard_mode {
-            names.extend(self.virtual_macs.iter().map(|(_, device)| device));
+            names.extend(self.virtual_macs.iter().map(|mac| &mac.device));
         }
 
         names.into_iter().cloned().collect()
     }
+}
+
+/// The device that carries the virtual MAC address of a VRRP instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VirtualMac {
+    /// The instance that the device belongs to.
+    pub instance: GroupDefinition,
+    /// The name of the device.
+    pub device: String,
+}
+
+/// The destination that selects the packets of an IPVS service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceEndpoint {
+    /// The IP protocol number, such as 6 for TCP.
+    pub protocol: u8,
+    /// The address and port. Port 0 stands for all ports.
+    pub address: SocketAddr,
 }

@@ -31,6 +31,7 @@ pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
         for message in split_messages(&datagram)? {
             match deserialize(&message)?.payload {
                 NetlinkPayload::InnerMessage(entry) => delete_if_mapped(&writer, entry, vips)?,
+                // `EINVAL` means that the kernel has no connection tracking.
                 NetlinkPayload::Error(error) if !is_errno(&error.to_io(), Errno::INVAL) => {
                     return Err(error.to_io());
                 }
@@ -41,6 +42,7 @@ pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
     }
 }
 
+/// Deletes the connection in `entry` if it translates one of `vips`.
 fn delete_if_mapped(
     socket: &Socket,
     entry: NetfilterMessage,
@@ -56,6 +58,7 @@ fn delete_if_mapped(
         return Ok(());
     }
 
+    // The original tuple and the zone identify the connection.
     attributes
         .retain(|key| matches!(key, ConntrackAttribute::CtaTupleOrig(_)) || key.kind() == CTA_ZONE);
     let deletion = ConntrackMessage::Delete(attributes);
@@ -80,19 +83,25 @@ fn maps_vip(attributes: &[ConntrackAttribute], vips: &BTreeSet<IpAddr>) -> bool 
         }
     }
 
-    let Some((client, service)) = original else {
-        return false;
-    };
-    let Some((server, client_alias)) = reply else {
+    let (Some(original), Some(reply)) = (original, reply) else {
         return false;
     };
 
-    let is_mapped = |outside, inside| outside != inside && vips.contains(&outside);
-    is_mapped(service, server) || is_mapped(client_alias, client)
+    // Without translation, the reply has the addresses of the original packet in reverse.
+    let has_dnat = original.destination != reply.source;
+    let has_snat = original.source != reply.destination;
+
+    (has_dnat && vips.contains(&original.destination))
+        || (has_snat && vips.contains(&reply.destination))
 }
 
-/// The source and destination of a tuple.
-fn addresses(tuple: &[Tuple]) -> Option<(IpAddr, IpAddr)> {
+struct AddressPair {
+    source: IpAddr,
+    destination: IpAddr,
+}
+
+/// The addresses in a conntrack tuple, which describes one direction of a connection.
+fn addresses(tuple: &[Tuple]) -> Option<AddressPair> {
     tuple.iter().find_map(|part| {
         let Tuple::Ip(addresses) = part else {
             return None;
@@ -105,6 +114,9 @@ fn addresses(tuple: &[Tuple]) -> Option<(IpAddr, IpAddr)> {
             return None;
         };
 
-        Some((source, destination))
+        Some(AddressPair {
+            source,
+            destination,
+        })
     })
 }

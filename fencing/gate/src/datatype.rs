@@ -22,6 +22,7 @@ pub(super) enum Datatype {
 }
 
 impl Datatype {
+    /// The number that nft uses for this type.
     pub(super) fn id(self) -> u32 {
         match self {
             Self::Raw { .. } => 4,
@@ -36,7 +37,7 @@ impl Datatype {
         }
     }
 
-    /// In bytes.
+    /// The length of a value in bytes.
     pub(super) fn length(self) -> u32 {
         match self {
             Self::Protocol => 1,
@@ -48,6 +49,7 @@ impl Datatype {
         }
     }
 
+    /// The byte order in which nft must interpret a value.
     fn byte_order(self) -> u32 {
         const HOST: u32 = 1;
         const NETWORK: u32 = 2;
@@ -60,26 +62,36 @@ impl Datatype {
     }
 }
 
-/// The type id and the length in bytes of a key. Each part of a concatenation is padded to four
-/// bytes.
-pub(super) fn key_layout(key: &[Datatype]) -> (u32, u32) {
+/// The properties of a whole key that a set declaration needs.
+pub(super) struct KeyLayout {
+    /// The [`Datatype::id`] of each part, packed into one number.
+    pub(super) type_id: u32,
+    /// The length in bytes.
+    pub(super) length: u32,
+}
+
+/// Computes the layout of a key. Each part of a concatenation is padded to four bytes.
+pub(super) fn key_layout(key: &[Datatype]) -> KeyLayout {
     const TYPE_BITS: u32 = 6;
 
     if let [only] = key {
-        return (only.id(), only.length());
+        return KeyLayout {
+            type_id: only.id(),
+            length: only.length(),
+        };
     }
 
-    let mut id = 0;
+    let mut type_id = 0;
     let mut length = 0;
     for part in key {
-        id = id << TYPE_BITS | part.id();
+        type_id = type_id << TYPE_BITS | part.id();
         length += part.length().next_multiple_of(4);
     }
 
-    (id, length)
+    KeyLayout { type_id, length }
 }
 
-/// The user data of a set, or of a map with a `value`.
+/// Encodes the user data from which nft learns the types of a set. Only a map has a `value`.
 pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8> {
     const KEY_BYTE_ORDER: u8 = 0;
     const VALUE_BYTE_ORDER: u8 = 1;
@@ -99,17 +111,16 @@ pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8
     data
 }
 
-/// Raw bytes have no type name. nft declares such a key by an example expression, as in
-/// `typeof @th,8,8`.
+/// Encodes the `typeof` expression for a key that contains raw bytes. `None` for other keys.
+///
+/// Raw bytes have no type name, so nft declares such a key by an example expression, as
+/// in `typeof @th,8,8`.
 fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
     const EXPR_PAYLOAD: u32 = 7;
     const EXPR_META: u32 = 9;
     const EXPR_CONCAT: u32 = 13;
     const NFT_META_OIFNAME: u32 = 7;
     const PROTO_BASE_TRANSPORT_HDR: u32 = 3;
-
-    let expression =
-        |kind, fields: &[Vec<u8>]| [number(0, kind), record(1, &fields.concat())].concat();
 
     match *key {
         [Datatype::Raw { offset, length }] => {
@@ -131,6 +142,19 @@ fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
     }
 }
 
+/// Encodes an expression of the given `kind`. Each of its `fields` is a [`record`].
+fn expression(kind: u32, fields: &[Vec<u8>]) -> Vec<u8> {
+    const TYPEOF_EXPR: u8 = 0;
+    const TYPEOF_DATA: u8 = 1;
+
+    [
+        number(TYPEOF_EXPR, kind),
+        record(TYPEOF_DATA, &fields.concat()),
+    ]
+    .concat()
+}
+
+/// A [`record`] that holds a 32-bit number in host byte order.
 fn number(kind: u8, value: u32) -> Vec<u8> {
     record(kind, &value.to_ne_bytes())
 }

@@ -5,7 +5,7 @@ use super::config::GateConfig;
 use super::expression::drop_packet;
 use super::netlink::{self, NFNL_SUBSYS_NFTABLES, NftSocket, Request};
 use super::requests;
-use super::sets::{self, Elements, Resources, Scope, Set, device_name};
+use super::sets::{self, Elements, Resources, RouterId, Scope, Set, device_name};
 use super::table::{KernelFeatures, TABLE_NAME, Table};
 use hamesh_state::command::{Family, GateId};
 use netlink_packet_core::{DecodeError, NetlinkBuffer, Nla, NlasIterator, Parseable};
@@ -18,13 +18,15 @@ use std::net::IpAddr;
 /// An existing table of the gate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TableInfo {
-    /// `None` if the table has another layout or is a restored copy.
+    /// The id of the gate. `None` if the table has another layout or is a restored copy.
     pub(super) id: Option<GateId>,
+    /// Whether the table is protected from other processes and outlives its owner.
     pub(super) persistent: bool,
     /// The netlink port of the socket that owns the table.
     pub(super) owner: Option<u32>,
 }
 
+/// Looks up the gate's table of one family. Returns `None` if it does not exist.
 pub(super) fn table_info(socket: &mut NftSocket, table: Table) -> io::Result<Option<TableInfo>> {
     let query = NfTablesMessage::GetTable(TableMessage {
         attributes: Vec::new(),
@@ -122,9 +124,11 @@ pub(super) fn is_lease_chain_intact(socket: &mut NftSocket, table: Table) -> io:
         .last()
         .is_some_and(|rule| rule.attributes.contains(&drop_all));
 
+    // Arming adds one rule before the final drop.
     Ok(rules.len() <= 2 && ends_with_drop)
 }
 
+/// The rules of one `chain`, or of the whole table if it is `None`.
 fn rules(
     socket: &mut NftSocket,
     table: Table,
@@ -146,8 +150,9 @@ fn rules(
     Ok(rules)
 }
 
-/// Whether the tables contain `elements`, and `expected_rules` rules when counted as if the gate
-/// were disarmed.
+/// Whether the tables contain exactly `elements`, and the expected number of rules.
+///
+/// `expected_rules` is the number for a disarmed gate. The rules that arming adds are not counted.
 pub(super) fn is_intact(
     socket: &mut NftSocket,
     expected_rules: usize,
@@ -185,27 +190,33 @@ pub(super) fn is_intact(
     Ok(true)
 }
 
-/// The guarded or the held resources.
+/// Reads the addresses, VRIDs and devices that the gate guards or holds.
 pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Resources> {
     let mut resources = Resources::default();
     for family in Family::ALL {
         let vrids = members(socket, Table::Inet, Set::Vrids(scope, family))?;
-        resources
-            .vrids
-            .extend(vrids.iter().filter_map(|key| Some((family, *key.first()?))));
+        for key in vrids {
+            if let Some(&vrid) = key.first() {
+                resources.vrids.insert(RouterId { family, vrid });
+            }
+        }
 
-        let address = |key: &Vec<u8>| match family {
-            Family::V4 => <[u8; 4]>::try_from(&key[..]).ok().map(IpAddr::from),
-            Family::V6 => <[u8; 16]>::try_from(&key[..]).ok().map(IpAddr::from),
-        };
-        let keys = members(socket, Table::Inet, Set::Addresses(scope, family))?;
-        resources.addresses.extend(keys.iter().filter_map(address));
+        for key in members(socket, Table::Inet, Set::Addresses(scope, family))? {
+            resources.addresses.extend(parse_address(family, &key));
+        }
     }
 
     let devices = members(socket, Table::Inet, Set::Devices(scope))?;
     resources.devices = devices.iter().filter_map(|key| device_name(key)).collect();
 
     Ok(resources)
+}
+
+fn parse_address(family: Family, key: &[u8]) -> Option<IpAddr> {
+    match family {
+        Family::V4 => <[u8; 4]>::try_from(key).ok().map(IpAddr::from),
+        Family::V6 => <[u8; 16]>::try_from(key).ok().map(IpAddr::from),
+    }
 }
 
 /// The contents of the [`sets::option_sets`].
@@ -218,18 +229,19 @@ pub(super) fn options(socket: &mut NftSocket) -> io::Result<Elements> {
 /// The contents of a set, encoded as in [`Elements`].
 fn members(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<BTreeSet<Vec<u8>>> {
     use {DataAttribute::Value, SetElementAttribute::*};
-    let bytes = |attribute| {
-        if let Key(Value(bytes)) | Data(Value(bytes)) = attribute {
-            bytes
-        } else {
-            Vec::new()
-        }
-    };
 
-    let members = elements(socket, table, set)?
-        .into_iter()
-        .map(|element| element.into_iter().flat_map(bytes).collect());
-    Ok(members.collect())
+    let mut members = BTreeSet::new();
+    for element in elements(socket, table, set)? {
+        let mut encoded = Vec::new();
+        for attribute in element {
+            if let Key(Value(bytes)) | Data(Value(bytes)) = attribute {
+                encoded.extend(bytes);
+            }
+        }
+        members.insert(encoded);
+    }
+
+    Ok(members)
 }
 
 /// The attributes of each element of a set.

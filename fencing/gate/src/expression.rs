@@ -1,11 +1,17 @@
-//! The nf_tables expressions that the gate uses. Each function returns a part of a rule, and works
-//! on register 1.
+//! The nf_tables expressions that the gate uses.
+//!
+//! Each function returns a part of a rule. Parts pass a value to each other in register 1: for
+//! example, [`ip_source`] loads an address, and [`is_in`] ends the rule unless that address is in a
+//! set. The `append_*` functions load into the following registers, which forms a concatenated key.
+//!
+//! Offsets and lengths are in bytes.
 
 use hamesh_state::command::Family;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::*;
 use std::time::Duration;
 
+/// Consecutive expressions of a rule.
 type Part = Vec<Expressions>;
 
 // `enum nft_payload_bases`.
@@ -13,6 +19,7 @@ const LINK_HEADER: u32 = 0;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 
+/// Loads `length` bytes of the packet, starting at `offset` within the header `base`.
 fn payload(register: Register, base: u32, offset: u32, length: u32) -> Part {
     vec![Expressions::Payload(vec![
         Payload::DestinationRegister(register),
@@ -22,6 +29,7 @@ fn payload(register: Register, base: u32, offset: u32, length: u32) -> Part {
     ])]
 }
 
+/// Loads bytes of the IP or ARP header.
 fn network(offset: u32, length: u32) -> Part {
     payload(Register::Reg1, NETWORK_HEADER, offset, length)
 }
@@ -42,14 +50,17 @@ pub(super) fn ethernet_source() -> Part {
     .concat()
 }
 
+/// Loads the opcode of an ARP packet (RFC 826).
 pub(super) fn arp_operation() -> Part {
     network(6, 2)
 }
 
+/// Loads the sender's IPv4 address from an ARP packet.
 pub(super) fn arp_sender() -> Part {
     network(14, 4)
 }
 
+/// Loads the target's IPv4 address from an ARP packet.
 pub(super) fn arp_target() -> Part {
     network(24, 4)
 }
@@ -68,6 +79,7 @@ pub(super) fn ip_destination(family: Family) -> Part {
     }
 }
 
+/// Loads a property of the packet, such as its mark or its interface.
 pub(super) fn meta(key: MetaKey) -> Part {
     vec![Expressions::Meta(vec![
         Meta::DestinationRegister(Register::Reg1),
@@ -75,6 +87,7 @@ pub(super) fn meta(key: MetaKey) -> Part {
     ])]
 }
 
+/// Sets a property of the packet to the loaded value.
 pub(super) fn store_meta(key: MetaKey) -> Part {
     vec![Expressions::Meta(vec![
         Meta::SourceRegister(Register::Reg1),
@@ -82,6 +95,7 @@ pub(super) fn store_meta(key: MetaKey) -> Part {
     ])]
 }
 
+/// Loads `value`.
 pub(super) fn constant(value: &[u8]) -> Part {
     vec![Expressions::Immediate(vec![
         Immediate::DestinationRegister(Register::Reg1),
@@ -89,6 +103,7 @@ pub(super) fn constant(value: &[u8]) -> Part {
     ])]
 }
 
+/// The first register that a loaded address leaves free.
 fn register_after_address(family: Family) -> Register {
     match family {
         Family::V4 => Register::Reg32_01,
@@ -110,6 +125,7 @@ pub(super) fn append_destination_port(family: Family) -> Part {
         Family::V4 => Register::Reg32_02,
         Family::V6 => Register::Reg32_05,
     };
+
     payload(register, TRANSPORT_HEADER, 2, 2)
 }
 
@@ -174,6 +190,7 @@ pub(super) fn has_icmpv6_type(kind: u8) -> Part {
     [has_protocol(ICMPV6), transport(0, 1), equal(&[kind])].concat()
 }
 
+/// Ends the rule unless the comparison of the loaded bytes with `value` holds.
 fn compare(operator: Operator, value: &[u8]) -> Part {
     vec![Expressions::Cmp(vec![
         Cmp::SourceRegister(Register::Reg1),
@@ -206,6 +223,7 @@ fn lookup(set: &str, option: Lookup) -> Part {
     ])]
 }
 
+/// Ends the rule unless the loaded key is in `set`.
 pub(super) fn is_in(set: &str) -> Part {
     lookup(set, Lookup::Flags(0))
 }
@@ -258,6 +276,7 @@ fn untyped(name: &str, attributes: Vec<DefaultNla>) -> Part {
     }]
 }
 
+/// A netlink attribute that holds a 32-bit number in network byte order.
 fn number(kind: u16, value: u32) -> DefaultNla {
     DefaultNla::new(kind, value.to_be_bytes().into())
 }

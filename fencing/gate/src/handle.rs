@@ -1,11 +1,16 @@
 //! Installs, adopts, arms and repairs the gate.
+//!
+//! [`Gate::acquire`] takes the lock and returns a [`LockedRuleset`], which becomes a [`Gate`] by
+//! adopting the tables of an earlier process or by installing new ones. The `Gate` keeps a copy of
+//! everything that it has written. It can therefore recreate the tables if another process damages
+//! them, which is possible before Linux 6.9.
 
 use super::advertisements::AdvertisementLog;
 use super::config::GateConfig;
 use super::dump::{self, TableInfo};
 use super::error::GateError;
 use super::lock::Lock;
-use super::netlink::{CommitError, NftSocket, Request};
+use super::netlink::{CommitError, NftSocket, Rejection, Request};
 use super::requests;
 use super::sets::{self, Elements, Resources, Scope, Set};
 use super::table::{KernelFeatures, Table};
@@ -46,8 +51,10 @@ pub struct Gate {
     pub(super) wall_clock: WallClock,
     id: GateId,
     pub(super) features: KernelFeatures,
+    /// The guarded groups, which are all configured ones.
     groups: Vec<GroupDefinition>,
     config: GateConfig,
+    /// The groups that are open while the gate is armed.
     held: Vec<GroupDefinition>,
     /// The sets written by [`Gate::set_localnode`] and [`Gate::set_no_accept`].
     options: Elements,
@@ -55,9 +62,10 @@ pub struct Gate {
     usage: Usage,
     /// The deadline that the gate was last armed for.
     deadline: Option<LeaseInstant>,
-    /// The gate is known to be intact while the ruleset has this generation.
+    /// The last generation of the ruleset at which the gate was known to be intact.
     generation: Option<u32>,
     advertisements: AdvertisementLog,
+    /// `None` if the gate is persistent, and so never needs a repair.
     pub(super) template: Option<RepairTemplate>,
 }
 
@@ -69,7 +77,8 @@ pub(super) struct RepairTemplate {
 }
 
 impl RepairTemplate {
-    /// Returns `None` for a persistent gate, which other processes cannot damage.
+    /// Encodes the template. Returns `None` for a persistent gate, which other
+    /// processes cannot damage.
     fn new(
         id: GateId,
         features: KernelFeatures,
@@ -125,8 +134,8 @@ impl Gate {
         self.id
     }
 
-    /// Whether the tables are protected from other processes and still outlive this one (Linux
-    /// 6.9).
+    /// Whether the tables are protected from other processes and still outlive this one. This
+    /// needs Linux 6.9.
     pub fn is_persistent(&self) -> bool {
         self.features.persistent
     }
@@ -332,8 +341,10 @@ impl Gate {
         self.set_options(sets::addresses(Set::NoAccept, addresses))
     }
 
-    /// Always rewrites the rules. After a failed commit, the kernel's rules may differ from
-    /// `self.usage`.
+    /// Replaces the contents of some of the [`sets::option_sets`].
+    ///
+    /// The rules are rewritten even if the usage is unchanged, because after a failed commit the
+    /// kernel's rules may differ from `self.usage`.
     fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
         let before = self.options.clone();
         self.options.extend(elements.clone());
@@ -394,9 +405,10 @@ impl Gate {
         Ok(())
     }
 
-    /// Call this when a configured interface appears or disappears. Before Linux 6.16 the kernel
-    /// does not attach the egress chain to new interfaces. Fails if an interface disappears during
-    /// the call.
+    /// Reattaches the egress chain. Call this when a configured interface appears or disappears.
+    ///
+    /// Before Linux 6.16 the kernel does not attach the chain to new interfaces. Fails if an
+    /// interface disappears during the call.
     pub fn interfaces_changed(&mut self) -> Result<(), GateError> {
         if self.features.missing_interfaces {
             Ok(())
@@ -405,8 +417,8 @@ impl Gate {
         }
     }
 
-    /// Becomes readable when the wall clock is stepped. Call [`Gate::rearm_wall_clock`] immediately
-    /// then.
+    /// A descriptor that becomes readable when the wall clock is stepped. The caller must then
+    /// call [`Gate::rearm_wall_clock`] immediately.
     pub fn wall_clock(&self) -> BorrowedFd<'_> {
         self.wall_clock.as_fd()
     }
@@ -470,6 +482,7 @@ impl Gate {
         Ok(true)
     }
 
+    /// The contents that the sets of an intact gate have, except for the session and dynamic sets.
     fn expected_elements(&self) -> Elements {
         let mut elements = self.options.clone();
         elements.extend(sets::group_elements(&self.groups, &self.held, &self.config));
@@ -527,8 +540,9 @@ impl Gate {
         self.commit(&requests)
     }
 
-    /// Commits `requests` and arms the gate in one transaction. Disarms it again if that took too
-    /// long.
+    /// Commits `requests` and arms the gate in one transaction.
+    ///
+    /// Disarms the gate again if that took longer than [`max_arm_latency`].
     pub(super) fn commit_and_arm(
         &mut self,
         deadline: LeaseInstant,
@@ -557,8 +571,10 @@ impl Gate {
         Ok(())
     }
 
+    /// Repairs the gate if `result` is a rejection, and otherwise returns `result`.
+    ///
     /// If the kernel rejects a valid change to unprotected tables, another process has altered
-    /// them.
+    /// them. The repair writes the state in `self`, which already includes the change.
     fn repair_if_rejected(&mut self, result: Result<(), GateError>) -> Result<(), GateError> {
         match result {
             Err(GateError::Rejected { .. }) if !self.is_persistent() => self.repair(),
@@ -608,7 +624,7 @@ fn find_intact_gate(socket: &mut NftSocket) -> Result<Option<TableInfo>, GateErr
     }
 }
 
-/// The kernel skips generation zero.
+/// The generation of the ruleset after one more change. The kernel skips zero.
 pub(super) fn next_generation(generation: u32) -> u32 {
     generation.checked_add(1).unwrap_or(1)
 }
@@ -626,6 +642,7 @@ pub(super) fn max_arm_latency(remaining: Duration) -> Duration {
     ARM_MARGIN / 2 + remaining / 100
 }
 
+/// Concatenates the `requests` for each of the gate's tables.
 pub(super) fn for_all_tables(requests: impl Fn(Table) -> Vec<Request>) -> Vec<Request> {
     Table::ALL.into_iter().flat_map(requests).collect()
 }
@@ -637,11 +654,11 @@ fn read_error(source: io::Error) -> GateError {
     }
 }
 
-/// Exclusive access to the gate's tables, before the caller has decided to adopt, replace or remove
-/// them.
+/// Exclusive access to the gate's tables, which the caller can adopt, replace or remove.
 pub struct LockedRuleset {
     socket: NftSocket,
     lock: Lock,
+    /// The result of [`find_intact_gate`].
     existing: Option<TableInfo>,
 }
 
@@ -683,7 +700,7 @@ impl LockedRuleset {
     /// As [`Self::stale_addresses`], for the virtual MAC devices that `config` lacks.
     pub fn stale_devices(&mut self, config: &GateConfig) -> Result<Vec<String>, GateError> {
         let guarded = self.existing_resources(Scope::Guarded)?;
-        let is_stale = |name: &String| config.virtual_macs.iter().all(|(_, device)| device != name);
+        let is_stale = |name: &String| config.virtual_macs.iter().all(|mac| mac.device != *name);
         Ok(guarded.devices.into_iter().filter(is_stale).collect())
     }
 
@@ -731,17 +748,15 @@ impl LockedRuleset {
         };
 
         let current = self.existing_resources(Scope::Held)?;
-        let is_held = |group: &&GroupDefinition| {
-            current.contains(&Resources::of(std::slice::from_ref(*group), config))
-        };
-        // The kernel does not show whether an exempt group is held, and a later configuration may
-        // end its exemption.
-        let held: Vec<_> = groups
-            .iter()
-            .filter(is_held)
-            .filter(|group| !config.is_exempt(group))
-            .cloned()
-            .collect();
+        let mut held = Vec::new();
+        for group in groups {
+            let resources = Resources::of(std::slice::from_ref(group), config);
+            // The kernel does not show whether an exempt group is held, and a later configuration
+            // may end its exemption.
+            if current.contains(&resources) && !config.is_exempt(group) {
+                held.push(group.clone());
+            }
+        }
 
         let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
 
@@ -763,7 +778,7 @@ impl LockedRuleset {
             requests
         };
 
-        self.into_gate(id, persistent, groups, config, adopted, build)
+        self.into_gate(id, features, groups, config, adopted, build)
     }
 
     /// Installs a closed gate, atomically replacing any existing one.
@@ -780,7 +795,8 @@ impl LockedRuleset {
             requests
         };
 
-        self.into_gate(id, true, groups, config, Adopted::default(), build)
+        let features = KernelFeatures::all(true);
+        self.into_gate(id, features, groups, config, Adopted::default(), build)
     }
 
     /// Deletes all tables of the gate, even if it is damaged or a restored copy.
@@ -794,7 +810,7 @@ impl LockedRuleset {
     pub(super) fn into_gate(
         mut self,
         id: GateId,
-        persistent: bool,
+        mut features: KernelFeatures,
         groups: &[GroupDefinition],
         config: &GateConfig,
         Adopted { held, options }: Adopted,
@@ -805,7 +821,6 @@ impl LockedRuleset {
         let usage = Usage::new(config.guard_mode, &elements);
         let wall_clock = WallClock::watch()?;
 
-        let mut features = KernelFeatures::all(persistent);
         loop {
             let generation = self.socket.generation().map_err(read_error)?;
             let interfaces = dump::egress_interfaces(&self.socket, config, features);
@@ -850,7 +865,8 @@ pub(super) fn fallback_features(
         return None;
     };
 
-    let (index, errno) = rejected.iter().min_by_key(|(index, _)| *index)?;
+    // Later errors are consequences of the first.
+    let Rejection { index, errno } = rejected.iter().min_by_key(|rejection| rejection.index)?;
     let request = requests.get(*index)?;
     let is_unsupported = matches!(*errno, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOENT);
 

@@ -52,7 +52,7 @@ mod usage;
 mod wall_clock;
 
 pub use clock::lease_now;
-pub use config::GateConfig;
+pub use config::{GateConfig, ServiceEndpoint, VirtualMac};
 pub use conntrack::delete_nat_mappings;
 pub use dump::{flowtables, is_mesh_untracked};
 pub use error::GateError;

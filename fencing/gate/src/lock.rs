@@ -18,8 +18,10 @@ use std::io::ErrorKind;
 pub(super) struct Lock(#[expect(dead_code, reason = "the subscribed socket is the lock")] Socket);
 
 impl Lock {
-    /// The caller must have `CAP_NET_ADMIN`, because the kernel reports a group in use as `EPERM`
-    /// too.
+    /// Takes the lock, or fails with [`GateError::Locked`] if another process holds it.
+    ///
+    /// The caller must have `CAP_NET_ADMIN`. The kernel reports both a missing capability and a
+    /// group in use as `EPERM`.
     pub(super) fn take() -> Result<Self, GateError> {
         let bind = ULogMessage::Config(vec![ConfigCmd::Bind.into()]);
         let bind = encode(NetfilterProtoFamily::Unspec, LOCK_GROUP, bind, NLM_F_ACK);

@@ -9,7 +9,9 @@ use socket2::{SockFilter, SockRef};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
+/// The multicast group of nftables notifications.
 const NFNLGRP_NFTABLES: u32 = 7;
+const NETLINK_HEADER_BYTES: usize = 16;
 /// The kernel ends the notifications of each transaction with this message, in a separate datagram.
 const NFT_MSG_NEWGEN: u16 = NFNL_SUBSYS_NFTABLES << 8 | 15;
 
@@ -25,15 +27,16 @@ pub struct RulesetMonitor {
 }
 
 impl RulesetMonitor {
-    /// Subscribes to nftables notifications. Earlier changes are not reported. Needs
-    /// `CAP_NET_ADMIN`.
+    /// Subscribes to nftables notifications, which needs `CAP_NET_ADMIN`.
+    ///
+    /// Earlier changes are not reported.
     pub fn new() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         let own_port = socket.bind_auto()?.port_number();
         socket.set_non_blocking(true)?;
 
-        // This socket commits nothing, so all transactions pass until `drain` learns the gate's
-        // port.
+        // The gate's port is unknown until `drain`. This socket commits nothing, so ignoring its
+        // own port lets all transactions pass.
         attach_filter(&socket, own_port)?;
         socket.add_membership(NFNLGRP_NFTABLES)?;
 
@@ -57,7 +60,7 @@ impl RulesetMonitor {
         }
 
         let mut changed = false;
-        let mut header = [0; 16];
+        let mut header = [0; NETLINK_HEADER_BYTES];
         loop {
             match rustix::io::read(&self.socket, &mut header) {
                 Ok(_) => changed |= NetlinkBuffer::new(&header).port_number() != gate_port,
@@ -77,13 +80,22 @@ fn attach_filter(socket: &Socket, ignored_port: u32) -> io::Result<()> {
     const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
 
+    // Offsets in the netlink header.
+    const NLMSG_TYPE: u32 = 4;
+    const NLMSG_PID: u32 = 12;
+
+    // A filter returns the number of bytes to keep.
+    const PASS: u32 = u32::MAX;
+    const DISCARD: u32 = 0;
+
+    // A jump skips the first number of instructions if the values are equal, and else the second.
     SockRef::from(socket).attach_filter(&[
-        SockFilter::new(LOAD_U16, 0, 0, 4), // nlmsg_type
+        SockFilter::new(LOAD_U16, 0, 0, NLMSG_TYPE),
         SockFilter::new(JUMP_IF_EQUAL, 0, 3, NFT_MSG_NEWGEN.to_be().into()),
-        SockFilter::new(LOAD_U32, 0, 0, 12), // nlmsg_pid
+        SockFilter::new(LOAD_U32, 0, 0, NLMSG_PID),
         SockFilter::new(JUMP_IF_EQUAL, 1, 0, ignored_port.to_be()),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
-        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, PASS),
+        SockFilter::new(RETURN, 0, 0, DISCARD),
     ])
 }
 

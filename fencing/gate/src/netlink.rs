@@ -39,7 +39,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// `NLM_F_REQUEST` is added to `flags`.
+    /// Encodes `message` for `table`, with `flags` and `NLM_F_REQUEST`.
     pub(super) fn new(table: Table, message: NfTablesMessage, flags: u16) -> Self {
         Self {
             table,
@@ -56,14 +56,22 @@ impl Request {
 /// Why a transaction failed.
 #[derive(Debug)]
 pub(super) enum CommitError {
-    /// Nothing was changed. Lists the index and error of each rejected request. An index past the
-    /// last request refers to the commit itself.
-    Rejected(Vec<(usize, Errno)>),
+    /// The kernel rejected these requests, and changed nothing.
+    Rejected(Vec<Rejection>),
     /// Sending or receiving failed. The transaction may or may not have been committed.
     Io(io::Error),
 }
 
+/// The kernel's error for one request of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rejection {
+    /// The position of the request. An index past the last request refers to the commit itself.
+    pub(super) index: usize,
+    pub(super) errno: Errno,
+}
+
 impl CommitError {
+    /// Converts the error, describing the first of `requests` that was rejected.
     pub(super) fn into_gate_error(self, requests: &[Request]) -> GateError {
         match self {
             Self::Io(source) => GateError::Io {
@@ -72,11 +80,16 @@ impl CommitError {
             },
             Self::Rejected(rejected) => {
                 // Later errors are consequences of the first.
-                let first = rejected.into_iter().min_by_key(|(index, _)| *index);
-                let (index, errno) = first.unwrap_or((requests.len(), Errno::INVAL));
-                let request = requests
-                    .get(index)
-                    .map_or_else(|| "the nftables transaction".into(), Request::to_string);
+                let first = rejected.into_iter().min_by_key(|rejection| rejection.index);
+                let Rejection { index, errno } = first.unwrap_or(Rejection {
+                    index: requests.len(),
+                    errno: Errno::INVAL,
+                });
+
+                let request = match requests.get(index) {
+                    Some(request) => request.to_string(),
+                    None => "the nftables transaction".into(),
+                };
                 GateError::Rejected {
                     request,
                     source: errno.into(),
@@ -94,7 +107,10 @@ struct SequenceNumbers {
 }
 
 impl SequenceNumbers {
-    /// `None` for a failure of the commit itself, which has the sequence number of `BatchBegin`.
+    /// The position of the request that has the number `sequence`.
+    ///
+    /// Returns `None` for the number of `BatchBegin`, which the kernel uses for a failure of
+    /// the commit itself.
     fn request_index(self, sequence: u32) -> Option<usize> {
         let position = usize::try_from(sequence.wrapping_sub(self.begin)).ok()?;
         position.checked_sub(1)
@@ -106,11 +122,12 @@ impl SequenceNumbers {
 pub(super) struct NftSocket {
     socket: Socket,
     port: u32,
+    /// The sequence number of the last message sent.
     sequence: u32,
 }
 
 impl NftSocket {
-    /// Returns `None` if the kernel has no nf_tables and cannot load the module.
+    /// Opens a socket. Returns `None` if the kernel has no nf_tables and cannot load the module.
     pub(super) fn open_if_supported() -> io::Result<Option<Self>> {
         let mut socket = match Self::open() {
             Err(error) if is_errno(&error, Errno::PROTONOSUPPORT) => return Ok(None),
@@ -126,13 +143,14 @@ impl NftSocket {
     fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         let port = socket.bind_auto()?.port_number();
-        socket.connect(&SocketAddr::new(0, 0))?;
+        let kernel = SocketAddr::new(0, 0);
+        socket.connect(&kernel)?;
         socket.set_non_blocking(true)?;
         // Error replies omit the request, so that they cannot overflow the receive queue.
         socket.set_cap_ack(true)?;
 
-        // A user namespace may not exceed the system's buffer limit, which still suffices for a few
-        // VIPs.
+        // A user namespace may not exceed the system's buffer limit. That limit is still enough
+        // for a few VIPs.
         if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
             sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_BYTES)?;
         }
@@ -221,7 +239,8 @@ impl NftSocket {
                 None => acknowledged |= sequence == sent.last_request,
                 Some(code) => {
                     let index = sent.request_index(sequence).unwrap_or(request_count);
-                    rejected.push((index, Errno::from_raw_os_error(-code.get())));
+                    let errno = Errno::from_raw_os_error(-code.get());
+                    rejected.push(Rejection { index, errno });
                 }
             }
         }
@@ -272,8 +291,8 @@ impl NftSocket {
         Err(io::Error::from(io::ErrorKind::Interrupted))
     }
 
-    /// The ruleset's generation. Every transaction that changes anything in the namespace
-    /// increments it.
+    /// Reads the ruleset's generation, a counter of the transactions that have changed anything in
+    /// the network namespace.
     pub(super) fn generation(&mut self) -> io::Result<u32> {
         let query = NfTablesMessage::GetGen(GenMessage {
             attributes: Vec::new(),
@@ -314,6 +333,7 @@ impl NftSocket {
         self.receive_all()
     }
 
+    /// Reads messages until the receive queue is empty.
     fn receive_all(&mut self) -> io::Result<Vec<Vec<u8>>> {
         let mut messages = Vec::new();
         loop {
@@ -326,6 +346,7 @@ impl NftSocket {
     }
 }
 
+/// Splits a datagram into its netlink messages, which are aligned to four bytes.
 pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let mut messages = Vec::new();
     while !datagram.is_empty() {
@@ -352,6 +373,9 @@ pub(super) fn request(socket: &Socket, message: &[u8]) -> io::Result<()> {
 }
 
 /// Encodes a request without a sequence number.
+///
+/// `resource` is the header's `res_id`: the subsystem for a batch delimiter, the group for NFLOG,
+/// and otherwise zero.
 pub(super) fn encode<T: Into<NetfilterMessageInner>>(
     family: NetfilterProtoFamily,
     resource: u16,

@@ -30,8 +30,9 @@ impl RecordFile {
         self.level
     }
 
-    /// Follows the cluster's format level. Converts an existing record, because the next build may
-    /// not read its version.
+    /// Sets the format level, which must follow the cluster's.
+    ///
+    /// An existing record is converted, because the next build may not read its version.
     pub fn set_level(&mut self, level: FormatLevel) -> io::Result<()> {
         let previous = std::mem::replace(&mut self.level, level);
         if RECORD.version_at(previous) == RECORD.version_at(level) {

@@ -1,6 +1,6 @@
 //! The requests that create, arm and disarm the gate's tables.
 
-use super::chains::{self, ACCEPT_IF_LEASED, Chain, LEASE, Rule};
+use super::chains::{self, ACCEPT_IF_LEASED, Chain, ChainHook, LEASE, Rule};
 use super::datatype::record;
 use super::expression::*;
 use super::netlink::Request;
@@ -46,6 +46,8 @@ pub(super) fn create_gate(
             hook: None,
             rules: Vec::new(),
         }));
+
+        // All chains must exist before a rule can jump to one.
         requests.extend(chains.iter().map(|chain| create_chain(table, chain, &[])));
         requests.extend(chains.iter().flat_map(|chain| append_rules(table, chain)));
         requests.push(rule(table, LEASE, drop_packet()));
@@ -74,7 +76,9 @@ pub(super) fn rewrite_table(table: Table, features: KernelFeatures, usage: &Usag
     replace_rules(table, &chains::chains(table, features, usage), set_changes)
 }
 
-/// `set_changes` are applied while `chains` have no rules.
+/// Flushes `chains`, applies `set_changes`, and appends the new rules.
+///
+/// The order matters, because the kernel does not delete a set that a rule refers to.
 fn replace_rules(table: Table, chains: &[Chain], set_changes: Vec<Request>) -> Vec<Request> {
     let flushes = chains.iter().map(|chain| flush_chain(table, chain.name));
     let rules = chains.iter().flat_map(|chain| append_rules(table, chain));
@@ -122,8 +126,9 @@ pub(super) fn delete_table(table: Table) -> Request {
     )
 }
 
-/// The id is a record that nft does not print. A saved and restored copy therefore lacks it, and is
-/// never adopted.
+/// Encodes the user data of a table: its comment and the gate's id.
+///
+/// nft does not print the id. A saved and restored copy therefore lacks it, and is never adopted.
 fn user_data(id: GateId) -> Vec<u8> {
     const COMMENT_RECORD: u8 = 0;
     const ID_RECORD: u8 = 112;
@@ -135,13 +140,14 @@ fn user_data(id: GateId) -> Vec<u8> {
     .concat()
 }
 
-/// The id in the user data of a table with the current layout.
+/// Extracts the id from a table's [`user_data`]. `None` unless the table has the current layout.
 pub(super) fn gate_id(data: &[u8]) -> Option<GateId> {
     let id = GateId(u128::from_be_bytes(*data.last_chunk()?));
     (user_data(id) == data).then_some(id)
 }
 
-/// `interfaces` only applies to a base chain of the `netdev` table.
+/// Creates `chain` without its rules. A base chain of the `netdev` table is attached to
+/// `interfaces`, which all other chains ignore.
 fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
     const DEVICE_NAME: u16 = 1;
     const ACCEPT: u32 = 1;
@@ -151,7 +157,7 @@ fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
         ChainAttribute::Name(chain.name.into()),
     ];
 
-    if let Some((number, priority)) = chain.hook {
+    if let Some(ChainHook { number, priority }) = chain.hook {
         let mut hook = vec![
             Hook::Number(HookNumber::Other(number)),
             Hook::Priority(priority.cast_unsigned()),
@@ -195,6 +201,7 @@ pub(super) fn delete_chain(table: Table, name: &str) -> Request {
     )
 }
 
+/// Deletes all rules of `chain`.
 pub(super) fn flush_chain(table: Table, chain: &str) -> Request {
     let attributes = vec![
         RuleAttribute::Table(TABLE_NAME.into()),
@@ -260,6 +267,8 @@ pub(super) fn disarm(table: Table) -> Vec<Request> {
     [clear_lease(table), vec![rule(table, LEASE, drop_packet())]].concat()
 }
 
+/// Empties the lease chains and the session set. The same transaction must add rules again, because
+/// an empty [`LEASE`] chain passes every packet.
 fn clear_lease(table: Table) -> Vec<Request> {
     lease_chains(table)
         .iter()
@@ -268,6 +277,7 @@ fn clear_lease(table: Table) -> Vec<Request> {
         .collect()
 }
 
+/// Appends a rule to `chain`.
 pub(super) fn rule(table: Table, chain: &str, expressions: Rule) -> Request {
     let attributes = vec![
         RuleAttribute::Table(TABLE_NAME.into()),

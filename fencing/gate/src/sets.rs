@@ -1,6 +1,10 @@
 //! The sets of the gate, and the requests that change them.
+//!
+//! The rules in `chains.rs` contain no VIP. They look up packets in the sets that [`Set`] lists, so
+//! holding or releasing a group only changes set elements. [`Resources`] derives the elements from
+//! group definitions, and [`add`], [`remove`] and [`replace`] turn them into requests.
 
-use super::config::GateConfig;
+use super::config::{GateConfig, ServiceEndpoint};
 use super::datatype::{Datatype, key_layout, set_user_data};
 use super::netlink::Request;
 use super::table::{TABLE_NAME, Table};
@@ -22,12 +26,15 @@ pub(super) enum Scope {
     Held,
 }
 
+/// A named nftables set or map of the gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Set {
+    /// The VIPs.
     Addresses(Scope, Family),
     /// The IPv6 addresses again, as raw bytes, because nft 1.0.6 has no name for the target of
     /// neighbour discovery.
     NdTargets(Scope),
+    /// The VRIDs of the VRRP instances.
     Vrids(Scope, Family),
     /// Devices with a virtual MAC.
     Devices(Scope),
@@ -39,6 +46,7 @@ pub(super) enum Set {
     Tags(Family),
     /// The VIPs for which this host is a real server of other directors.
     Localnode(Family),
+    /// The MAC addresses of the directors that may forward packets for [`Self::Localnode`].
     DirectorMacs,
     /// The VIPs with `accept = false`.
     NoAccept(Family),
@@ -46,7 +54,7 @@ pub(super) enum Set {
     ServiceMarks,
     /// The address, protocol and port of IPVS services that belong to no VIP group.
     Services(Family),
-    /// The address and protocol of those that match all ports.
+    /// The address and protocol of such services that match all ports.
     WildcardServices(Family),
     /// The address and ports of this node's mesh sockets.
     Mesh(Family),
@@ -67,7 +75,6 @@ impl Set {
             sets.extend([Self::Devices(scope), Self::Addresses(scope, V4)]);
             if table != Table::Arp {
                 sets.extend([Self::Addresses(scope, V6), Self::NdTargets(scope)]);
-
                 sets.extend([Self::Vrids(scope, V4), Self::Vrids(scope, V6)]);
             }
         }
@@ -131,6 +138,7 @@ impl Set {
         }
     }
 
+    /// The types of the parts of the set's key.
     fn key(self) -> Vec<Datatype> {
         use Datatype::*;
         match self {
@@ -166,6 +174,7 @@ impl Set {
         }
     }
 
+    /// The scope of a set that exists once for guarded and once for held groups.
     pub(super) fn scope(self) -> Option<Scope> {
         let (Self::Addresses(scope, _)
         | Self::NdTargets(scope)
@@ -202,6 +211,7 @@ pub(super) fn per_family<const N: usize>(
     elements
 }
 
+/// Builds one set per family from plain addresses.
 pub(super) fn addresses<'a>(
     set: impl Fn(Family) -> Set,
     addresses: impl IntoIterator<Item = &'a IpAddr>,
@@ -230,6 +240,7 @@ pub(super) fn group_elements(
     elements
 }
 
+/// The sets that depend only on `config`: the mesh endpoints and the IPVS services.
 fn config_elements(config: &GateConfig) -> Elements {
     let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
     let mesh = config
@@ -244,20 +255,18 @@ fn config_elements(config: &GateConfig) -> Elements {
         .map(|mark| mark.to_ne_bytes().into());
     elements.insert(Set::ServiceMarks, marks.collect());
 
-    let (wildcards, services): (Vec<_>, Vec<_>) = config
-        .service_endpoints
-        .iter()
-        .copied()
-        .partition(|(_, endpoint)| endpoint.port() == 0);
-    let services = services.into_iter().map(|(protocol, endpoint)| {
-        let [high, low] = endpoint.port().to_be_bytes();
-        (endpoint.ip(), [protocol, 0, 0, 0, high, low, 0, 0])
-    });
+    // Each part of a key is padded to four bytes.
+    let mut services = Vec::new();
+    let mut wildcards = Vec::new();
+    for &ServiceEndpoint { protocol, address } in &config.service_endpoints {
+        if address.port() == 0 {
+            wildcards.push((address.ip(), [protocol, 0, 0, 0]));
+        } else {
+            let [high, low] = address.port().to_be_bytes();
+            services.push((address.ip(), [protocol, 0, 0, 0, high, low, 0, 0]));
+        }
+    }
     elements.extend(per_family(Set::Services, services));
-
-    let wildcards = wildcards
-        .into_iter()
-        .map(|(protocol, endpoint)| (endpoint.ip(), [protocol, 0, 0, 0]));
     elements.extend(per_family(Set::WildcardServices, wildcards));
 
     elements
@@ -270,15 +279,23 @@ fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Identifies a virtual router in advertisements. IPv4 and IPv6 have separate VRIDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RouterId {
+    pub(super) family: Family,
+    pub(super) vrid: u8,
+}
+
 /// The addresses, VRIDs and virtual MAC devices of some groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Resources {
     pub(super) addresses: BTreeSet<IpAddr>,
-    pub(super) vrids: BTreeSet<(Family, u8)>,
+    pub(super) vrids: BTreeSet<RouterId>,
     pub(super) devices: BTreeSet<String>,
 }
 
 impl Resources {
+    /// Collects the resources of `groups`, except those that `config` exempts.
     pub(super) fn of(groups: &[GroupDefinition], config: &GateConfig) -> Self {
         let addresses = groups
             .iter()
@@ -288,13 +305,16 @@ impl Resources {
         let vrids = groups
             .iter()
             .filter(|group| !config.is_exempt(group))
-            .map(|group| (group.family, group.vrid))
+            .map(|group| RouterId {
+                family: group.family,
+                vrid: group.vrid,
+            })
             .collect();
         let devices = config
             .virtual_macs
             .iter()
-            .filter(|(owner, _)| groups.iter().any(|group| owner.covers(group)))
-            .map(|(_, device)| device.clone())
+            .filter(|mac| groups.iter().any(|group| mac.instance.covers(group)))
+            .map(|mac| mac.device.clone())
             .collect();
 
         Self {
@@ -332,12 +352,13 @@ impl Resources {
             let vrids = self
                 .vrids
                 .iter()
-                .filter(|(of, _)| *of == family)
-                .map(|(_, vrid)| vec![*vrid]);
+                .filter(|router| router.family == family)
+                .map(|router| vec![router.vrid]);
             elements.insert(Set::Vrids(scope, family), vrids.collect());
         }
 
         if scope == Scope::Guarded {
+            // The lower 16 bits of a tag number the VIP.
             let tags = (1..=0xffff)
                 .cycle()
                 .map(|number: u32| (DESTINATION_TAG | number).to_ne_bytes());
@@ -376,13 +397,13 @@ pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) ->
 
     let key = set.key();
     let value = set.is_map().then_some(Datatype::Priority);
-    let (key_type, key_length) = key_layout(&key);
+    let layout = key_layout(&key);
     let mut attributes = vec![
         SetAttribute::Table(TABLE_NAME.into()),
         SetAttribute::Name(set.name().into()),
         SetAttribute::Flags(flags),
-        SetAttribute::KeyType(key_type),
-        SetAttribute::KeyLen(key_length),
+        SetAttribute::KeyType(layout.type_id),
+        SetAttribute::KeyLen(layout.length),
         SetAttribute::Id(id),
         SetAttribute::UserData(set_user_data(&key, value)),
     ];
@@ -404,7 +425,7 @@ pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) ->
     )
 }
 
-/// The kernel rejects this while a rule refers to the set.
+/// Deletes a set. The kernel rejects this while a rule refers to the set.
 pub(super) fn delete(table: Table, set: Set) -> Request {
     let attributes = vec![
         SetAttribute::Table(TABLE_NAME.into()),
@@ -446,6 +467,7 @@ pub(super) fn replace(elements: &Elements) -> Vec<Request> {
         .collect()
 }
 
+/// Removes all elements of a set.
 pub(super) fn flush(table: Table, set: Set) -> Request {
     let attributes = vec![
         SetElementList::Table(TABLE_NAME.into()),
@@ -458,18 +480,19 @@ pub(super) fn flush(table: Table, set: Set) -> Request {
     )
 }
 
-/// The kernel ignores elements that already exist.
+/// Adds `elements` to their sets. The kernel ignores those that already exist.
 pub(super) fn add(elements: &Elements) -> Vec<Request> {
     changes(elements, NfTablesMessage::NewSetElement, NLM_F_CREATE)
 }
 
-/// The kernel rejects the transaction if an element does not exist.
+/// Removes `elements` from their sets. The kernel rejects the transaction if one does not exist.
 pub(super) fn remove(elements: &Elements) -> Vec<Request> {
     changes(elements, NfTablesMessage::DeleteSetElement, 0)
 }
 
+/// Applies `operation` to `elements` in every table, in as many messages as they need.
 fn changes(
-    all: &Elements,
+    elements: &Elements,
     operation: fn(SetElementMessage) -> NfTablesMessage,
     flags: u16,
 ) -> Vec<Request> {
@@ -481,7 +504,7 @@ fn changes(
         table,
         set,
         members,
-    } in in_tables(all)
+    } in in_tables(elements)
     {
         let members: Vec<_> = members.iter().collect();
         for chunk in members.chunks(PER_MESSAGE) {
@@ -494,6 +517,7 @@ fn changes(
     requests
 }
 
+/// Converts one of the [`Elements`] to attributes. The value of a map is a four-byte tag.
 fn encode_element(set: Set, element: &[u8]) -> Vec<SetElementAttribute> {
     let data = |bytes: &[u8]| DataAttribute::Value(bytes.into());
 

@@ -5,10 +5,14 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 /// The name of the gate's table in each family.
 pub const TABLE_NAME: &str = "hamesh";
 
+/// One of the gate's tables, named after its nftables family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Table {
+    /// Filters the kernel's ARP packets.
     Arp,
+    /// Filters IPv4 and IPv6.
     Inet,
+    /// Filters the frames of packet sockets, which bypass the other two tables.
     Netdev,
 }
 
@@ -24,6 +28,10 @@ impl Table {
     }
 }
 
+/// The optional kernel features that the gate uses.
+///
+/// They are detected by trial: the installation starts with [`Self::all`], and retries without each
+/// feature that the kernel rejects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct KernelFeatures {
     /// Linux 6.9: a table can be protected from other processes and still outlive its owner.
@@ -40,8 +48,7 @@ pub(super) struct KernelFeatures {
 }
 
 impl KernelFeatures {
-    /// The features to try first. `persistent` is a parameter, because an adopted gate keeps its
-    /// setting.
+    /// The features to try first. An adopted gate must keep its value of `persistent`.
     pub(super) fn all(persistent: bool) -> Self {
         Self {
             persistent,

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 /// The inputs of the gate's rules and set declarations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
+    /// Whether the rules record keepalived's advertisements.
     pub(super) guard_mode: bool,
     /// The number of elements in each configured set. The rules assume nothing about a set that is
     /// missing here.
@@ -39,7 +40,7 @@ impl Usage {
         }
     }
 
-    /// The lookups in `table` that no packet can pass.
+    /// The lookups in empty sets, which no packet can pass. Rules that contain one are omitted.
     pub(super) fn failing_lookups(&self, table: Table) -> Vec<Expressions> {
         if table != Table::Inet {
             return Vec::new();
@@ -52,9 +53,10 @@ impl Usage {
             .collect()
     }
 
-    /// The size to declare for a set that every packet is looked up in. The kernel then uses a hash
-    /// table of fixed size, which is about twice as fast as a resizable one. `None` for all other
-    /// sets.
+    /// The size to declare for a set, or `None` if it is resizable.
+    ///
+    /// Only the address sets of the `inet` table have one, because every packet is looked up in
+    /// them. The kernel then uses a hash table of fixed size, which is about twice as fast.
     pub(super) fn capacity(&self, table: Table, set: Set) -> Option<u32> {
         let (Table::Inet, Set::Addresses(_, family)) = (table, set) else {
             return None;

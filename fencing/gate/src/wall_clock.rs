@@ -10,11 +10,12 @@ use rustix::time::{
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-/// A timer that never fires and is cancelled when the wall clock steps.
+/// Detects steps of the wall clock, with a timer that never fires and that a step cancels.
 #[derive(Debug)]
 pub(super) struct WallClock(OwnedFd);
 
 impl WallClock {
+    /// Starts to watch for steps.
     pub(super) fn watch() -> Result<Self, GateError> {
         let timer = timerfd_create(
             TimerfdClockId::Realtime,
@@ -56,6 +57,7 @@ impl WallClock {
         }
     }
 
+    /// A descriptor that becomes readable when the clock steps.
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

@@ -1,7 +1,8 @@
 //! Flap damping: a director that keeps losing a VIP group must wait before it preempts again.
 //!
-//! Every node counts losses from the applied state, so the counts survive a change of leader. The
-//! hold-down only applies to preemption. A free group always goes to the best candidate.
+//! This wait is the *hold-down*. It only applies to preemption: a free group always goes to the
+//! best candidate. Every node counts losses from the applied state, so the counts survive a change
+//! of leader.
 
 use crate::clock::LeaseInstant;
 use hamesh_state::command::{FencingToken, GroupName, NodeId};
@@ -14,11 +15,13 @@ const TOLERATED_LOSSES: u32 = 3;
 /// The first hold-down. It doubles with each further loss.
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(2);
 
-/// The recent losses per group and node. A count is forgotten after twice `max_hold_down` without a
-/// loss.
+/// The recent losses per group and node.
+///
+/// A count is forgotten after twice `max_hold_down` without a loss.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct LossHistory {
     max_hold_down: Duration,
+    /// The current grant of each group, which the next update is compared with.
     grants: BTreeMap<GroupName, ObservedGrant>,
     counts: BTreeMap<(GroupName, NodeId), LossCount>,
 }
@@ -51,6 +54,7 @@ struct ObservedGrant {
 #[derive(Clone, Debug, Hash)]
 struct LossCount {
     losses: u32,
+    /// The time of the latest loss, at which the hold-down starts.
     last_at: LeaseInstant,
 }
 
@@ -88,15 +92,7 @@ impl LossHistory {
             if let Some(old) = old
                 && is_loss(state, group, old, new.as_ref())
             {
-                let count = self
-                    .counts
-                    .entry((group.clone(), old.node))
-                    .or_insert(LossCount {
-                        losses: 0,
-                        last_at: now,
-                    });
-                count.losses = count.losses.saturating_add(1);
-                count.last_at = now;
+                self.count_loss(now, group, old.node);
             }
 
             match new {
@@ -106,11 +102,24 @@ impl LossHistory {
         }
     }
 
+    fn count_loss(&mut self, now: LeaseInstant, group: &str, node: NodeId) {
+        let count = self
+            .counts
+            .entry((group.to_owned(), node))
+            .or_insert(LossCount {
+                losses: 0,
+                last_at: now,
+            });
+        count.losses = count.losses.saturating_add(1);
+        count.last_at = now;
+    }
+
     /// When this node applied the current grant of `group`, whether or not it was the leader then.
     pub(super) fn granted_at(&self, group: &str) -> Option<LeaseInstant> {
         self.grants.get(group).map(|grant| grant.applied_at)
     }
 
+    /// The result of [`Self::get`] for every group and node that has a count.
     pub(super) fn all(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), Losses> {
         self.counts
             .keys()
@@ -118,13 +127,14 @@ impl LossHistory {
             .collect()
     }
 
+    /// The time at which each hold-down ends. Some may be in the past.
     pub(super) fn hold_down_ends(&self) -> impl Iterator<Item = LeaseInstant> {
         self.counts
             .values()
             .map(|count| count.last_at + hold_down(count.losses, self.max_hold_down))
     }
 
-    /// The number of recent losses and the remaining hold-down.
+    /// The number of times that `node` has recently lost `group`, and its remaining hold-down.
     pub(super) fn get(&self, now: LeaseInstant, group: &str, node: NodeId) -> Losses {
         let Some(count) = self.counts.get(&(group.to_owned(), node)) else {
             return Losses::default();
@@ -143,18 +153,23 @@ impl LossHistory {
     }
 }
 
+/// Whether the end of the grant `old` counts against its node. `new` is the grant that followed.
 fn is_loss(state: &State, group: &str, old: &ObservedGrant, new: Option<&ObservedGrant>) -> bool {
+    let is_kept_or_preempted =
+        new.is_some_and(|new| new.node == old.node || new.priority > old.priority);
+
     let pinned = state.groups.get(group).and_then(|group| group.pinned);
-    let drained = state
+    let is_pinned_elsewhere = pinned.is_some_and(|node| node != old.node);
+
+    let is_drained_or_removed = state
         .members
         .get(&old.node)
         .is_none_or(|member| member.drained);
 
-    new.is_none_or(|new| new.node != old.node && new.priority <= old.priority)
-        && !drained
-        && pinned.is_none_or(|node| node == old.node)
+    !is_kept_or_preempted && !is_pinned_elsewhere && !is_drained_or_removed
 }
 
+/// The grant of `group` in `state`, if it has a holder.
 fn observe_grant(now: LeaseInstant, state: &State, group: &str) -> Option<ObservedGrant> {
     let holder = state.holder(group)?;
     let node = state.holder_node(group)?;
@@ -173,6 +188,7 @@ fn observe_grant(now: LeaseInstant, state: &State, group: &str) -> Option<Observ
     })
 }
 
+/// The length of the hold-down after this many `losses`.
 fn hold_down(losses: u32, max_hold_down: Duration) -> Duration {
     let Some(doublings) = losses.checked_sub(TOLERATED_LOSSES + 1) else {
         return Duration::ZERO;

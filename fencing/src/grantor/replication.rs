@@ -21,6 +21,7 @@ pub struct LogProgress {
     pub matched: BTreeMap<NodeId, u64>,
 }
 
+/// The leader's view of how promptly each follower writes the log.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Replication {
     /// The nodes that respond to heartbeats, and the leader.
@@ -29,13 +30,22 @@ pub(super) struct Replication {
     /// Since when each follower has been unreachable, or has lacked committed entries without
     /// writing any.
     waiting_since: BTreeMap<NodeId, LeaseInstant>,
-    /// The indexes of pending entries, and when they were appended.
-    uncommitted: VecDeque<(u64, LeaseInstant)>,
+    /// The appends that the leader has not applied yet, oldest first.
+    uncommitted: VecDeque<PendingAppend>,
     /// How long the last commit took.
     commit_latency: Duration,
 }
 
+/// One or more entries that the leader has appended to its log.
+#[derive(Clone, Copy, Debug, Hash)]
+struct PendingAppend {
+    /// The index of the last of the entries.
+    index: u64,
+    appended_at: LeaseInstant,
+}
+
 impl Replication {
+    /// Forgets everything except which nodes are reachable.
     pub(super) fn reset_progress(&mut self) {
         *self = Self {
             reachable: std::mem::take(&mut self.reachable),
@@ -43,18 +53,30 @@ impl Replication {
         };
     }
 
+    /// Records the latest log indexes.
     pub(super) fn update(&mut self, now: LeaseInstant, progress: LogProgress) {
+        self.measure_commits(now, &progress);
+        self.track_waiting_followers(now, &progress);
+        self.progress = progress;
+    }
+
+    fn measure_commits(&mut self, now: LeaseInstant, progress: &LogProgress) {
         if progress.appended > self.progress.appended {
-            self.uncommitted.push_back((progress.appended, now));
+            self.uncommitted.push_back(PendingAppend {
+                index: progress.appended,
+                appended_at: now,
+            });
         }
 
-        while let Some(&(index, appended)) = self.uncommitted.front()
-            && index <= progress.applied
+        while let Some(&oldest) = self.uncommitted.front()
+            && oldest.index <= progress.applied
         {
             self.uncommitted.pop_front();
-            self.commit_latency = now.since(appended);
+            self.commit_latency = now.since(oldest.appended_at);
         }
+    }
 
+    fn track_waiting_followers(&mut self, now: LeaseInstant, progress: &LogProgress) {
         let mut waiting_since = BTreeMap::new();
         for (node, matched) in &progress.matched {
             let is_waiting = *matched < progress.applied || !self.reachable.contains(node);
@@ -62,6 +84,7 @@ impl Replication {
                 continue;
             }
 
+            // Any progress restarts the wait.
             let unchanged = self.progress.matched.get(node) == Some(matched);
             let since = match self.waiting_since.get(node) {
                 Some(since) if unchanged => *since,
@@ -71,20 +94,23 @@ impl Replication {
         }
 
         self.waiting_since = waiting_since;
-        self.progress = progress;
     }
 
-    /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not
-    /// failed, and it may have to finish one flush before it starts the next.
+    /// The time to add to timeouts while commits are slow: twice the commit latency.
+    ///
+    /// A follower that is as slow as the quorum has not failed, and it may have to finish one flush
+    /// before it starts the next.
     pub(super) fn allowance(&self, now: LeaseInstant) -> Duration {
         let pending = self
             .uncommitted
             .front()
-            .map_or(Duration::ZERO, |(_, appended)| now.since(*appended));
+            .map_or(Duration::ZERO, |oldest| now.since(oldest.appended_at));
         self.commit_latency.max(pending) * 2
     }
 
-    /// `min_timeout` can extend [`STALL_TIMEOUT`].
+    /// Whether `node` has been unreachable or behind, without any progress, for too long.
+    ///
+    /// The timeout is the longer of [`STALL_TIMEOUT`] and `min_timeout`, plus [`Self::allowance`].
     pub(super) fn is_stalled(
         &self,
         now: LeaseInstant,

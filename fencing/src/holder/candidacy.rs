@@ -3,22 +3,27 @@
 use super::action::RETRY_INTERVAL;
 use crate::clock::LeaseInstant;
 use hamesh_state::cause::ReleaseCause;
+use hamesh_state::command::{Command, SessionId};
 use hamesh_state::state::Candidate;
 use std::time::Duration;
 
 /// The longest wait after a failed claim before the director becomes a candidate again.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// The longest wait after a failed claim before the director preempts again. Each failed preemption
-/// is an outage.
+/// The longest wait after a failed claim before the director preempts again. It is longer than the
+/// wait to become a candidate, because each failed preemption is an outage.
 pub const MAX_PREEMPTION_BACKOFF: Duration = Duration::from_secs(600);
+/// Keeps the shift that doubles the backoff from overflowing. The result exceeds both limits.
+const MAX_DOUBLINGS: u32 = 12;
 
+/// This director's intent to hold one group, which the holder declares in the replicated state.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Candidacy {
     pub(super) candidate: Candidate,
     /// Set once the director has resigned. The entry remains to preserve the backoff.
     pub(super) resignation: Option<ReleaseCause>,
+    /// When the candidacy was last declared or withdrawn.
     pub(super) proposed_at: Option<LeaseInstant>,
-    /// See `Event::SetWithdrawalDelay`. Never zero.
+    /// How long the group's routes are withdrawn before it is unclaimed. Never zero.
     pub(super) withdrawal_delay: Option<Duration>,
     /// The number of consecutive failed claims.
     failures: u32,
@@ -37,6 +42,7 @@ impl Candidacy {
         }
     }
 
+    /// Replaces the candidate, and cancels a resignation.
     pub(super) fn update(&mut self, candidate: Candidate) {
         if self.candidate != candidate {
             self.proposed_at = None;
@@ -64,12 +70,50 @@ impl Candidacy {
         self.failed_at = Some(now);
     }
 
+    /// Whether a failed claim keeps the director from becoming a candidate.
     pub(super) fn is_backing_off(&self, now: LeaseInstant) -> bool {
         self.is_within_backoff(now, MAX_BACKOFF)
     }
 
+    /// Whether preemption is configured, and no failed claim suspends it.
     pub(super) fn may_preempt(&self, now: LeaseInstant) -> bool {
         self.candidate.preempt && !self.is_within_backoff(now, MAX_PREEMPTION_BACKOFF)
+    }
+
+    /// Whether `declared`, the candidate in the applied state, is the one to declare at `now`.
+    pub(super) fn is_declared_as(&self, now: LeaseInstant, declared: &Candidate) -> bool {
+        declared.definition == self.candidate.definition
+            && declared.priority == self.candidate.priority
+            && declared.preempt == self.may_preempt(now)
+    }
+
+    /// Returns the command that declares or withdraws this candidacy, at most once per
+    /// [`RETRY_INTERVAL`].
+    pub(super) fn poll_proposal(
+        &mut self,
+        now: LeaseInstant,
+        sid: SessionId,
+        group: &str,
+    ) -> Option<Command> {
+        if let Some(proposed_at) = self.proposed_at
+            && now.since(proposed_at) < RETRY_INTERVAL
+        {
+            return None;
+        }
+        self.proposed_at = Some(now);
+
+        let group = group.to_owned();
+        if !self.wanted {
+            return Some(Command::WithdrawCandidacy { sid, group });
+        }
+
+        Some(Command::DeclareCandidacy {
+            sid,
+            group,
+            definition: self.candidate.definition.clone(),
+            priority: self.candidate.priority,
+            preempt: self.may_preempt(now),
+        })
     }
 
     /// The expiry times of the retry interval and of both backoffs.
@@ -86,9 +130,9 @@ impl Candidacy {
             .is_some_and(|at| now.since(at) < self.backoff(limit))
     }
 
-    /// Starts at one second and doubles with each failure.
+    /// The wait after the last failure. It starts at one second, and doubles up to `limit`.
     fn backoff(&self, limit: Duration) -> Duration {
-        let doublings = self.failures.saturating_sub(1).min(12);
+        let doublings = self.failures.saturating_sub(1).min(MAX_DOUBLINGS);
         Duration::from_secs(1 << doublings).min(limit)
     }
 }

@@ -10,20 +10,25 @@ use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The delay is one lease, within these limits. If only this director had lost its lease and the
-/// holder crashes next, the failover then stays within one lease plus 0.5 s.
+/// The shortest deferral. A deferral otherwise lasts one lease.
 const MIN_DELAY: Duration = Duration::from_millis(400);
+/// The longest deferral.
+///
+/// A deferral delays the failover if only this director had lost its lease, and the holder crashes
+/// next. The limits keep that failover within one lease plus 0.5 s.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
+/// Decides which candidacies this director delays after its lease has expired, and for how long.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Deferral {
+    /// The groups whose last known holder is another director.
     groups: BTreeSet<GroupName>,
     /// A lease has expired, and the next session has not opened yet.
     has_expired: bool,
-    /// `None` until the next session opens.
+    /// The end of the deferral. `None` from an expiry until the next session opens.
     until: Option<LeaseInstant>,
-    /// The applied log index when this director lost groups of its own, until the next session of
-    /// any director.
+    /// The applied log index at which this director lost groups of its own. It is cleared when any
+    /// director opens a session.
     lost_index: Option<u64>,
 }
 
@@ -37,7 +42,7 @@ impl Deferral {
         applied: u64,
         state: &State,
     ) {
-        // Otherwise the previous holders have not had their time yet.
+        // If the last deferral did not run to its end, its groups stay deferred in the next one.
         if self.until.is_some_and(|until| now.reached(until)) {
             self.groups.clear();
         }
@@ -55,6 +60,8 @@ impl Deferral {
         }
     }
 
+    /// Starts the deferral if the previous lease of `node` has expired. `ttl` is
+    /// the configured lease.
     pub(super) fn on_session_opened(
         &mut self,
         now: LeaseInstant,
@@ -73,7 +80,7 @@ impl Deferral {
         self.until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
     }
 
-    /// A group without a holder keeps its previous one.
+    /// Updates `groups` from the holders in `state`. A group without a holder is left as it was.
     fn note_holders(&mut self, node: NodeId, state: &State) {
         for group in state.groups.keys() {
             match state.holder_node(group) {
@@ -88,13 +95,14 @@ impl Deferral {
         }
     }
 
-    /// Returns true, once per loss, when another director has opened a session and is now waiting
-    /// for this one.
+    /// Whether another director has opened a session since `node` lost its groups, and therefore
+    /// defers to `node`. Returns true only once per loss.
     pub(super) fn take_waiting_peer(&mut self, node: NodeId, state: &State) -> bool {
         let Some(lost_index) = self.lost_index else {
             return false;
         };
 
+        // A session's id is the log index at which it was opened.
         let is_waiting = state
             .sessions
             .iter()
@@ -106,6 +114,7 @@ impl Deferral {
         is_waiting
     }
 
+    /// Whether the candidacy for `group` must still wait.
     pub(super) fn is_deferred(&self, now: LeaseInstant, group: &str) -> bool {
         self.until.is_some_and(|until| !now.reached(until)) && self.groups.contains(group)
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// No lease is lengthened beyond this.
 pub const MAX_LENGTHENED_TTL: Duration = Duration::from_secs(8);
-/// Every step costs another outage, so the steps are large.
+/// The factor by which a lease is lengthened. It is large, because every step costs an outage.
 const GROWTH_FACTOR: u32 = 4;
 
 /// The longest promise that any session of the cluster can have, including a session that `state`
@@ -25,9 +25,10 @@ pub fn longest_promise(
     has_power_fencing: bool,
     close_delay: Duration,
 ) -> Duration {
-    // Only a pair that takes over by itself requires that no third member has joined without this
-    // node's knowledge.
-    let is_fixed = (has_power_fencing || state.tie_breaker.is_some()) && has_fixed_lease(state);
+    // A third member may have joined without this node's knowledge, and then leases can be
+    // lengthened. Only a pair with power fencing or a tie-breaker assumes that none has.
+    let can_take_over = has_power_fencing || state.tie_breaker.is_some();
+    let is_fixed = can_take_over && has_fixed_lease(state);
     let unseen_ttl = if is_fixed {
         configured_ttl
     } else {
@@ -38,8 +39,10 @@ pub fn longest_promise(
     known.fold(promise_duration(unseen_ttl, close_delay), Ord::max)
 }
 
-/// A pair's takeover waits for the longest lease. Its only voter renews without the network, so a
-/// VIP settles there.
+/// Whether the cluster is too small for lengthened leases.
+///
+/// In a pair, a takeover would have to wait for the longest lease. A pair also does not need them:
+/// its only voter renews without the network, so a VIP settles on that node.
 fn has_fixed_lease(state: &State) -> bool {
     state.members.len() <= 2
 }
@@ -48,14 +51,15 @@ fn has_fixed_lease(state: &State) -> bool {
 #[derive(Clone, Debug, Hash)]
 pub(super) struct LeaseBackoff {
     configured: LeaseTiming,
-    /// How long a long lease outlasts the last stall. Losses are remembered for twice this time.
-    /// Zero disables both.
+    /// How long a lengthened lease is kept after the last stall. Losses are remembered for twice
+    /// this time. Zero disables lengthening.
     damping: Duration,
+    /// The lease that this director's own losses call for in its next session.
     next_ttl: Duration,
     /// When the lease was lost, until the next session opens.
     lost_at: Option<LeaseInstant>,
-    /// The last loss, the start of a long lease, or the last delay that the configured lease might
-    /// not have survived.
+    /// The time of the last *stall*: a loss, the start of a lengthened lease, or a renewal so late
+    /// that the configured lease might have expired.
     stalled_at: Option<LeaseInstant>,
 }
 
@@ -80,9 +84,9 @@ impl LeaseBackoff {
             return;
         }
 
-        if self
-            .stalled_at
-            .is_some_and(|at| lost_at.since(at) < self.damping * 2)
+        // A single loss does not lengthen the lease.
+        if let Some(stalled_at) = self.stalled_at
+            && lost_at.since(stalled_at) < self.damping * 2
         {
             self.next_ttl = (ttl * GROWTH_FACTOR).min(MAX_LENGTHENED_TTL);
         }
@@ -93,11 +97,10 @@ impl LeaseBackoff {
 
     /// The timing to request in an `OpenSession`.
     pub(super) fn next_timing(&mut self, now: LeaseInstant, state: &State) -> LeaseTiming {
-        // No lease would have outlasted this outage, and a longer one would only have delayed the
-        // failover.
-        if self
-            .lost_at
-            .is_some_and(|at| now.since(at) > MAX_LENGTHENED_TTL)
+        // Start over after an outage that no lease would have outlasted. A longer lease would only
+        // have delayed the failover.
+        if let Some(lost_at) = self.lost_at
+            && now.since(lost_at) > MAX_LENGTHENED_TTL
         {
             *self = Self::new(self.configured, self.damping);
         }
@@ -129,7 +132,8 @@ impl LeaseBackoff {
 
     /// Notes that a quorum has renewed a lease of `ttl`, of which `remaining` was left.
     pub(super) fn on_renewed(&mut self, now: LeaseInstant, ttl: Duration, remaining: Duration) {
-        // The gate closes after about nine tenths of a lease. The rest is a margin.
+        // A renewal counts as a stall if it would have used two thirds of the configured lease.
+        // That leaves a margin, as the gate closes after about nine tenths.
         let is_stall = ttl.saturating_sub(remaining) > self.configured.ttl * 2 / 3;
         if is_stall && ttl > self.configured.ttl {
             self.stalled_at = Some(now);
@@ -144,13 +148,15 @@ impl LeaseBackoff {
                 .is_none_or(|at| now.since(at) >= self.damping)
     }
 
+    /// Notes that the session has returned to the configured lease.
     pub(super) fn on_shortened(&mut self) {
         self.next_ttl = self.configured.ttl;
     }
 }
 
-/// The longest lengthened lease among the sessions that hold groups, or zero. Their successor will
-/// need it too.
+/// The longest lengthened lease among the sessions that hold groups, or zero.
+///
+/// The fault follows the group, so the next holder will need that lease too.
 fn lengthened_ttl_of_holders(state: &State) -> Duration {
     state
         .sessions

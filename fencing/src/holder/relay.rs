@@ -1,24 +1,29 @@
-//! Paces the proposals that a holder repeats over the lease port when it is cut off from the Raft
-//! log.
+//! Paces the proposals that a holder relays.
+//!
+//! A holder that is cut off from the Raft log may still reach the voters on the lease port. It
+//! sends its unapplied proposals there, and the leader proposes them on its behalf.
 
 use crate::clock::LeaseInstant;
 use crate::message::RelayedProposal;
 use hamesh_state::codec::{LEVELS, WIRE};
 use std::time::Duration;
 
-/// How long proposals stay unapplied before they are relayed, and the pause between two passes over
-/// them.
+/// How long proposals stay unapplied before they are relayed. It is also the pause between two
+/// passes over the proposals.
 const RELAY_DELAY: Duration = Duration::from_millis(250);
 /// The time between two datagrams of one pass.
 const BATCH_INTERVAL: Duration = Duration::from_millis(40);
-/// A batch ends once it has this many bytes. A full datagram would displace a renewal from the send
-/// queue.
+/// A batch ends once it has this many bytes. It is small, because a full datagram would displace a
+/// renewal from the send queue.
 const BATCH_BYTES: usize = 256;
 
-/// Cycles through the unapplied proposals, because a holder without the log cannot see which ones
-/// took effect.
+/// Divides the unapplied proposals into batches, and decides when to send each one.
+///
+/// It makes repeated passes over all of them, because a holder without the log cannot see which
+/// ones took effect.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct RelayTimer {
+    /// When the next batch is due. `None` while no proposal is unapplied.
     due: Option<LeaseInstant>,
     /// How many proposals the current pass has sent.
     sent: usize,

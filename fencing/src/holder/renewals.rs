@@ -19,6 +19,7 @@ pub struct LeaseTiming {
     pub renew_interval: Duration,
 }
 
+/// The renewals of one session, and the lease that they have obtained.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Renewals {
     /// The end of the lease: `ttl` after the latest transmission that a quorum acknowledged.
@@ -26,18 +27,29 @@ pub(super) struct Renewals {
     /// When the session ends if no quorum has acknowledged any renewal.
     first_quorum_deadline: Option<LeaseInstant>,
     next_send: Option<LeaseInstant>,
+    /// The sequence number of the last transmission.
     seq: u64,
+    /// The transmissions that a quorum may still acknowledge, by sequence number.
     in_flight: BTreeMap<u64, Transmission>,
     /// The newest membership seen in an acknowledgement.
     acked_membership: Membership,
     stopped: bool,
 }
 
+/// One `Renew`, which was sent to all voters.
 #[derive(Clone, Debug, Hash)]
 struct Transmission {
     sent_at: LeaseInstant,
-    /// Acknowledgements only form a quorum if they carry the same membership.
-    acks: Vec<(Membership, BTreeSet<NodeId>)>,
+    /// One entry per membership, because acknowledgements only form a quorum if they carry the same
+    /// one (rule "membership in acks").
+    acks: Vec<AckGroup>,
+}
+
+/// The voters that have acknowledged a transmission under one membership.
+#[derive(Clone, Debug, Hash)]
+struct AckGroup {
+    membership: Membership,
+    voters: BTreeSet<NodeId>,
 }
 
 impl Transmission {
@@ -46,20 +58,24 @@ impl Transmission {
         let known = self
             .acks
             .iter()
-            .position(|(membership, _)| *membership == ack.membership);
+            .position(|AckGroup { membership, .. }| *membership == ack.membership);
         let index = match known {
             Some(index) => index,
             None => {
-                self.acks.push((ack.membership.clone(), BTreeSet::new()));
+                self.acks.push(AckGroup {
+                    membership: ack.membership.clone(),
+                    voters: BTreeSet::new(),
+                });
                 self.acks.len() - 1
             }
         };
 
-        &mut self.acks[index].1
+        &mut self.acks[index].voters
     }
 }
 
 impl Renewals {
+    /// Starts a session whose first renewal is due at once.
     pub(super) fn new(now: LeaseInstant, first_quorum_deadline: LeaseInstant) -> Self {
         Self {
             first_quorum_deadline: Some(first_quorum_deadline),
@@ -68,10 +84,12 @@ impl Renewals {
         }
     }
 
+    /// The end of the lease. `None` until a quorum has acknowledged a renewal.
     pub(super) fn deadline(&self) -> Option<LeaseInstant> {
         self.deadline
     }
 
+    /// Whether the lease has ended, or the first quorum has not replied in time.
     pub(super) fn has_expired(&self, now: LeaseInstant) -> bool {
         self.deadline
             .or(self.first_quorum_deadline)
@@ -93,6 +111,7 @@ impl Renewals {
         self.deadline = self.deadline.map(|deadline| deadline.earlier(limit));
     }
 
+    /// Makes the next renewal due at once.
     pub(super) fn send_now(&mut self, now: LeaseInstant) {
         self.next_send = Some(now);
     }
@@ -109,8 +128,9 @@ impl Renewals {
             .reduce(LeaseInstant::earlier)
     }
 
-    /// Returns the sequence number of a new renewal, if one is due. `now` must be read before it is
-    /// sent.
+    /// Returns the sequence number of a new renewal, if one is due.
+    ///
+    /// `now` must be read before the renewal is sent, because the lease is counted from it.
     pub(super) fn poll_transmit(&mut self, now: LeaseInstant, interval: Duration) -> Option<u64> {
         if self.stopped || !now.reached(self.next_send?) {
             return None;
@@ -170,9 +190,8 @@ impl Renewals {
         self.in_flight.retain(|seq, _| *seq > ack.seq);
 
         let renewed = sent_at + timing.ttl;
-        if self
-            .deadline
-            .is_some_and(|deadline| deadline.reached(renewed))
+        if let Some(deadline) = self.deadline
+            && deadline.reached(renewed)
         {
             return None;
         }

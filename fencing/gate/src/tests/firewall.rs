@@ -41,12 +41,18 @@ fn populated_gate(lan: &Lan) -> Gate {
     };
     let groups = [group(WEB, VIP), group(API, OTHER_VIP), ipv6.clone()];
     let config = GateConfig {
-        virtual_macs: vec![(ipv6.clone(), "vrrp.200".into())],
+        virtual_macs: vec![VirtualMac {
+            instance: ipv6.clone(),
+            device: "vrrp.200".into(),
+        }],
         guard_mode: true,
         mesh_endpoints: vec![(DIRECTOR, 7112).into(), "[fd09::1]:7112".parse().unwrap()],
         service_marks: [7].into(),
         service_endpoints: ["10.9.0.2:80", "10.9.0.3:0", "[fd09::2]:80", "[fd09::3]:0"]
-            .map(|endpoint| (UDP, endpoint.parse().unwrap()))
+            .map(|endpoint| ServiceEndpoint {
+                protocol: UDP,
+                address: endpoint.parse().unwrap(),
+            })
             .into(),
         ..config()
     };
@@ -217,7 +223,10 @@ fn services_outside_vip_groups_need_the_lease_only_for_their_own_traffic() {
         let endpoints = [(UDP, exact, 80), (TCP, exact, 81), (UDP, wildcard, 0)];
         let config = GateConfig {
             service_endpoints: endpoints
-                .map(|(protocol, ip, port)| (protocol, (ip, port).into()))
+                .map(|(protocol, ip, port)| ServiceEndpoint {
+                    protocol,
+                    address: (ip, port).into(),
+                })
                 .into(),
             service_marks: [7].into(),
             ..config()

@@ -294,7 +294,14 @@ fn packet_sockets_are_fenced_on_interface_created_later() {
                 requests::create_gate(ID, features, names, usage)
             };
             let mut gate = acquire()
-                .into_gate(ID, true, &groups(), &config(), Adopted::default(), build)
+                .into_gate(
+                    ID,
+                    KernelFeatures::all(true),
+                    &groups(),
+                    &config(),
+                    Adopted::default(),
+                    build,
+                )
                 .unwrap();
             gate.features.missing_interfaces = auto_attach;
             gate

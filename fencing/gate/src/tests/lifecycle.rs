@@ -375,7 +375,13 @@ fn feature_is_disabled_only_if_kernel_lacks_it() {
         fallback_features(
             all,
             &requests,
-            &CommitError::Rejected(vec![(requests.len(), Errno::NOENT), (index, errno)]),
+            &CommitError::Rejected(vec![
+                Rejection {
+                    index: requests.len(),
+                    errno: Errno::NOENT,
+                },
+                Rejection { index, errno },
+            ]),
         )
     };
     assert_eq!(
@@ -456,7 +462,14 @@ fn without_egress_hook_only_packet_sockets_bypass_gate() {
             requests
         };
         acquire()
-            .into_gate(ID, true, &groups(), &config(), Adopted::default(), build)
+            .into_gate(
+                ID,
+                KernelFeatures::all(true),
+                &groups(),
+                &config(),
+                Adopted::default(),
+                build,
+            )
             .unwrap()
     });
     assert_eq!(

@@ -15,7 +15,7 @@ use super::handle::{
     Adopted, arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation,
 };
 use super::lock::Lock;
-use super::netlink::{CommitError, Request};
+use super::netlink::{CommitError, Rejection, Request};
 use super::sets::Set;
 use super::table::{KernelFeatures, Table};
 use super::usage::Usage;
@@ -86,7 +86,14 @@ fn install_unprotected() -> Gate {
         requests::create_gate(ID, features, names, usage)
     };
     acquire()
-        .into_gate(ID, false, &groups(), &config(), Adopted::default(), build)
+        .into_gate(
+            ID,
+            KernelFeatures::all(false),
+            &groups(),
+            &config(),
+            Adopted::default(),
+            build,
+        )
         .unwrap()
 }
 

@@ -30,7 +30,10 @@ fn lan() -> Lan {
 
 fn vmac_config() -> GateConfig {
     GateConfig {
-        virtual_macs: vec![(group(WEB, VIP), DEVICE.into())],
+        virtual_macs: vec![VirtualMac {
+            instance: group(WEB, VIP),
+            device: DEVICE.into(),
+        }],
         ..config()
     }
 }
