@@ -1,4 +1,8 @@
 //! Collects configuration errors and warnings, and renders them in the style of rustc.
+//!
+//! The parsers report each problem as a [`Diagnostic`] to a shared [`ParseContext`] and continue,
+//! so that one run finds all problems. [`ParseContext::finish`] then returns either the result with
+//! its warnings, or the [`ConfigErrors`].
 
 use super::redact::{enclosing_lines, redact_lines, redact_message};
 use super::source::{FileKind, FileSource, SourceFile};
@@ -10,6 +14,9 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// Parsing stops once there are more diagnostics than this.
+const MAX_DIAGNOSTICS: usize = 1000;
 
 /// A location in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,8 +80,9 @@ pub enum Severity {
     Warning,
 }
 
-/// An error or warning. `Display` renders it with an excerpt of the file, in which passwords are
-/// hidden.
+/// An error or warning.
+///
+/// `Display` renders it with an excerpt of the file, in which passwords are hidden.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     /// Error or warning.
@@ -85,10 +93,13 @@ pub struct Diagnostic {
     pub message: String,
     /// Printed next to the underlined span.
     label: Option<String>,
+    /// Advice that is printed below the excerpt.
     pub(super) help: Option<String>,
     /// A second labelled location, such as an earlier definition.
     related: Option<Spanned<String>>,
+    /// See [`Self::blocks_migration`].
     blocks_migration: bool,
+    /// Whether the problem is a block that is still open at the end of the input.
     is_unclosed_block: bool,
 }
 
@@ -118,9 +129,10 @@ impl Diagnostic {
         }
     }
 
-    /// Returns true for a warning about a script that controls keepalived. Under hamesh such a
-    /// script has no effect, so a failed node can keep its VIPs. The help text contains the
-    /// replacement.
+    /// Whether this is a warning about a script that controls keepalived.
+    ///
+    /// Under hamesh such a script has no effect, so a failed node can keep its VIPs. The help text
+    /// shows what to use instead.
     pub fn blocks_migration(&self) -> bool {
         self.blocks_migration
     }
@@ -134,7 +146,7 @@ impl Diagnostic {
             String::new()
         };
 
-        // The replacement for a script repeats parts of that script.
+        // The help for a script quotes parts of that script, which a summary must not contain.
         let help = if self.blocks_migration {
             Some("see `hamesh config check`")
         } else {
@@ -149,6 +161,7 @@ impl Diagnostic {
         )
     }
 
+    /// Marks a warning as one that [blocks migration](Self::blocks_migration).
     pub(super) fn blocking_migration(self) -> Self {
         Self {
             blocks_migration: true,
@@ -178,6 +191,7 @@ impl Diagnostic {
     ) -> Self {
         let length = word.chars().count();
         let word = word.to_lowercase();
+        // Allow one edit for every three characters.
         let max_distance = length.max(3) / 3;
 
         // Compare lengths first, because the edit distance is expensive for very long words.
@@ -197,6 +211,7 @@ impl Diagnostic {
         }
     }
 
+    /// Adds a second labelled location, such as an earlier definition.
     pub(super) fn related(self, span: &Span, label: impl Into<String>) -> Self {
         Self {
             related: Some(Spanned {
@@ -222,16 +237,15 @@ impl Diagnostic {
             return true;
         }
 
-        // A warning that blocks migration usually points into a script, not into the configuration.
-        if self.blocks_migration {
+        let Some(start) = self.span.start() else {
             return false;
-        }
+        };
+        let Some(rest) = self.span.file.text.get(start..) else {
+            return false;
+        };
 
-        let rest = self
-            .span
-            .start()
-            .and_then(|start| self.span.file.text.get(start..));
-        rest.is_some_and(|rest| !rest.contains('\n') && !rest.trim_end().ends_with('}'))
+        let is_last_line = !rest.contains('\n');
+        is_last_line && !rest.trim_end().ends_with('}')
     }
 
     /// Returns the underline of the related location, unless that is a whole file.
@@ -282,6 +296,7 @@ impl fmt::Display for Diagnostic {
     }
 }
 
+/// A byte range to underline in an excerpt.
 struct Underline<'a> {
     range: &'a Range<usize>,
     kind: AnnotationKind,
@@ -335,15 +350,18 @@ impl ConfigErrors {
 
 /// Gives the parsers access to files, and collects their diagnostics.
 ///
-/// A function that takes a context reports invalid input to it and returns `None` or a default, so
-/// parsing continues.
+/// A function that takes a context reports invalid input to it. The function then returns `None` or
+/// a default, so that parsing can continue.
 pub struct ParseContext {
     pub files: Box<dyn FileSource>,
-    /// The result is written as TOML instead of being run.
+    /// Whether the result is written as TOML instead of being run.
     pub is_converting: bool,
+    /// Whether to warn about scripts in a `keepalived.conf` that control keepalived.
+    pub scans_scripts: bool,
     diagnostics: RefCell<Vec<Diagnostic>>,
+    /// Whether each included file or pattern has any content.
     included: RefCell<BTreeMap<PathBuf, bool>>,
-    /// The consequence of an error, while [`Self::recover`] is running.
+    /// While [`Self::recover`] runs, the text that is appended to an error to make it a warning.
     fallback: RefCell<Option<String>>,
 }
 
@@ -352,9 +370,18 @@ impl ParseContext {
         Self {
             files: Box::new(files),
             is_converting: false,
+            scans_scripts: false,
             diagnostics: RefCell::default(),
             included: RefCell::default(),
             fallback: RefCell::default(),
+        }
+    }
+
+    /// Like [`Self::new`], with [`Self::scans_scripts`] set.
+    pub fn with_script_scan(files: impl FileSource + 'static) -> Self {
+        Self {
+            scans_scripts: true,
+            ..Self::new(files)
         }
     }
 
@@ -387,6 +414,7 @@ impl ParseContext {
         }
     }
 
+    /// Records a diagnostic. Within [`Self::recover`], an error becomes a warning.
     pub fn report(&self, mut diagnostic: Diagnostic) {
         if diagnostic.severity == Severity::Error
             && let Some(fallback) = self.fallback.borrow().as_ref()
@@ -453,18 +481,20 @@ impl ParseContext {
             .insert(path.to_owned(), has_content);
     }
 
+    /// Returns the recorded includes, and whether each has content.
     pub fn included(&self) -> BTreeMap<PathBuf, bool> {
         self.included.borrow().clone()
     }
 
-    /// Returns true if parsing should stop. keepalived's `~SEQ` can repeat an invalid line half a
-    /// million times.
+    /// Whether there are so many diagnostics that parsing should stop.
+    ///
+    /// keepalived's `~SEQ` can repeat an invalid line half a million times.
     pub fn has_too_many_diagnostics(&self) -> bool {
-        self.diagnostics.borrow().len() > 1000
+        self.diagnostics.borrow().len() > MAX_DIAGNOSTICS
     }
 
-    /// Returns the errors if there are any, and otherwise the result of passing the warnings to
-    /// `build`.
+    /// Ends parsing. Passes the warnings to `build`, and returns its result
+    /// unless there are errors.
     pub fn finish<T>(
         self,
         build: impl FnOnce(Vec<Diagnostic>) -> Option<T>,
@@ -487,7 +517,7 @@ impl ParseContext {
 
         let (errors, warnings): (Vec<_>, Vec<_>) = diagnostics
             .into_iter()
-            .partition(|d| d.severity == Severity::Error);
+            .partition(|diagnostic| diagnostic.severity == Severity::Error);
         match build(warnings) {
             Some(value) if errors.is_empty() => Ok(value),
             Some(_) | None => Err(ConfigErrors(errors)),

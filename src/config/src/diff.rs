@@ -1,4 +1,8 @@
 //! Compares the running configuration with a newly loaded one.
+//!
+//! Before a reload, [`disruptive_change`] finds settings that cannot be reloaded, and
+//! [`emptied_file`] and [`truncation`] find files that appear to be partly written. [`summary`]
+//! describes what the reload changes.
 
 use super::diagnostic::Diagnostic;
 use super::schema::Config;
@@ -19,7 +23,8 @@ pub enum DisruptiveChange {
         .0.join(", ")
     )]
     Rejoin(Vec<&'static str>),
-    /// After an exec, the new process could not take over the lease or the watchdog.
+    /// The node must be stopped and started. After a restart in place (an exec), the new process
+    /// could not take over the lease or the watchdog.
     #[error("{} cannot change while hamesh runs. Stop hamesh and start it again", .0.join(", "))]
     Stop(Vec<&'static str>),
     /// A restart in place applies this change only on a node that holds no VIP.
@@ -27,12 +32,14 @@ pub enum DisruptiveChange {
         "the lease duration (lease.ttl or lease.profile) cannot be reloaded. \
          Use `systemctl restart hamesh`"
     )]
+    /// The lease duration changed. A restart in place applies this only on a node without VIPs.
     LeaseTtl,
     /// A restart applies these settings, also one in place.
     #[error(
         "{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place",
         .0.join(", ")
     )]
+    /// Any restart applies these settings, including a restart in place.
     Restart(Vec<&'static str>),
 }
 
@@ -65,7 +72,7 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
             same_listen && old.node.address != new.node.address,
         ),
         ("admin.socket", old.admin.socket != new.admin.socket),
-        ("admin.metrics", old.admin.metrics != new.admin.metrics),
+        ("admin.listen", old.admin.listen != new.admin.listen),
         ("[lease]", old.lease != new.lease),
         ("ipvs.flush", old.ipvs.flush != new.ipvs.flush),
     ]);
@@ -85,54 +92,57 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
 
 /// Finds a file that had content and is now empty or missing.
 pub fn emptied_file<'a>(old: &Config, new: &'a Config) -> Option<&'a Path> {
-    let is_empty = |config: &Config| {
-        let text = config.cluster_file.as_ref()?.text.as_ref()?;
-        Some(text.trim().is_empty())
-    };
-    if is_empty(old) == Some(false) && is_empty(new) == Some(true) {
+    if let Some(old_text) = old.cluster_text()
+        && let Some(new_text) = new.cluster_text()
+        && !old_text.trim().is_empty()
+        && new_text.trim().is_empty()
+    {
         return new.cluster_file.as_ref().map(|file| file.path.as_path());
     }
 
-    let empty_includes = new
-        .included
-        .iter()
-        .filter(|(_, has_content)| !**has_content);
-    empty_includes
-        .map(|(path, _)| path.as_path())
-        .find(|path| old.included.get(*path) == Some(&true))
+    for (path, &has_content) in &new.included {
+        let had_content = old.included.get(path) == Some(&true);
+        if had_content && !has_content {
+            return Some(path);
+        }
+    }
+
+    None
 }
 
 /// Finds a warning which suggests that a file was only partly written. A file that already had such
 /// a warning may still be edited, as long as it does not become shorter.
 pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
-    let is_shorter = |new: &str, old: &str| {
-        let new = new.trim_end();
-        let old = old.trim_end();
-        new.lines().count() < old.lines().count() || (new != old && old.starts_with(new))
-    };
+    let cluster_path = new.cluster_file.as_ref().map(|file| &file.path);
 
-    let was_accepted = |file: &SourceFile| {
-        let earlier = old
-            .warnings
-            .iter()
-            .filter(|warning| warning.suggests_truncation());
-        earlier
-            .map(|warning| &warning.span.file)
-            .any(|old| old.path == file.path && !is_shorter(&file.text, &old.text))
-    };
+    truncation_warnings(new).find(|warning| {
+        let file = &warning.span.file;
+        // A truncated TOML file has syntax errors instead.
+        let is_toml = cluster_path == Some(&file.path);
+        !is_toml && !is_known_suspect(file, old)
+    })
+}
 
-    // A truncated TOML file has syntax errors instead.
-    let is_toml = |file: &SourceFile| {
-        new.cluster_file
-            .as_ref()
-            .is_some_and(|cluster| cluster.path == file.path)
-    };
-
-    let mut suspects = new
+fn truncation_warnings(config: &Config) -> impl Iterator<Item = &Diagnostic> {
+    config
         .warnings
         .iter()
-        .filter(|warning| warning.suggests_truncation());
-    suspects.find(|Diagnostic { span, .. }| !is_toml(&span.file) && !was_accepted(&span.file))
+        .filter(|warning| warning.suggests_truncation())
+}
+
+/// Whether `file` already appeared truncated in the `running` configuration, and has not become
+/// shorter since then.
+fn is_known_suspect(file: &SourceFile, running: &Config) -> bool {
+    truncation_warnings(running)
+        .map(|warning| &warning.span.file)
+        .any(|old| old.path == file.path && !is_shorter(&file.text, &old.text))
+}
+
+/// Whether `new` has fewer lines than `old`, or is a proper prefix of it.
+fn is_shorter(new: &str, old: &str) -> bool {
+    let new = new.trim_end();
+    let old = old.trim_end();
+    new.lines().count() < old.lines().count() || (new != old && old.starts_with(new))
 }
 
 /// Whether `instance` joins or leaves a sync group, or its sync group gains or loses a member.
@@ -176,6 +186,7 @@ pub fn summary(old: &Config, new: &Config) -> String {
     }
 }
 
+/// Describes the added, changed and removed `[table.NAME]` sections.
 fn table_changes<T: PartialEq>(
     table: &str,
     old: &BTreeMap<String, T>,
@@ -203,6 +214,7 @@ fn table_changes<T: PartialEq>(
     .concat()
 }
 
+/// Takes pairs of a name and whether that setting has changed, and returns the changed names.
 fn changed_names<const N: usize>(settings: [(&'static str, bool); N]) -> Vec<&'static str> {
     settings
         .into_iter()

@@ -2,6 +2,7 @@
 
 use super::keepalived::is_top_level_block;
 
+/// The kinds of configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileFormat {
     /// `hamesh.toml`
@@ -13,6 +14,8 @@ pub enum FileFormat {
 }
 
 impl FileFormat {
+    /// Guesses the format of `text`, which need not be valid. A file with nothing but comments
+    /// counts as `hamesh.toml`.
     pub fn detect(text: &str) -> Self {
         let mut lines = text
             .lines()
@@ -22,32 +25,44 @@ impl FileFormat {
             return Self::Node;
         };
 
-        // TOML starts with a section or an assignment. keepalived uses `=` only in preprocessor
-        // lines and in blocks.
-        let is_assignment = first.split('{').next().unwrap_or_default().contains('=');
-        // keepalived skips stray text before its first block, such as a pasted shell prompt.
-        let starts_block = |line: &str| {
-            let keyword = line.split([' ', '\t', '{']).next();
-            !line.contains('=') && keyword.is_some_and(is_top_level_block)
-        };
-        if lines.clone().any(starts_block)
-            || first.starts_with(['$', '@', '~'])
-            || !(first.starts_with('[') || is_assignment)
-        {
+        // Search all lines, because keepalived skips stray text before its first block, such as a
+        // pasted shell prompt.
+        let has_keepalived_block = lines.clone().any(starts_keepalived_block);
+        if has_keepalived_block || !can_start_toml(first) {
             return Self::Keepalived;
         }
 
-        let is_node_key = |line: &str| {
-            let key = line
-                .trim_start_matches('[')
-                .split(['.', ']', '=', ' '])
-                .next();
-            matches!(key, Some("node" | "admin"))
-        };
-        if lines.any(is_node_key) {
+        if lines.any(has_node_key) {
             Self::Node
         } else {
             Self::Cluster
         }
     }
+}
+
+fn starts_keepalived_block(line: &str) -> bool {
+    let keyword = line.split([' ', '\t', '{']).next();
+    !line.contains('=') && keyword.is_some_and(is_top_level_block)
+}
+
+/// Whether `line` is a TOML section header or assignment.
+///
+/// keepalived also uses `=`, but only in preprocessor lines and within blocks.
+fn can_start_toml(line: &str) -> bool {
+    let is_preprocessor_line = line.starts_with(['$', '@', '~']);
+    if is_preprocessor_line {
+        return false;
+    }
+
+    let before_block = line.split('{').next().unwrap_or_default();
+    line.starts_with('[') || before_block.contains('=')
+}
+
+/// Whether `line` starts with one of the top-level keys that identify `hamesh.toml`.
+fn has_node_key(line: &str) -> bool {
+    let key = line
+        .trim_start_matches('[')
+        .split(['.', ']', '=', ' '])
+        .next();
+    matches!(key, Some("node" | "admin"))
 }

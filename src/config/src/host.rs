@@ -3,7 +3,8 @@
 use super::schema::Config;
 use nix::net::if_::if_nametoindex;
 
-/// Returns those of the [required interfaces](Config::required_interfaces) that this host lacks.
+/// Returns the [required interfaces](Config::required_interfaces) that this host lacks, as pairs of
+/// instance name and interface name.
 pub fn missing_interfaces(config: &Config) -> Vec<(&str, &str)> {
     config
         .required_interfaces()

@@ -17,40 +17,54 @@ pub struct InterfaceAddress {
     pub address: IpNet,
 }
 
-/// Returns the first interface whose subnet contains one of `vips`. An assigned VIP does not count
-/// as a subnet.
+/// Returns the first interface whose subnet contains one of `vips`.
+///
+/// The VIPs themselves are skipped, so that the result does not depend on where they are assigned.
 pub fn find_interface<'a>(addresses: &'a [InterfaceAddress], vips: &[IpAddr]) -> Option<&'a str> {
-    let mut fixed = addresses
-        .iter()
-        .filter(|own| !vips.contains(&own.address.addr()));
-    fixed
-        .find(|own| vips.iter().any(|vip| own.address.contains(vip)))
-        .map(|own| own.interface.as_str())
+    for InterfaceAddress { interface, address } in addresses {
+        let is_vip = vips.contains(&address.addr());
+        if !is_vip && vips.iter().any(|vip| address.contains(vip)) {
+            return Some(interface);
+        }
+    }
+
+    None
 }
 
 /// Lists the addresses in the kernel's order, without loopback and IPv6 link-local addresses.
 pub(super) fn list_addresses() -> Vec<InterfaceAddress> {
-    let ip = |address: SockaddrStorage| {
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
-    };
     let Ok(entries) = nix::ifaddrs::getifaddrs() else {
         return Vec::new();
     };
 
-    let addresses = entries.filter_map(|entry| {
-        let address = IpNet::with_netmask(ip(entry.address?)?, ip(entry.netmask?)?).ok()?;
-        // An IPv4 address is listed under its label, such as `eth0:1`.
-        let interface = entry.interface_name.split(':').next()?.to_owned();
-        Some(InterfaceAddress { interface, address })
-    });
-
-    let is_routable = |ip: IpAddr| {
-        !ip.is_loopback() && !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
-    };
-    addresses
-        .filter(|own| is_routable(own.address.addr()))
+    entries
+        .filter_map(convert_entry)
+        .filter(|entry| is_routable(entry.address.addr()))
         .collect()
+}
+
+/// Converts an entry of getifaddrs(3). Returns `None` unless it has an IP address and a netmask.
+fn convert_entry(entry: nix::ifaddrs::InterfaceAddress) -> Option<InterfaceAddress> {
+    let ip = to_ip(entry.address?)?;
+    let netmask = to_ip(entry.netmask?)?;
+    let address = IpNet::with_netmask(ip, netmask).ok()?;
+
+    // An IPv4 address is listed under its label, such as `eth0:1`.
+    let interface = entry.interface_name.split(':').next()?.to_owned();
+    Some(InterfaceAddress { interface, address })
+}
+
+fn to_ip(address: SockaddrStorage) -> Option<IpAddr> {
+    if let Some(v4) = address.as_sockaddr_in() {
+        return Some(v4.ip().into());
+    }
+
+    Some(address.as_sockaddr_in6()?.ip().into())
+}
+
+fn is_routable(ip: IpAddr) -> bool {
+    let is_link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    !ip.is_loopback() && !is_link_local
 }
 
 #[cfg(test)]

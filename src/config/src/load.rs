@@ -1,8 +1,12 @@
 //! Entry points that turn configuration files into a [`Config`].
+//!
+//! Loading starts at `hamesh.toml`, which names a `cluster.toml`, a `keepalived.conf` or both.
+//! These are parsed and merged into one raw configuration. The values for this node are then
+//! selected from it, and the result is validated.
 
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
-use super::keepalived;
+use super::keepalived::{self, ParseMode};
 use super::raw::{RawConfig, RawNode};
 use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
 use super::select_node::select_node;
@@ -76,8 +80,9 @@ impl ClusterConfig {
         }
     }
 
-    /// `node` is `None` if `[node]` is incomplete. Validation still runs, to report the remaining
-    /// errors.
+    /// Selects the values for `node`, validates them and builds the final configuration.
+    ///
+    /// `node` is `None` if `[node]` is incomplete. Validation still runs, to find other errors.
     fn into_config(
         self,
         node: Option<NodeConfig>,
@@ -130,6 +135,19 @@ pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config
     load_node(cx.open(path), ClusterSource::File, cx)
 }
 
+/// Like [`load_from`], but also reads the scripts of a `keepalived.conf`, and warns about those
+/// that control keepalived.
+///
+/// This parses shell, Python and Perl only to give advice. The daemon and the supervisor
+/// therefore never call it.
+pub fn load_with_script_scan(
+    files: impl FileSource + 'static,
+    path: &Path,
+) -> Result<Config, ConfigErrors> {
+    let cx = ParseContext::with_script_scan(files);
+    load_node(cx.open(path), ClusterSource::File, cx)
+}
+
 /// Like [`load`], but accepts a missing `cluster.toml`, which a joining node is about to receive.
 pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
     let cx = ParseContext::new(Disk);
@@ -143,6 +161,19 @@ pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
     load_node(Some(file), ClusterSource::OptionalFile, cx)
 }
 
+/// Like [`load_draft`], with the additional warnings of [`load_with_script_scan`].
+///
+/// Without a `draft`, the file at `path` is read.
+pub fn load_for_migration(path: &Path, draft: Option<&str>) -> Result<Config, ConfigErrors> {
+    let cx = ParseContext::with_script_scan(Disk);
+    let file = match draft {
+        Some(text) => Some(Arc::new(SourceFile::decode(path, text.as_bytes()))),
+        None => cx.open(path),
+    };
+
+    load_node(file, ClusterSource::OptionalFile, cx)
+}
+
 /// Like [`load_from`], but takes the text of `cluster.toml` from `source`.
 pub(super) fn load_with_source(
     files: impl FileSource + 'static,
@@ -153,27 +184,33 @@ pub(super) fn load_with_source(
     load_node(cx.open(path), source, cx)
 }
 
-/// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files
-/// are invalid.
+/// Loads only `hamesh.toml`, so that the CLI can reach the daemon even if other files are invalid.
 ///
 /// The token and the certificate of the API are not read.
 pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), ConfigErrors> {
     let cx = ParseContext::new(Disk);
     let node = cx.open(path).and_then(|file| toml::parse_node(&file, &cx));
-    cx.finish(|_| node.and_then(|node| Some((node.config?, node.admin.config))))
+
+    cx.finish(|_| {
+        let node = node?;
+        Some((node.config?, node.admin.config))
+    })
 }
 
-/// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings.
+/// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings,
+/// including those of [`load_with_script_scan`].
 ///
 /// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. Default: the
 /// short host name.
 pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, ConfigErrors> {
-    let cx = ParseContext::new(Disk);
+    let cx = ParseContext::with_script_scan(Disk);
     if let Some(file) = cx.open(path) {
         let raw = match FileFormat::detect(&file.text) {
-            FileFormat::Node => return load(path).map(|config| config.warnings),
+            FileFormat::Node => {
+                return load_with_script_scan(Disk, path).map(|config| config.warnings);
+            }
             FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
-            FileFormat::Keepalived => keepalived::parse(&file, config_id, false, &cx),
+            FileFormat::Keepalived => keepalived::parse(&file, config_id, ParseMode::Full, &cx),
         };
         validate(raw, &[], &cx);
     }
@@ -181,11 +218,11 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
     cx.finish(Some)
 }
 
-/// Returns the file that a witness loads, if it exists, instead of a `cluster.toml` with the text
-/// `replaced`.
+/// Returns the path at which a witness stores a revision that replaces its `cluster.toml`.
+/// `replaced` is the text of that `cluster.toml`.
 ///
-/// A witness may write only to its data directory. The digest in the name lets a later edit take
-/// precedence.
+/// A witness may write only to its data directory, so it loads this copy instead, if it exists. The
+/// name contains a digest of `replaced`, so a later edit of `cluster.toml` takes precedence.
 pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
     let digest = digest_of(replaced).abbreviated();
     node.data_dir.join(format!("cluster-{digest}.toml"))
@@ -194,15 +231,19 @@ pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
 /// The origin of the text of `cluster.toml`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClusterSource<'a> {
+    /// The file on disk, which must exist.
     File,
+    /// The file on disk, which may be missing.
     OptionalFile,
+    /// This text, whatever the file contains.
     Text(&'a str),
-    /// On a director, the text if there is one. On a witness, always the file itself and never a
-    /// revision.
+    /// The source for the privileged supervisor. A director uses the text if there is one, and
+    /// otherwise the file. A witness always uses the file itself, and never a revision.
     Trusted(Option<&'a str>),
 }
 
-/// Relative paths in the result refer to the directory of `path`, wherever the text comes from.
+/// Returns the `cluster.toml` that `source` selects. The result always has the given `path`, so
+/// that relative paths in the text refer to its directory.
 fn read_cluster(
     path: &Path,
     node: Option<&NodeConfig>,
@@ -220,10 +261,17 @@ fn read_cluster(
         }
     };
 
-    let copy = witness.and_then(|node| cx.files.read(&witness_copy(node, &file.text)).ok());
-    Ok(copy.map_or(file, |bytes| Arc::new(SourceFile::decode(path, &bytes))))
+    if let Some(node) = witness
+        && let Ok(copy) = cx.files.read(&witness_copy(node, &file.text))
+    {
+        return Ok(Arc::new(SourceFile::decode(path, &copy)));
+    }
+
+    Ok(file)
 }
 
+/// Parses the `hamesh.toml` in `file` and loads the files that it refers to. `file` is `None` if
+/// reading it has failed, which `cx` has already recorded.
 fn load_node(
     file: Option<Arc<SourceFile>>,
     source: ClusterSource<'_>,
@@ -285,9 +333,15 @@ fn load_cluster(node: &RawNode, source: ClusterSource<'_>, cx: &ParseContext) ->
 
     if let Some(path) = &node.keepalived_config {
         let config_id = node.keepalived_id.as_deref();
+        let mode = if node.guard {
+            ParseMode::Guard
+        } else {
+            ParseMode::Full
+        };
+
         match cx.read(&path.value) {
             Ok(file) => {
-                let raw = keepalived::parse(&file, config_id, node.guard, cx);
+                let raw = keepalived::parse(&file, config_id, mode, cx);
                 cluster.raw.merge(raw, &path.span, cx);
             }
             Err(error) => report_unreadable(path, error),

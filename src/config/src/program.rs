@@ -8,6 +8,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+/// The directories to search if `PATH` is not set.
+const DEFAULT_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+const ANY_EXECUTE: u32 = libc::S_IXUSR | libc::S_IXGRP | libc::S_IXOTH;
+
 /// The reason why a program cannot be started.
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -34,21 +38,20 @@ pub enum ProgramError {
 pub struct Program {
     /// The path as configured, or as found in `PATH`.
     pub name: PathBuf,
-    /// The path to execute. If its owners were checked, its directory contains no symbolic link
-    /// that could change.
+    /// The path to execute. With `protect_root`, and if root runs the program, the symbolic links
+    /// in its directory are resolved, so that they cannot be redirected after the check.
     pub path: PathBuf,
     /// The user that runs the program.
     pub uid: Uid,
-    /// Its group.
+    /// The group that runs the program.
     pub gid: Gid,
 }
 
 impl Program {
-    /// Looks up `name` and `user`, which defaults to the user of this process. Can block on LDAP or
-    /// NFS.
+    /// Looks up the program `name` and the `user`, which defaults to the user of this process. This
+    /// can block on LDAP or NFS.
     ///
-    /// With `protect_root`, a program that another user could replace is refused if it would run as
-    /// root.
+    /// With `protect_root`, fails if root would run a program that another user could replace.
     pub fn resolve(
         name: &str,
         user: Option<&str>,
@@ -74,8 +77,7 @@ impl Program {
         })
     }
 
-    /// Checks that the permission bits let the account reach and execute the file. ACLs are not
-    /// considered.
+    /// Checks that the permission bits let the account reach and execute the file. Ignores ACLs.
     pub fn check_executable(&self) -> Result<(), ProgramError> {
         let failed = |error| ProgramError::NotRunnable(self.name.clone(), error);
         let path = self.path.canonicalize().map_err(failed)?;
@@ -90,36 +92,44 @@ impl Program {
         Ok(())
     }
 
+    /// Whether the account may execute a file, or search a directory.
     fn may_execute(&self, metadata: &Metadata) -> bool {
-        let bits = match (self.uid.as_raw(), self.gid.as_raw()) {
-            (0, _) if metadata.is_dir() => return true,
-            (0, _) => 0o111,
-            (uid, _) if uid == metadata.uid() => 0o100,
-            (_, gid) if gid == metadata.gid() => 0o010,
-            _ => 0o001,
+        if self.uid.is_root() && metadata.is_dir() {
+            return true;
+        }
+
+        let bits = if self.uid.is_root() {
+            ANY_EXECUTE
+        } else if self.uid.as_raw() == metadata.uid() {
+            libc::S_IXUSR
+        } else if self.gid.as_raw() == metadata.gid() {
+            libc::S_IXGRP
+        } else {
+            libc::S_IXOTH
         };
         metadata.mode() & bits != 0
     }
 }
 
-/// Searches `PATH` if `name` has no slash, as keepalived does.
+/// Returns the path of the program `name`. As in keepalived, a name without a slash is
+/// searched for in `PATH`.
 pub fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
     if name.contains('/') {
         return Ok(PathBuf::from(name));
     }
 
-    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
+    let path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
     let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
     let is_program = |path: &PathBuf| {
         path.metadata()
-            .is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
+            .is_ok_and(|file| file.is_file() && file.mode() & ANY_EXECUTE != 0)
     };
     candidates
         .find(is_program)
         .ok_or_else(|| ProgramError::NotInPath(name.to_owned()))
 }
 
-/// Resolves `USER` or `USER:GROUP`. The default is the user's primary group.
+/// Resolves `USER` or `USER:GROUP`. The group defaults to the user's primary group.
 pub fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
     let (name, group) = match text.split_once(':') {
         Some((name, group)) => (name, Some(group)),
@@ -143,8 +153,7 @@ pub fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
 /// Checks that only root can modify any component of the path, like keepalived's
 /// `enable_script_security`.
 ///
-/// Returns the path with its directory resolved. The file name is kept, because a script may depend
-/// on `$0`.
+/// Returns the path with its directory resolved. The file name is kept for scripts that use `$0`.
 fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
     let failed = |error| ProgramError::NotRunnable(program.into(), error);
     let resolve = |path: &Path| path.canonicalize().map_err(failed);
@@ -158,14 +167,22 @@ fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
 
     for part in resolved.ancestors().chain(path.ancestors()) {
         let metadata = part.metadata().map_err(failed)?;
-        let mode = metadata.mode();
-        let group_writes = mode & 0o020 != 0 && metadata.gid() != 0;
-        // Other users cannot replace root's files in a sticky directory.
-        let others_write = mode & 0o002 != 0 && !(metadata.is_dir() && mode & 0o1000 != 0);
-        if metadata.uid() != 0 || group_writes || others_write {
+        if !is_root_only(&metadata) {
             return Err(ProgramError::InsecurePath(part.into()));
         }
     }
 
     Ok(path)
+}
+
+/// Whether only root can modify a file, or replace root's files in a directory.
+fn is_root_only(metadata: &Metadata) -> bool {
+    let mode = metadata.mode();
+    let group_writes = mode & libc::S_IWGRP != 0 && metadata.gid() != 0;
+
+    // Other users cannot replace root's files in a sticky directory.
+    let is_sticky_directory = metadata.is_dir() && mode & libc::S_ISVTX != 0;
+    let others_write = mode & libc::S_IWOTH != 0 && !is_sticky_directory;
+
+    metadata.uid() == 0 && !group_writes && !others_write
 }

@@ -1,8 +1,8 @@
 //! The output of both parsers, before validation.
 //!
 //! These types mirror the schema, which documents the fields, and add the source locations that
-//! validation needs. A required field is `None` if the parser has already reported it as missing or
-//! invalid.
+//! validation needs. A required field is `None` if it is missing or invalid, which the parser has
+//! then already reported.
 
 use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
@@ -81,7 +81,8 @@ pub struct RawConfig {
 }
 
 impl RawConfig {
-    /// Adds a `keepalived.conf` to a `cluster.toml`. Conflicts are reported at `span`.
+    /// Adds `other`, from a `keepalived.conf`, to this configuration from a `cluster.toml`.
+    /// Conflicts are reported at `span`.
     pub fn merge(&mut self, other: Self, span: &Span, cx: &ParseContext) {
         let report_conflict = |subject: &str, help: &str| {
             let message =
@@ -143,12 +144,15 @@ pub struct NodeOverrides {
     pub rack_weight: BTreeMap<String, Spanned<i16>>,
 }
 
+/// An [`InstanceConfig`] before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawInstance {
     pub name: Spanned<String>,
     pub mode: VipMode,
     pub withdrawal_delay: Duration,
     pub anycast_group: Option<GroupName>,
+
+    // Identity on the LAN
     pub interface: Option<Spanned<String>>,
     pub vrid: Option<Spanned<u8>>,
     /// An empty string selects the default interface name.
@@ -157,10 +161,14 @@ pub struct RawInstance {
     pub track_primary: bool,
     pub version: Version,
     pub interval: Spanned<Duration>,
+
+    // Addresses
     pub addresses: Vec<Spanned<IpNet>>,
     pub excluded: Vec<Spanned<IpNet>>,
     pub advertised_only: Vec<IpAddr>,
     pub address_options: BTreeMap<IpAddr, AddressOptions>,
+
+    // Election and advertisements
     pub priority: Option<u8>,
     pub accept: bool,
     pub nopreempt: bool,
@@ -173,11 +181,14 @@ pub struct RawInstance {
     pub track_src_ip: bool,
     pub unicast: Option<Spanned<Unicast>>,
     pub multicast: Option<Spanned<IpAddr>>,
+
+    // Timers, tracking and the effects of a state change
     pub timing: Timing,
     pub garp_group: Option<String>,
     pub track: Vec<Track>,
     pub notify: InstanceNotify,
     pub routing: Routing,
+
     pub sync_group: Option<GroupName>,
     pub serves_without_quorum: bool,
     pub overrides: NodeOverrides,
@@ -194,8 +205,7 @@ impl RawInstance {
             .find(|address| address.value.addr() == ip)
     }
 
-    /// Returns the family of the first address, unicast peer or multicast group. The default is
-    /// IPv4.
+    /// Returns the family of the first address, unicast peer or multicast group, or else IPv4.
     pub fn family(&self) -> Family {
         let address = self.addresses.first().map(|first| first.value.addr());
         let address = address.or(self.advertised_only.first().copied());
@@ -243,8 +253,9 @@ impl RawInstance {
             .filter(|device| !self.is_primary_interface(device))
     }
 
-    /// Makes the instance enter FAULT while `interface` is down. The primary interface is left to
-    /// `track_primary`.
+    /// Makes the instance enter FAULT while `interface` is down.
+    ///
+    /// Does nothing for the primary interface, which `track_primary` controls.
     pub fn require_interface(&mut self, interface: &str) {
         if self.is_primary_interface(interface) {
             return;
@@ -265,8 +276,8 @@ impl RawInstance {
         }
     }
 
-    /// Drops the address options that have no effect, so that equivalent configurations compare
-    /// equal.
+    /// Returns only the address options that have an effect, so that equivalent configurations
+    /// also compare as equal.
     fn effective_address_options(&self) -> BTreeMap<IpAddr, AddressOptions> {
         let mut effective = self.address_options.clone();
         effective.retain(|address, options| {
@@ -281,6 +292,7 @@ impl RawInstance {
         effective
     }
 
+    /// Returns the name and the final configuration, or `None` if a required field is missing.
     pub fn build(mut self) -> Option<(String, InstanceConfig)> {
         let route_interfaces: Vec<String> = self.routing.tracked_interfaces().cloned().collect();
         for interface in &route_interfaces {
@@ -339,6 +351,7 @@ impl RawInstance {
     }
 }
 
+/// A sync group before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawSyncGroup {
     pub name: Spanned<String>,
@@ -351,6 +364,7 @@ pub struct RawSyncGroup {
     pub notify: InstanceNotify,
 }
 
+/// A BFD session before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawBfd {
     pub name: Spanned<String>,
@@ -359,9 +373,29 @@ pub struct RawBfd {
     pub node_sources: BTreeMap<String, Spanned<IpAddr>>,
 }
 
-/// A firewall mark and its address family. The family defaults to that of the real servers.
-pub type Mark = (NonZeroU32, Option<Family>);
+/// A firewall mark that a service matches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    pub number: NonZeroU32,
+    /// Defaults to the family of the real servers.
+    pub family: Option<Family>,
+}
 
+/// A real server or the sorry server of a service.
+#[derive(Clone, Copy)]
+pub struct Destination<'a> {
+    pub address: SocketAddr,
+    pub forwarding: Forwarding,
+    pub span: &'a Span,
+}
+
+impl Destination<'_> {
+    pub fn is_tunnelled(&self) -> bool {
+        matches!(self.forwarding, Forwarding::Tunnel(_))
+    }
+}
+
+/// A [`ServiceConfig`] before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawService {
     pub name: Spanned<String>,
@@ -373,8 +407,7 @@ pub struct RawService {
     pub sorry_server: Option<Spanned<(SocketAddr, Forwarding)>>,
     /// Whether `config.scheduler` is only a default, which depends on the mode of the VIP group.
     pub default_scheduler: bool,
-    /// The settings that need no source location. [`Self::build`] fills in the others from the
-    /// fields above.
+    /// The settings that need no source location. [`Self::build`] fills in the others.
     pub config: ServiceConfig,
 }
 
@@ -385,7 +418,7 @@ impl RawService {
         let address_key =
             |address: SocketAddr| ServiceKey::Address(self.config.protocol, address.into());
         let mark_key =
-            |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
+            |mark: Mark| ServiceKey::Mark(mark.number, mark.family.unwrap_or(default_family));
 
         let addresses = self
             .listen
@@ -397,6 +430,7 @@ impl RawService {
 
     /// Keeps the listen addresses and firewall marks whose key passes `keep`.
     pub fn retain_keys(&mut self, keep: impl Fn(ServiceKey) -> bool) {
+        // `keys` lists the addresses and then the marks, in the order in which they are visited.
         let mut keys = self.keys().into_iter();
         let mut keep_next = || keys.next().is_some_and(|key| keep(key.value));
         self.listen.retain(|_| keep_next());
@@ -404,36 +438,43 @@ impl RawService {
     }
 
     /// Iterates over the real servers, followed by the sorry server.
-    pub fn destinations(&self) -> impl Iterator<Item = (SocketAddr, Forwarding, &Span)> {
-        let servers = self
-            .servers
-            .iter()
-            .map(|server| (server.value.address, server.value.forwarding, &server.span));
-        let sorry_server = self
-            .sorry_server
-            .iter()
-            .map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span));
+    pub fn destinations(&self) -> impl Iterator<Item = Destination<'_>> {
+        let servers = self.servers.iter().map(|server| Destination {
+            address: server.value.address,
+            forwarding: server.value.forwarding,
+            span: &server.span,
+        });
+        let sorry_server = self.sorry_server.iter().map(|server| {
+            let (address, forwarding) = server.value;
+            Destination {
+                address,
+                forwarding,
+                span: &server.span,
+            }
+        });
+
         servers.chain(sorry_server)
     }
 
-    /// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel
-    /// can cross families.
+    /// Infers the address family of the firewall marks that specify none.
     fn default_mark_family(&self) -> Family {
-        let untunnelled = self
-            .destinations()
-            .find(|(_, forwarding, _)| !matches!(forwarding, Forwarding::Tunnel(_)));
-        untunnelled
-            .map(|(address, ..)| address)
-            .or_else(|| Some(self.listen.first()?.value))
-            // As in keepalived, IPv4 wins if the tunnelled servers are mixed.
-            .or_else(|| {
-                self.destinations()
-                    .map(|(address, ..)| address)
-                    .min_by_key(SocketAddr::is_ipv6)
-            })
-            .map_or(Family::V4, |address| Family::of(address.ip()))
+        if let Some(server) = self.destinations().find(|server| !server.is_tunnelled()) {
+            return Family::of(server.address.ip());
+        }
+        if let Some(address) = self.listen.first() {
+            return Family::of(address.value.ip());
+        }
+
+        // Tunnelled servers come last, because a tunnel can cross families. As in keepalived, IPv4
+        // wins if they are mixed.
+        let addresses = self.destinations().map(|server| server.address);
+        match addresses.min_by_key(SocketAddr::is_ipv6) {
+            Some(address) => Family::of(address.ip()),
+            None => Family::V4,
+        }
     }
 
+    /// Returns the name and the final configuration, with `listen` as its IPVS keys.
     pub fn build(self, listen: Vec<ServiceKey>) -> (String, ServiceConfig) {
         // `collect` would keep the larger buffer of `self.servers`.
         let mut servers = Vec::with_capacity(self.servers.len());
@@ -450,8 +491,8 @@ impl RawService {
     }
 }
 
-/// Keeps the first of several servers with the same address, and reports the others as
-/// `diagnostic`.
+/// Keeps the first of several servers with the same address. `diagnostic` builds the error or
+/// warning for each of the others.
 ///
 /// To save memory, consecutive servers with equal checks share one `Arc` of them.
 pub fn dedup_servers(
@@ -482,8 +523,9 @@ pub fn dedup_servers(
     unique
 }
 
-/// Returns the port of a service, or `None` if it has several ports, the wildcard port 0 or a
-/// firewall mark.
+/// Returns the only port of a service.
+///
+/// Returns `None` if the service has several ports, the wildcard port 0 or a firewall mark.
 pub fn single_port(listen: &[Spanned<SocketAddr>], marks: &[Spanned<Mark>]) -> Option<u16> {
     if !marks.is_empty() {
         return None;

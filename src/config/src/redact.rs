@@ -11,12 +11,13 @@ const SECRET_BLOCKS: [&str; 2] = ["authentication", "auth_hmac"];
 const PUBLIC_WORDS: &str = "authentication auth_type auth_pass PASS AH auth_hmac key hex: \
                             active_key anti_replay time monotonic time_window mode enforce \
                             permissive receive-only";
-/// Also matches the common misspellings of `auth_pass`, and the keys that an operator might try in
-/// TOML.
+/// The keywords that are followed by a password, each with an optional final `s`. The list covers
+/// common misspellings of `auth_pass`, and the keys that an operator might try in TOML.
 const PASSWORD_KEYWORDS: [&str; 5] = ["auth_pas", "auth-pas", "authpas", "password", "passwd"];
 
-/// Returns the lines in `range` of `text`, with an asterisk for each byte of a secret. Offsets are
-/// preserved.
+/// Returns the lines in `range` of `text`, with their secrets hidden.
+///
+/// Each byte of a secret becomes one asterisk, so that offsets remain valid.
 pub fn redact_lines(text: &str, range: Range<usize>) -> String {
     let mut redacted = text[range.clone()].to_owned();
     for secret in find_secrets(text, range.clone()) {
@@ -42,6 +43,8 @@ pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -
     // The secret may itself contain a backtick, so everything between the outermost two is hidden.
     let (before, rest) = message.split_once('`').unwrap_or_default();
     let (quoted, after) = rest.rsplit_once('`').unwrap_or((rest, ""));
+
+    // The parts alternate between quoted words and the text that connects them.
     if quoted.split('`').step_by(2).all(is_public) {
         message
     } else {
@@ -62,37 +65,79 @@ pub(super) fn enclosing_lines(text: &str, range: &Range<usize>) -> Range<usize> 
 
 /// Returns the byte ranges of the secret words in `lines` of `text`.
 fn find_secrets(text: &str, lines: Range<usize>) -> Vec<Range<usize>> {
+    // Start at the enclosing secret block, if any, to know that `lines` are within it.
     let mut offset = open_block_start(text, lines.start).unwrap_or(lines.start);
     let mut secrets = Vec::new();
-    let mut in_secret_block = false;
+    let mut scanner = SecretScanner::default();
 
     for line in text[offset..lines.end].split_inclusive('\n') {
-        let mut follows_keyword = false;
-        let mut is_comment = false;
-        for piece in line.split_inclusive(|c: char| c.is_ascii_whitespace() || c == '=') {
-            let word = piece.trim_end_matches(|c: char| c.is_ascii_whitespace() || c == '=');
-            let start = offset;
-            offset += piece.len();
-
-            if word.is_empty() || word == "{" || word == "}" {
-                // `authentication = { ... }` in TOML only names files.
-                in_secret_block &= word != "}" && (follows_keyword || piece != "=");
-            } else if follows_keyword
-                || (in_secret_block && !is_public(word) && !is_password_keyword(word))
-            {
-                secrets.push(start..start + word.len());
-                in_secret_block &= !word.ends_with('}');
-            } else {
-                is_comment |= word.starts_with(['#', '!']);
-                follows_keyword = is_password_keyword(word);
-                in_secret_block |=
-                    !is_comment && SECRET_BLOCKS.contains(&piece.trim_end().trim_end_matches('{'));
+        scanner.start_line();
+        for piece in line.split_inclusive(is_separator) {
+            let word = piece.trim_end_matches(is_separator);
+            let is_secret = scanner.advance(word, piece);
+            if is_secret {
+                secrets.push(offset..offset + word.len());
             }
+            offset += piece.len();
         }
     }
 
     secrets.retain(|secret| secret.start >= lines.start);
     secrets
+}
+
+/// Tracks the context that determines whether a word is secret.
+#[derive(Default)]
+struct SecretScanner {
+    /// One of [`SECRET_BLOCKS`] is open, so every word that is not known to be public is secret.
+    in_secret_block: bool,
+    /// The line has had a password keyword, so all its remaining words are secret.
+    follows_keyword: bool,
+    /// The line has had a `#` or `!`, so it can no longer open a block.
+    in_comment: bool,
+}
+
+impl SecretScanner {
+    fn start_line(&mut self) {
+        self.follows_keyword = false;
+        self.in_comment = false;
+    }
+
+    /// Processes the next `word` and returns whether it is secret. `piece` is the word together
+    /// with the separator after it.
+    fn advance(&mut self, word: &str, piece: &str) -> bool {
+        if matches!(word, "" | "{" | "}") {
+            // `authentication = { ... }` in TOML only names files, so it is no secret block.
+            let is_toml_assignment = piece == "=" && !self.follows_keyword;
+            if word == "}" || is_toml_assignment {
+                self.in_secret_block = false;
+            }
+            return false;
+        }
+
+        let is_secret = self.follows_keyword
+            || (self.in_secret_block && !is_public(word) && !is_password_keyword(word));
+        if is_secret {
+            if word.ends_with('}') {
+                self.in_secret_block = false;
+            }
+            return true;
+        }
+
+        self.in_comment |= word.starts_with(['#', '!']);
+        self.follows_keyword = is_password_keyword(word);
+
+        let keyword = piece.trim_end().trim_end_matches('{');
+        if !self.in_comment && SECRET_BLOCKS.contains(&keyword) {
+            self.in_secret_block = true;
+        }
+
+        false
+    }
+}
+
+fn is_separator(c: char) -> bool {
+    c.is_ascii_whitespace() || c == '='
 }
 
 /// Finds the line that may have opened a secret block which is not closed before `position`.
@@ -114,6 +159,7 @@ fn is_public(word: &str) -> bool {
     PUBLIC_WORDS.split(' ').any(|public| public == word)
 }
 
+/// Whether `word` is one of [`PASSWORD_KEYWORDS`], ignoring case and a prefix such as `{` or `#`.
 fn is_password_keyword(word: &str) -> bool {
     let word = word
         .rsplit(['{', '.', '#', '!', '$'])

@@ -1,17 +1,17 @@
-//! Reads `cluster.toml` as plain TOML, for the questions that do not depend on a node.
+//! Reads `cluster.toml` as plain TOML, without validating it or selecting a node.
 
 use hamesh_model::digest::digest_of;
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
-/// Reaches a key of a named section, such as `vip.web.track`.
+/// The number of parts in the longest dotted name, such as `vip.web.track`.
 const MAX_DEPTH: usize = 3;
 
 /// Returns a short digest of each setting by its dotted name. Comments, layout and the order of
 /// keys have no effect.
 ///
-/// If there are more than `limit` settings, whole sections are digested instead. Invalid TOML has
-/// no settings.
+/// If there are more than `limit` settings, whole sections are digested instead. The result is
+/// empty if `text` is not valid TOML.
 pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
     let root = text.parse::<Table>().unwrap_or_default();
     let mut settings: Vec<_> = root
@@ -19,6 +19,7 @@ pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
         .map(|(name, value)| (name.clone(), value))
         .collect();
 
+    // Descend one level at a time, for as long as the number of settings stays within the limit.
     for _ in 1..MAX_DEPTH {
         let expanded: Vec<_> = settings
             .iter()
@@ -36,6 +37,7 @@ pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
         .collect()
 }
 
+/// Returns the entries of a table under their dotted names, and any other value unchanged.
 fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
     match value.as_table() {
         Some(table) => table
@@ -56,7 +58,7 @@ pub fn vip_names(text: &str) -> BTreeSet<String> {
     vips.keys().cloned().collect()
 }
 
-/// Returns each pair of a VIP and a node name in its `priority` table.
+/// Returns the node names in all `priority` tables, as pairs of VIP group and node.
 pub fn priority_names(text: &str) -> Vec<(String, String)> {
     let root = text.parse::<Table>().unwrap_or_default();
     let Some(vips) = root.get("vip").and_then(Value::as_table) else {

@@ -8,8 +8,9 @@ use super::schema::{NodeConfig, StaticConfig, VipMode};
 use hamesh_state::command::{Role, anycast_group};
 use hamesh_vrrp::OWNER_PRIORITY;
 
-/// Applies the values for `node`. For a witness or `None`, the result has no priorities and no
-/// static settings.
+/// Applies the per-node values for `node`.
+///
+/// For a witness or `None`, the result has no priorities and no static settings.
 pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseContext) -> RawConfig {
     let Some(node) = node.filter(|node| node.role == Role::Director) else {
         for instance in &mut raw.instances {
@@ -22,8 +23,11 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
     for instance in &mut raw.instances {
         select_interface(instance, node, cx);
         instance.priority = node_priority(instance, node, cx);
-        instance.anycast_group = (instance.mode == VipMode::Anycast)
-            .then(|| anycast_group(&instance.name.value, &node.name));
+        instance.anycast_group = match instance.mode {
+            VipMode::Anycast => Some(anycast_group(&instance.name.value, &node.name)),
+            VipMode::Vrrp | VipMode::Routed => None,
+        };
+
         if let Some(source) = instance.overrides.source.remove(&node.name) {
             instance.source = Some(source);
         }
@@ -60,9 +64,11 @@ fn select_interface(instance: &mut RawInstance, node: &NodeConfig, cx: &ParseCon
         .iter()
         .map(|address| address.value.addr())
         .collect();
-    let in_subnet = || find_interface(&cx.files.interface_addresses(), &vips).map(str::to_owned);
-    if let Some(name) = node.interface.clone().or_else(in_subnet) {
-        interface.value = name;
+
+    if let Some(name) = &node.interface {
+        interface.value = name.clone();
+    } else if let Some(name) = find_interface(&cx.files.interface_addresses(), &vips) {
+        interface.value = name.to_owned();
     } else {
         let error = Diagnostic::error(
             &interface.span,
@@ -101,8 +107,9 @@ fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -
     cx.reject(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"))
 }
 
-/// A missing priority may be a misspelled node name. It may also be intended, so one warning covers
-/// all instances.
+/// Warns if `node` has no priority for some instances, which suggests a misspelled node name.
+///
+/// The omission may also be intended, so a single warning covers all instances.
 fn warn_missing_priorities(instances: &[RawInstance], node: &str, cx: &ParseContext) {
     let mut missing = instances
         .iter()

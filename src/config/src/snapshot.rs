@@ -1,8 +1,11 @@
 //! A copy of everything that a configuration was loaded from.
 //!
 //! The supervisor loads the configuration as root, and passes the snapshot to the daemon. Both then
-//! have the same configuration, although the daemon may not read the files and they can change at
-//! any time.
+//! have the same configuration, even if the daemon is not permitted to read the files, or if they
+//! have changed in the meantime.
+//!
+//! [`ConfigSnapshot`] is a [`FileSource`] that forwards each query to [`Disk`] once and records the
+//! result. A later load from the same snapshot receives the recorded results.
 
 use super::diagnostic::ConfigErrors;
 use super::interfaces::InterfaceAddress;
@@ -23,14 +26,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// The files and host properties behind one configuration. Clones share them.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ConfigSnapshot {
+    /// The path of `hamesh.toml`.
     node_file: OsString,
+    /// The text to use instead of the contents of `cluster.toml`.
     cluster_text: Option<String>,
-    /// The results of the methods of [`FileSource`], from [`encode_unversioned`].
+    /// The result of each query so far, encoded with [`encode_unversioned`].
     results: Arc<Mutex<BTreeMap<Query, Arc<[u8]>>>>,
+    /// Maps the path of a file that the snapshot lacks to the path to read instead.
     #[serde(skip)]
     locate: Option<fn(&Path) -> PathBuf>,
 }
 
+/// A call of a [`FileSource`] method, with its arguments.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Query {
     Read(OsString),
@@ -46,8 +53,9 @@ enum Query {
 }
 
 impl ConfigSnapshot {
-    /// An empty snapshot for the `hamesh.toml` at `node_file`. `cluster_text` replaces the contents
-    /// of `cluster.toml`.
+    /// Creates an empty snapshot for the `hamesh.toml` at `node_file`.
+    ///
+    /// `cluster_text`, if given, replaces the contents of `cluster.toml`.
     pub fn new(node_file: &Path, cluster_text: Option<String>) -> Self {
         Self {
             node_file: node_file.into(),
@@ -59,8 +67,8 @@ impl ConfigSnapshot {
 
     /// Loads the configuration in the supervisor, which fills the snapshot.
     ///
-    /// On a witness, this ignores revisions. They come from the daemon, and could name any file for
-    /// root to read.
+    /// A witness uses only its own `cluster.toml` here, and never a revision of it. Revisions come
+    /// from the unprivileged daemon, and could name any file for root to read.
     pub fn load_privileged(&self) -> Result<Config, ConfigErrors> {
         load_with_source(
             self.clone(),
@@ -84,21 +92,31 @@ impl ConfigSnapshot {
         load_with_source(snapshot, Path::new(&self.node_file), source)
     }
 
-    /// Returns a file whose contents have changed since the load. `cluster_file` is the path of
-    /// `cluster.toml`. Blocks.
+    /// Returns the path of a file whose contents have changed since the load, if there is one.
+    /// `cluster_file` is the path of `cluster.toml`.
+    ///
+    /// This reads the files again, so it can block.
     pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
         let results = self.read_results();
-        let files = results.iter().filter_map(|(path, encoded)| {
-            let result: Result<&[u8], SerialError> = decode_unversioned(encoded).ok()?;
-            Some((path.as_path(), result.ok()?))
-        });
-        let cluster_file = cluster_file.zip(self.cluster_text.as_deref().map(str::as_bytes));
 
-        cluster_file
-            .into_iter()
-            .chain(files)
-            .find(|(path, loaded)| is_edited(path, loaded))
-            .map(|(path, _)| path.to_owned())
+        if let Some(path) = cluster_file
+            && let Some(text) = &self.cluster_text
+            && is_edited(path, text.as_bytes())
+        {
+            return Some(path.to_owned());
+        }
+
+        for (path, encoded) in results {
+            // Skip the files that could not be read during the load.
+            let Ok(Ok::<&[u8], SerialError>(loaded)) = decode_unversioned(&encoded) else {
+                continue;
+            };
+            if is_edited(&path, loaded) {
+                return Some(path);
+            }
+        }
+
+        None
     }
 
     /// Returns the encoded result of each [`FileSource::read`].
@@ -115,6 +133,7 @@ impl ConfigSnapshot {
         reads
     }
 
+    /// Returns the recorded result of `query`, or else calls `look_up` and records its result.
     fn cached<T: Serialize + DeserializeOwned>(
         &self,
         query: Query,
@@ -135,6 +154,7 @@ impl ConfigSnapshot {
         result
     }
 
+    /// Like [`Self::cached`], but converts the [`io::Error`], which cannot be serialised.
     fn cached_read(
         &self,
         query: Query,
@@ -144,6 +164,7 @@ impl ConfigSnapshot {
     }
 }
 
+/// Whether the file at `path` is now unreadable, or has a different text than `loaded`.
 fn is_edited(path: &Path, loaded: &[u8]) -> bool {
     // A FIFO or a device cannot be read again.
     if Disk.kind(path) == Some(FileKind::Other) {

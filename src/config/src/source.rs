@@ -1,4 +1,7 @@
 //! Access to configuration files, on disk or in memory.
+//!
+//! The parsers learn about files and the host only through [`FileSource`]. [`Disk`] implements it
+//! for the real host, and [`MemoryFiles`] without any I/O.
 
 use super::interfaces::{self, InterfaceAddress};
 use super::program::{Program, ProgramError};
@@ -10,35 +13,45 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
+/// The size of the largest file that is read from disk, 64 MiB.
 const MAX_FILE_BYTES: u64 = 64 << 20;
+/// The execute permissions of owner, group and others.
+const EXECUTE_BITS: u32 = 0o111;
 
-/// Provides configuration files, the files that they refer to, and the host properties that
-/// `keepalived.conf` uses.
+/// Provides the parsers with files, and with the host properties that a configuration can use.
 pub trait FileSource {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+
     /// Reads the first `limit` bytes of a file.
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         Ok(self.read(path)?.into_iter().take(limit).collect())
     }
+
     /// Returns the type of a file, or `None` if it does not exist. Follows symbolic links.
     fn kind(&self, path: &Path) -> Option<FileKind>;
+
     /// Lists the names in a directory, in any order. An unreadable directory counts as empty.
     fn list(&self, directory: &Path) -> Vec<OsString>;
+
     /// Returns a path that is equal for all spellings of the same file.
     fn canonical(&self, path: &Path) -> PathBuf;
+
     /// Returns the host name up to its first dot, which selects `@id` lines by default.
     fn short_host_name(&self) -> String {
         String::new()
     }
+
     /// Returns the value of `${_ENV NAME}`.
     fn env_var(&self, _name: &str) -> Option<String> {
         None
     }
+
     /// Returns true if the host has this user account.
     fn user_exists(&self, _name: &str) -> bool {
         false
     }
+
     /// Returns the path of a program, if `user` can run it. `user` is `USER[:GROUP]` and defaults
     /// to the current user.
     ///
@@ -51,6 +64,7 @@ pub trait FileSource {
     ) -> Result<PathBuf, ProgramError> {
         Ok(name.into())
     }
+
     /// Lists the host's addresses, which resolve `interface = "auto"`.
     fn interface_addresses(&self) -> Vec<InterfaceAddress> {
         Vec::new()
@@ -101,7 +115,7 @@ impl FileSource for Disk {
             FileKind::Directory
         } else if !metadata.is_file() {
             FileKind::Other
-        } else if metadata.permissions().mode() & 0o111 != 0 {
+        } else if metadata.permissions().mode() & EXECUTE_BITS != 0 {
             FileKind::Executable
         } else {
             FileKind::File
@@ -151,8 +165,9 @@ impl FileSource for Disk {
     }
 }
 
-/// An in-memory set of files, collected from `(path, contents)` pairs. The paths imply the
-/// directories.
+/// An in-memory set of files, collected from `(path, contents)` pairs.
+///
+/// A directory exists if the path of any file lies below it.
 #[derive(Clone, Default)]
 pub struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
 

@@ -102,10 +102,7 @@ fn deploy_examples_are_valid() {
     assert_eq!(config.node.role, Role::Director);
     assert_eq!(config.node.data_dir, Path::new("/var/lib/hamesh"));
     assert_eq!(config.admin.socket, Path::new("/run/hamesh/hamesh.sock"));
-    assert_eq!(
-        config.admin.metrics,
-        Some("127.0.0.1:9746".parse().unwrap())
-    );
+    assert_eq!(config.admin.listen, Some("127.0.0.1:9746".parse().unwrap()));
     assert_eq!(config.lease, LeaseProfile::default());
     let web = InstanceConfig {
         mode: VipMode::Vrrp,
@@ -193,7 +190,7 @@ listn = "10.0.0.11:7112"
 listen = "203.0.113.10:7112"
 cluster = "cluster.toml"
 [admin]
-metrics = 9746
+listen = 9746
 "#;
     let cluster = r#"[vip.web]
 interface = "eth0"
@@ -226,11 +223,11 @@ error: unknown key `node.listn`
   |
   = help: did you mean `listen`?
 
-error: `admin.metrics` must be an address and port such as "127.0.0.1:9746"
- --> hamesh.toml:7:11
+error: `admin.listen` must be an address and port such as "127.0.0.1:9746"
+ --> hamesh.toml:7:10
   |
-7 | metrics = 9746
-  |           ^^^^ this is an integer
+7 | listen = 9746
+  |          ^^^^ this is an integer
 
 error: `vip.web.vrid` must be between 1 and 255
  --> cluster.toml:3:8
@@ -426,13 +423,13 @@ fn invalid_node_settings_are_rejected() {
         assert!(links(lines).contains(expected), "{}", links(lines));
     }
     let socket = format!(
-        "{valid}[admin]\nsocket = \"/{}\"\nmetrics = \"localhost\"",
+        "{valid}[admin]\nsocket = \"/{}\"\nlisten = \"localhost\"",
         "x".repeat(107)
     );
     assert_eq!(
         node(&socket),
         "hamesh.toml:6:10: the socket path must have 1 to 107 bytes, but has 108\n\
-         hamesh.toml:7:11: `admin.metrics` is not an address and port / for example \"127.0.0.1:9746\"\n"
+         hamesh.toml:7:10: `admin.listen` is not an address and port / for example \"127.0.0.1:9746\"\n"
     );
 }
 

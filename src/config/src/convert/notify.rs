@@ -38,10 +38,12 @@ pub(super) fn instance(notify: &InstanceNotify) -> Table {
         .optional("mail", *mail)
 }
 
+/// The `command` and `user` keys, which all kinds of script share.
 pub(super) fn command(ScriptCommand { argv, user, .. }: &ScriptCommand) -> Table {
     Table::with("command", argv).set("user", user)
 }
 
+/// An element of `notify.fifo`.
 fn fifo(config: &FifoConfig) -> Table {
     let FifoConfig {
         path,
@@ -57,6 +59,7 @@ fn fifo(config: &FifoConfig) -> Table {
         .set("script", script.as_ref().map(command))
 }
 
+/// The value of `notify.mail`.
 fn mail(mail: &MailConfig) -> Table {
     Table::with("to", &mail.to)
         .set("server", &mail.server)

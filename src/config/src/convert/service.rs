@@ -14,30 +14,14 @@ use hamesh_model::ipvs::{Forwarding, Granularity, ServiceKey, Tunnel};
 
 /// A `[service.NAME]` section.
 pub(super) fn service(config: &ServiceConfig) -> Table {
-    let mut addresses = Vec::new();
-    let mut marks = Vec::new();
-    for key in &config.listen {
-        match key {
-            ServiceKey::Address(_, address) => addresses.push(address.to_string()),
-            ServiceKey::Mark(mark, family) => {
-                marks.push(Table::with(name_of(&FAMILIES, *family), mark));
-            }
-        }
-    }
-
     let flags = scheduler_flag_names(config);
     let granularity = config.granularity.map(|granularity| match granularity {
         Granularity::Netmask(mask) => mask.to_string(),
         Granularity::Prefix(length) => length.to_string(),
     });
 
-    // In TOML the sorry server uses the service's forwarding method, while real servers can
-    // override it.
-    let (sorry_server, sorry_forwarding) = config.sorry_server.unzip();
-    let first = config.servers.first();
-    let forwarding = sorry_forwarding
-        .or(first.map(|server| server.forwarding))
-        .unwrap_or(Forwarding::Nat);
+    let forwarding = service_forwarding(config);
+    let sorry_server = config.sorry_server.map(|(address, _)| address);
     let shared_checks = shared_checks(&config.servers);
     let servers = config
         .servers
@@ -45,8 +29,7 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
         .map(|server| real_server(server, forwarding, shared_checks, config.mail));
 
     Table::with("vip", &config.vip)
-        .one_or_many("listen", addresses)
-        .one_or_many("mark", marks)
+        .append(listen(&config.listen))
         .set("protocol", config.protocol.to_string().to_lowercase())
         .set("scheduler", config.scheduler)
         .set("forwarding", forwarding)
@@ -66,6 +49,38 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
         .optional("hysteresis", config.hysteresis)
         .one_or_many("check", array(shared_checks, check))
         .rows("server", servers)
+}
+
+/// The `listen` and `mark` keys, which select the traffic of a service.
+fn listen<'a>(keys: impl IntoIterator<Item = &'a ServiceKey>) -> Table {
+    let mut addresses = Vec::new();
+    let mut marks = Vec::new();
+    for key in keys {
+        match key {
+            ServiceKey::Address(_, address) => addresses.push(address.to_string()),
+            ServiceKey::Mark(mark, family) => {
+                marks.push(Table::with(name_of(&FAMILIES, *family), mark));
+            }
+        }
+    }
+
+    Table::default()
+        .one_or_many("listen", addresses)
+        .one_or_many("mark", marks)
+}
+
+/// Selects the forwarding method to write for the service as a whole.
+///
+/// The method of the sorry server comes first, because in TOML only real servers can override it.
+fn service_forwarding(config: &ServiceConfig) -> Forwarding {
+    if let Some((_, forwarding)) = config.sorry_server {
+        return forwarding;
+    }
+
+    match config.servers.first() {
+        Some(server) => server.forwarding,
+        None => Forwarding::Nat,
+    }
 }
 
 fn scheduler_flag_names(config: &ServiceConfig) -> Vec<&'static str> {
@@ -89,7 +104,8 @@ fn shared_checks(servers: &[RealServerConfig]) -> &[Check] {
     }
 }
 
-/// Omits the settings that equal the service's `forwarding`, `checks` and `mail`.
+/// An element of `server`. Omits the settings that equal the service's `forwarding`, `checks` and
+/// `mail`, because the server inherits those.
 fn real_server(
     server: &RealServerConfig,
     forwarding: Forwarding,
@@ -131,6 +147,7 @@ impl ToToml for Forwarding {
     }
 }
 
+/// The value of `check`: the probe, followed by its connection and timing options.
 fn check(check: &Check) -> Table {
     let connect = &check.connect;
     probe(&check.probe)
@@ -149,6 +166,7 @@ fn check(check: &Check) -> Table {
         .set("rise", check.rise)
 }
 
+/// A table whose only key names the type of the probe, such as `{ http = { path = "/" } }`.
 fn probe(probe: &Probe) -> Table {
     let (kind, options) = match probe {
         Probe::Tcp => ("tcp", Table::default()),
@@ -188,6 +206,7 @@ fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
         return table;
     };
 
+    // `reply = true` accepts a reply with any contents.
     let table = if prefix.is_empty() {
         table.set("reply", true)
     } else {
@@ -221,6 +240,7 @@ fn http_probe(probe: &HttpProbe) -> Table {
 
     let Some(tls) = tls else { return table };
     let (certificate, key) = tls.files.client.clone().unzip();
+
     // An empty name disables SNI.
     table
         .set("sni", tls.server_name.as_deref().unwrap_or_default())

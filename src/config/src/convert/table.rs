@@ -1,7 +1,7 @@
-//! A TOML table builder. Unlike the `toml` serialiser, it keeps nested tables inline and supports
-//! comments.
+//! A TOML table builder.
+//!
+//! Unlike the `toml` serialiser, it keeps nested tables inline and supports comments.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -18,6 +18,7 @@ pub(super) trait ToToml {
 pub(super) struct Table(Vec<String>);
 
 impl Table {
+    /// Creates a table with one entry, or an empty table if `value` is `None`.
     pub fn with(key: &str, value: impl ToToml) -> Self {
         Self::default().set(key, value)
     }
@@ -69,6 +70,7 @@ impl Table {
         self
     }
 
+    /// Adds all entries of `other` at the end.
     pub fn append(mut self, other: Self) -> Self {
         self.0.extend(other.0);
         self
@@ -85,23 +87,12 @@ impl Table {
     }
 }
 
-/// Writes one `[kind.NAME]` section per item.
-pub(super) fn sections<T>(
-    kind: &str,
-    items: &BTreeMap<String, T>,
-    table: impl Fn(&str, &T) -> Table,
-) -> String {
-    items
-        .iter()
-        .map(|(name, item)| table(name, item).section(&[kind, name]))
-        .collect()
-}
-
+/// Converts each item, for use as a TOML array.
 pub(super) fn array<T, U>(items: impl IntoIterator<Item = T>, convert: impl Fn(T) -> U) -> Vec<U> {
     items.into_iter().map(convert).collect()
 }
 
-/// Returns the name under which `choices` lists `value`.
+/// Returns the name under which `choices` lists `value`, or an empty string if it is not listed.
 pub(super) fn name_of<T: PartialEq>(choices: &[(&'static str, T)], value: T) -> &'static str {
     choices
         .iter()
@@ -113,12 +104,13 @@ fn quote(text: impl ToString) -> String {
     toml::Value::String(text.to_string()).to_string()
 }
 
+/// Quotes `key`, unless TOML allows it as a bare key.
 fn quote_key(key: &str) -> String {
-    let bare = !key.is_empty()
+    let is_bare = !key.is_empty()
         && key
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
-    if bare { key.to_owned() } else { quote(key) }
+    if is_bare { key.to_owned() } else { quote(key) }
 }
 
 /// Implements [`ToToml`] for each listed type with the function after the arrow.

@@ -17,14 +17,7 @@ use std::net::IpAddr;
 
 /// A `[vip.NAME]` section. Per-node values are written for `node`.
 pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table {
-    let address = |address: &IpNet| {
-        let options = config
-            .address_options
-            .get(&address.addr())
-            .cloned()
-            .unwrap_or_default();
-        format_address(*address, options.attributes.peer, &format_options(&options))
-    };
+    let address = |address: &IpNet| format_vip(*address, config);
     let legacy_peers = if let LegacyPeers::Only(peers) = &config.legacy_peers {
         Some(peers)
     } else {
@@ -58,8 +51,20 @@ pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table
         .append(authentication(name, config))
 }
 
-/// Formats an address as ip-address(8) does. If there is a peer, the prefix length follows the peer
-/// in `options`.
+/// Formats an address of `instance` together with its options.
+fn format_vip(address: IpNet, instance: &InstanceConfig) -> String {
+    let options = instance
+        .address_options
+        .get(&address.addr())
+        .cloned()
+        .unwrap_or_default();
+
+    format_address(address, options.attributes.peer, &format_options(&options))
+}
+
+/// Formats an address and its already formatted `options` as ip-address(8) does.
+///
+/// With a `peer`, the prefix length moves to the peer: `10.0.0.1 peer 10.0.0.2/24`.
 fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String {
     let Some(peer) = peer else {
         return format!("{address}{options}");
@@ -73,6 +78,7 @@ fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String
     format!("{}{options}", address.addr())
 }
 
+/// Formats the words that follow an address, each with a leading space.
 fn format_options(options: &AddressOptions) -> String {
     let AddressOptions {
         device,
@@ -94,7 +100,9 @@ fn format_options(options: &AddressOptions) -> String {
     format!("{device}{parent}{attributes}{no_track}")
 }
 
-/// Refers to secrets by file name, so that the output contains none.
+/// The `authentication` key of the instance `name`, after a comment for the operator.
+///
+/// Secrets are replaced by the names of files to create, so that the output contains none.
 fn authentication(name: &str, config: &InstanceConfig) -> Table {
     let (secret, value) = match (&config.hmac, &config.auth) {
         (Some(hmac), _) => {
@@ -141,6 +149,7 @@ fn unicast(config: &Unicast) -> Table {
         .set("ttl", ttl)
 }
 
+/// The timer keys of an instance that differ from their defaults.
 fn timing(timing: &Timing) -> Table {
     let default = Timing::default();
     Table::default()
@@ -157,6 +166,7 @@ fn timing(timing: &Timing) -> Table {
         .set_unless("garp", garp(timing.garp), garp(default.garp))
 }
 
+/// The value of `garp`, which controls gratuitous ARP.
 fn garp(garp: Garp) -> Table {
     Table::with("repeat", garp.repeat)
         .set("delay", garp.delay)
@@ -173,6 +183,7 @@ fn routing(Routing { routes, rules }: &Routing) -> Table {
         .optional("rules", array(rules, ToString::to_string))
 }
 
+/// An element of `track`.
 fn track(entry: &Track) -> Table {
     let Track {
         target,
@@ -197,8 +208,9 @@ fn track(entry: &Track) -> Table {
     target.set("weight", weight).set("reverse", reverse)
 }
 
-/// A `[sync.NAME]` section. Validation has already copied the group's tracked objects into its
-/// instances.
+/// A `[sync.NAME]` section.
+///
+/// It has no `track` key, because validation has copied those entries into the instances.
 pub(super) fn sync_group(group: &SyncGroup) -> Table {
     Table::with("vips", &group.instances).optional("notify", notify::instance(&group.notify))
 }

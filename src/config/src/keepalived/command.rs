@@ -1,5 +1,7 @@
-//! Script command lines: how keepalived splits them, which user runs them, and which ones it
-//! ignores.
+//! Parses the command lines of scripts as keepalived does.
+//!
+//! [`Scripts`] splits a command into arguments, selects the user who runs it, and checks the
+//! program on this host. A script that keepalived would ignore is ignored here too, with a warning.
 
 use super::lexer::{Statement, Word, decode_escape, with_keyword};
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
@@ -10,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// The default user of scripts, if it exists.
 const DEFAULT_USER: &str = "keepalived_script";
+/// An argument that starts with one of these characters was probably meant for a shell.
 const SHELL_METACHARACTERS: [char; 9] = ['|', '&', ';', '<', '>', '$', '`', '*', '('];
 /// The kernel reads this many bytes of a `#!` line (execve(2)).
 const INTERPRETER_LINE_LEN: usize = 256;
@@ -17,13 +20,21 @@ const INTERPRETER_LINE_LEN: usize = 256;
 /// Parses the script lines of one file.
 #[derive(Default)]
 pub(super) struct Scripts {
-    /// `enable_script_security`.
+    /// Whether the file has `enable_script_security`.
     security: bool,
     /// The default user at the end of the file.
     user: Option<String>,
     /// The lines that precede a change of the default user, with the default that applies to them.
-    earlier_users: Vec<(Span, Option<String>)>,
+    earlier_users: Vec<LineUser>,
+    /// The script lines that were parsed successfully, each with its final command line.
     accepted: RefCell<Vec<(Statement, Vec<String>)>>,
+}
+
+/// The default user at one script line.
+struct LineUser {
+    line: Span,
+    /// `None` stands for root.
+    user: Option<String>,
 }
 
 impl Scripts {
@@ -41,37 +52,43 @@ impl Scripts {
             ..Self::default()
         };
 
-        scripts.record_default_users(statements, &mut false, cx);
+        let mut is_default_used = false;
+        scripts.record_default_users(statements, &mut is_default_used, cx);
         scripts
             .earlier_users
-            .retain(|(_, user)| *user != scripts.user);
+            .retain(|earlier| earlier.user != scripts.user);
         scripts
     }
 
-    /// keepalived assigns users while it reads the file, so both settings affect only the lines
-    /// below them.
+    /// Walks `statements` in file order, and records the default user at each script line.
+    ///
+    /// keepalived assigns users while it reads the file, so `script_user` and
+    /// `enable_script_security` affect only the lines below them. `is_default_used` becomes true at
+    /// the first script that names no user.
     fn record_default_users(
         &mut self,
         statements: &[Statement],
-        is_decided: &mut bool,
+        is_default_used: &mut bool,
         cx: &ParseContext,
     ) {
         for line in statements {
             match line.keyword() {
                 "script_user" => self.user = parse_user(line, cx).or(self.user.take()),
-                // There is no fallback to root, unless an earlier script has already caused it.
-                "enable_script_security" if !*is_decided => {
+                // This disables the fallback to root, unless a script above already relies on it.
+                "enable_script_security" if !*is_default_used => {
                     self.user.get_or_insert(DEFAULT_USER.to_owned());
                 }
                 keyword if takes_user(keyword) => {
-                    self.earlier_users
-                        .push((line.span().clone(), self.user.clone()));
+                    self.earlier_users.push(LineUser {
+                        line: line.span().clone(),
+                        user: self.user.clone(),
+                    });
 
                     let names_user = line.arguments.len() > 1
                         || statements.iter().any(|line| line.keyword() == "user");
-                    *is_decided |= !names_user && !keyword.ends_with("_fifo");
+                    *is_default_used |= !names_user && !keyword.ends_with("_fifo");
                 }
-                _ => self.record_default_users(line.children(), is_decided, cx),
+                _ => self.record_default_users(line.children(), is_default_used, cx),
             }
         }
     }
@@ -81,8 +98,12 @@ impl Scripts {
         let earlier = self
             .earlier_users
             .iter()
-            .find(|(span, _)| span == line.span());
-        earlier.map_or(&self.user, |(_, user)| user).clone()
+            .find(|earlier| earlier.line == *line.span());
+
+        match earlier {
+            Some(earlier) => earlier.user.clone(),
+            None => self.user.clone(),
+        }
     }
 
     /// The lines that were accepted so far, with their arguments.
@@ -135,6 +156,8 @@ impl Scripts {
         self.parse(line, user, cx)
     }
 
+    /// Parses the command in the first argument of `line`, and records it as accepted. `user`
+    /// overrides the default user.
     fn parse(
         &self,
         line: &Statement,
@@ -215,8 +238,9 @@ pub(super) fn user_spec(words: &[Word]) -> Option<String> {
     }
 }
 
-/// Splits a command into arguments. As in keepalived, escapes are decoded a second time, after the
-/// lexer's pass.
+/// Splits a command into arguments.
+///
+/// The lexer has already decoded escapes once. As in keepalived, they are decoded again here.
 ///
 /// Returns `None` if a quote is not closed.
 fn split(command: &str) -> Option<Vec<String>> {
@@ -230,9 +254,9 @@ fn split(command: &str) -> Option<Vec<String>> {
         index += 1;
         match (quote, c) {
             (_, '\\') => {
-                let (decoded, length) = decode_escape(|offset| text.get(index + offset).copied());
-                word.get_or_insert_default().extend(decoded);
-                index += length;
+                let escape = decode_escape(|offset| text.get(index + offset).copied());
+                word.get_or_insert_default().extend(escape.decoded);
+                index += escape.length;
             }
             (Some(open), c) if c == open => quote = None,
             (None, '\'' | '"') => {
@@ -248,8 +272,10 @@ fn split(command: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(argv)
 }
 
-/// Returns the command that has the effect of `argv` under keepalived, which uses a shell only for
-/// `</PATH`.
+/// Returns a command that has the same effect as `argv` has under keepalived.
+///
+/// keepalived executes a command directly. It uses a shell only for a command that starts with a
+/// redirection, such as `</dev/tcp/127.0.0.1/80`.
 fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<String> {
     let is_redirection = argv[0]
         .strip_prefix('<')
@@ -258,26 +284,32 @@ fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<Strin
         return wrap_in_shell(&argv, word, cx);
     }
 
-    // The search is by unquoted word, so that `sh -c 'a | b'` and URLs cause no warning.
-    let is_operator = |argument: &&String| {
-        let without_descriptor = argument.trim_start_matches(['1', '2']);
-        let mut unquoted_words = word.value.split_whitespace();
-        without_descriptor.starts_with(SHELL_METACHARACTERS)
-            && unquoted_words.any(|unquoted| unquoted == *argument)
-    };
-    if let Some(operator) = argv[1..].iter().find(is_operator) {
-        let message = format!(
-            "`{operator}` is passed as an argument, as in keepalived: no shell reads the command"
-        );
-        let help = "move the command into a script file, or use /bin/sh -c '...'";
-        cx.report(Diagnostic::warning(&word.span, message).help(help));
-    }
+    warn_about_shell_operators(&argv[1..], word, cx);
 
     // keepalived runs in the root directory.
     if argv[0].contains('/') && !argv[0].starts_with('/') {
         argv[0].insert(0, '/');
     }
     argv
+}
+
+/// Warns about the first of `arguments` that only a shell would interpret, such as `|` or `2>&1`.
+fn warn_about_shell_operators(arguments: &[String], word: &Word, cx: &ParseContext) {
+    // Only a whole, unquoted word counts, so that `sh -c 'a | b'` and URLs cause no warning.
+    let is_operator = |argument: &&String| {
+        let without_descriptor = argument.trim_start_matches(['1', '2']);
+        let mut unquoted_words = word.value.split_whitespace();
+        without_descriptor.starts_with(SHELL_METACHARACTERS)
+            && unquoted_words.any(|unquoted| unquoted == *argument)
+    };
+
+    if let Some(operator) = arguments.iter().find(is_operator) {
+        let message = format!(
+            "`{operator}` is passed as an argument, as in keepalived: no shell reads the command"
+        );
+        let help = "move the command into a script file, or use /bin/sh -c '...'";
+        cx.report(Diagnostic::warning(&word.span, message).help(help));
+    }
 }
 
 /// Returns the shell command that runs the redirection `</PATH` in `argv`.
@@ -301,8 +333,9 @@ fn wrap_in_shell(argv: &[String], word: &Word, cx: &ParseContext) -> Vec<String>
     ]
 }
 
-/// Applies the checks that keepalived makes when it loads the file. Returns `None` if it ignores
-/// the script.
+/// Checks the user, the program and its interpreter, as keepalived does when it loads the file.
+///
+/// Returns `None` if keepalived ignores the script.
 fn check_on_host(
     mut command: ScriptCommand,
     line: &Statement,
@@ -310,15 +343,9 @@ fn check_on_host(
 ) -> Option<ScriptCommand> {
     let span = &line.arguments[0].span;
     let interpreter = find_program(&command, span, cx).map(|path| read_interpreter(&path, cx));
-    let (problem, is_dropped) = match interpreter {
-        Err(error @ (ProgramError::UnknownUser(_) | ProgramError::UnknownGroup(_))) => (
-            format!("{error}{}", explain_unknown_user(&command, line)),
-            true,
-        ),
-        Err(error) => (error.to_string(), true),
-        Ok(Interpreter::Missing(path)) => {
-            (format!("its interpreter {path:?} does not exist"), false)
-        }
+
+    let problem = match &interpreter {
+        Ok(Interpreter::Usable) => return Some(command),
         Ok(Interpreter::Unnamed) => {
             let message =
                 "the script has no `#!` line: hamesh runs it with /bin/sh and acts on a failure";
@@ -327,32 +354,33 @@ fn check_on_host(
             cx.report(Diagnostic::warning(span, message).help(help));
             return Some(command);
         }
-        Ok(Interpreter::Usable) => return Some(command),
+        Ok(Interpreter::Missing(path)) => format!("its interpreter {path:?} does not exist"),
+        Err(error @ (ProgramError::UnknownUser(_) | ProgramError::UnknownGroup(_))) => {
+            format!("{error}{}", explain_unknown_user(&command, line))
+        }
+        Err(error) => error.to_string(),
     };
 
+    // The output of a conversion may be meant for another host, so it keeps the script.
     if cx.is_converting {
-        // The output may be meant for another host, so it keeps the script.
-        cx.warn(
-            span,
-            format!("keepalived ignores this script here, but in cluster.toml it fails: {problem}"),
-        );
-    } else if is_dropped {
-        cx.warn(
-            span,
-            format!("the script is ignored, as in keepalived: {problem}"),
-        );
-        return None;
-    } else {
-        // Unlike an ignored script, it still adds a positive weight.
-        cx.warn(
-            span,
-            format!(
-                "the script does not run and counts as successful, as in keepalived: {problem}"
-            ),
-        );
-        command.argv = vec!["/bin/true".to_owned()];
+        let message =
+            format!("keepalived ignores this script here, but in cluster.toml it fails: {problem}");
+        cx.warn(span, message);
+        return Some(command);
     }
 
+    if interpreter.is_err() {
+        let message = format!("the script is ignored, as in keepalived: {problem}");
+        cx.warn(span, message);
+        return None;
+    }
+
+    // Only the interpreter is missing. keepalived keeps such a script, which therefore still adds
+    // a positive weight.
+    let message =
+        format!("the script does not run and counts as successful, as in keepalived: {problem}");
+    cx.warn(span, message);
+    command.argv = vec!["/bin/true".to_owned()];
     Some(command)
 }
 
@@ -362,10 +390,11 @@ fn find_program(
     span: &Span,
     cx: &ParseContext,
 ) -> Result<PathBuf, ProgramError> {
-    let find = |protect_root| {
-        cx.files
-            .find_program(&command.argv[0], command.user.as_deref(), protect_root)
-    };
+    let name = &command.argv[0];
+    let user = command.user.as_deref();
+    let find = |protect_root| cx.files.find_program(name, user, protect_root);
+
+    // Try with `protect_root` first, to learn which part of the path is insecure.
     let insecure_part = match find(true) {
         Err(ProgramError::InsecurePath(part)) if !command.rules.protects_root() => part,
         result => return result,
@@ -386,6 +415,7 @@ fn find_program(
     Ok(path)
 }
 
+/// Returns a hint to append to the error about an unknown user or group, or an empty string.
 fn explain_unknown_user(command: &ScriptCommand, line: &Statement) -> &'static str {
     if command.user.as_deref() == Some(DEFAULT_USER) {
         "; with `enable_script_security`, create it or set `script_user`"

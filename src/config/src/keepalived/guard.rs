@@ -1,8 +1,8 @@
 //! Reduces `keepalived.conf` to the statements that guard mode needs.
 //!
-//! In guard mode keepalived runs the whole configuration, and hamesh only fences and announces the
-//! VIPs. Other statements are dropped before they are interpreted, so they may use features that
-//! hamesh lacks.
+//! In guard mode, keepalived runs the whole configuration, and hamesh only fences and announces the
+//! VIPs. All other statements are dropped before they are interpreted, so they may use features
+//! that hamesh does not support.
 
 use super::keywords::KeywordSet;
 use super::lexer::{Statement, Word, with_keyword};
@@ -10,10 +10,12 @@ use super::{timing, vrrp};
 use crate::diagnostic::{Diagnostic, ParseContext};
 use crate::raw::RawInstance;
 
+/// The keywords of `global_defs` that guard mode reads, besides those for timing.
 const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
     "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 \
      vrrp_check_unicast_src vmac_prefix",
 );
+/// The keywords of `vrrp_instance` that guard mode reads, besides those for timing and transport.
 const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
     "strict_mode dont_track_primary use_vmac use_vmac_addr state interface \
      virtual_router_id priority advert_int
@@ -37,21 +39,29 @@ pub(super) fn retain_relevant(statements: &mut Vec<Statement>) {
         };
 
         if let Some(block) = &mut statement.block {
-            block.retain(|line| relevant.iter().any(|set| set.contains(line.keyword())));
-
-            let lists = block
-                .iter_mut()
-                .filter(|line| line.keyword().starts_with("virtual_ipaddress"));
-            for address in lists.filter_map(|list| list.block.as_mut()).flatten() {
-                retain_interface_options(&mut address.arguments);
-            }
+            retain_lines(block, relevant);
         }
 
         true
     });
 }
 
-/// Keeps `dev NAME`, `no_track` and `use_vmac`.
+/// Keeps the lines of `block` that have a `relevant` keyword, and trims the options of its VIPs.
+fn retain_lines(block: &mut Vec<Statement>, relevant: &[KeywordSet]) {
+    block.retain(|line| relevant.iter().any(|set| set.contains(line.keyword())));
+
+    for line in block {
+        if line.keyword().starts_with("virtual_ipaddress")
+            && let Some(addresses) = &mut line.block
+        {
+            for address in addresses {
+                retain_interface_options(&mut address.arguments);
+            }
+        }
+    }
+}
+
+/// Removes all options of an address except `dev NAME`, `no_track` and `use_vmac`.
 fn retain_interface_options(options: &mut Vec<Word>) {
     let mut follows_dev = false;
     options.retain(|word| {
@@ -61,8 +71,10 @@ fn retain_interface_options(options: &mut Vec<Word>) {
     });
 }
 
-/// Rejects the interfaces that keepalived creates and hamesh would replace. The guard would fence
-/// the wrong interface, or announce the wrong MAC address.
+/// Rejects `use_ipvlan`, and `use_vmac` with a custom MAC address.
+///
+/// keepalived creates a different interface for these than hamesh would, so the guard would fence
+/// the wrong interface or announce the wrong MAC address.
 pub(super) fn reject_hidden_vips(statements: &[Statement], cx: &ParseContext) {
     for line in with_keyword(statements, "vrrp_instance").flat_map(Statement::children) {
         let feature = match line.keyword() {

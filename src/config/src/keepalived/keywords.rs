@@ -1,5 +1,4 @@
-//! Diagnostics for unknown keywords, and the table of keepalived keywords that hamesh ignores or
-//! rejects.
+//! Diagnostics for keywords that are unknown, or that hamesh ignores or rejects.
 
 use super::lexer::Word;
 use crate::diagnostic::{Diagnostic, ParseContext};
@@ -21,6 +20,7 @@ impl KeywordSet {
     }
 }
 
+/// How a keyword in [`UNSUPPORTED`] is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Handling {
     /// A warning: hamesh does not need the keyword, or has an alternative.
@@ -31,7 +31,9 @@ enum Handling {
     Rejected,
 }
 
-/// Each row has the handling, the keywords and a help text.
+/// The keywords that keepalived knows and hamesh does not handle, at least in some blocks.
+///
+/// Each row has the handling, the keywords (separated by white space) and a help text.
 #[rustfmt::skip]
 const UNSUPPORTED: &[(Handling, &str, &str)] = &[
     (Ignored,
@@ -56,7 +58,7 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "enable_snmp_vrrp enable_snmp_checker enable_snmp_rfc enable_snmp_rfcv2 enable_snmp_rfcv3
         enable_snmp_keepalived enable_traps snmp_socket snmp_name snmp_vs_stats_update_interval
         snmp_rs_stats_update_interval enable_dbus dbus_service_name dbus_no_interface_name",
-        "hamesh has no SNMP or D-Bus interface; use `hamesh status --json` or `admin.metrics`"),
+        "hamesh has no SNMP or D-Bus interface; use `hamesh status --json` or `admin.listen`"),
     (Ignored, "state_dump_file stats_dump_file json_dump_file json_version data_use_instance",
         "hamesh writes no dump files; use `hamesh status --json`"),
     (Ignored,
@@ -135,7 +137,9 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "check the braces above this line"),
 ];
 
-/// An index of [`UNSUPPORTED`], because `~SEQ` can repeat a bad keyword 500,000 times.
+/// The handling and the help text of each keyword in [`UNSUPPORTED`].
+///
+/// A linear search would be too slow, because `~SEQ` can repeat a bad keyword 500,000 times.
 static BY_KEYWORD: LazyLock<BTreeMap<&str, (Handling, &str)>> = LazyLock::new(|| {
     let mut index = BTreeMap::new();
     for &(handling, keywords, help) in UNSUPPORTED {
@@ -147,8 +151,9 @@ static BY_KEYWORD: LazyLock<BTreeMap<&str, (Handling, &str)>> = LazyLock::new(||
     index
 });
 
-/// Reports a keyword that the current block does not handle. `expected` provides spelling
-/// suggestions.
+/// Reports a keyword that the current block does not handle.
+///
+/// `expected` has the keywords that are valid here, for spelling suggestions.
 pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &ParseContext) {
     let Word {
         value: keyword,
@@ -168,6 +173,7 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
     }
 }
 
+/// Returns the error for a word that is no keyword at all, with a hint at the likely cause.
 fn describe_unknown(word: &Word, expected: &[KeywordSet], cx: &ParseContext) -> Diagnostic {
     let keyword = &word.value;
     let error = Diagnostic::error(&word.span, format!("unknown keyword `{keyword}`"));
@@ -179,6 +185,8 @@ fn describe_unknown(word: &Word, expected: &[KeywordSet], cx: &ParseContext) -> 
         let code = u32::from(c);
         return error.help(format!("it contains the invisible character U+{code:04X}"));
     }
+
+    // The search for a similar keyword is expensive.
     if cx.has_too_many_diagnostics() {
         return error;
     }

@@ -45,14 +45,23 @@ const KEYWORDS: KeywordSet = KeywordSet(
      static_routes static_rules net_namespace",
 );
 
+/// How much of the file is interpreted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ParseMode {
+    /// All statements, because hamesh replaces keepalived.
+    Full,
+    /// Only the statements that are needed to fence the VIPs of a running keepalived.
+    Guard,
+}
+
 /// Parses `file` and its includes. Invalid parts are reported to `cx` and omitted from the result.
 ///
-/// `config_id` selects `@id` lines, like keepalived's `--config-id`, and defaults to the short host
-/// name. With `guard_mode`, only the statements that guard mode needs are parsed.
+/// `config_id` selects `@id` lines, like keepalived's `--config-id`, and defaults to the host name
+/// up to its first dot.
 pub(super) fn parse(
     file: &Arc<SourceFile>,
     config_id: Option<&str>,
-    guard_mode: bool,
+    mode: ParseMode,
     cx: &ParseContext,
 ) -> RawConfig {
     if file.text.trim().is_empty() {
@@ -67,19 +76,20 @@ pub(super) fn parse(
     let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
     let mut statements = lexer::parse(file, &config_id, cx);
     vrrp::remove_forward_references(&mut statements, cx);
-    if guard_mode {
+    if mode == ParseMode::Guard {
         guard::retain_relevant(&mut statements);
         guard::reject_hidden_vips(&statements, cx);
     }
 
     let config = cx.recover("the line is ignored", || interpret(&statements, cx));
-    if guard_mode {
+    if mode == ParseMode::Guard {
         guard::reject_address_vmacs(&config.instances, cx);
     }
 
     config
 }
 
+/// Builds the configuration from the top-level statements.
 fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     for statement in statements {
         if !KEYWORDS.contains(statement.keyword()) {
@@ -103,10 +113,15 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     config.services = reconcile::services(services, cx);
 
     config.notify = globals.notify.build(cx);
-    control::report(globals.scripts.accepted(), &config, cx);
+
+    if cx.scans_scripts {
+        control::report(globals.scripts.accepted(), &config, cx);
+    }
+
     config
 }
 
+/// Returns the first `net_namespace`, and reports any further ones.
 fn parse_net_namespace(statements: &[Statement], cx: &ParseContext) -> Option<String> {
     let mut names = with_keyword(statements, "net_namespace")
         .filter_map(|line| value::optional_argument(line, cx));

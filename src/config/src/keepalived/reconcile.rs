@@ -1,10 +1,14 @@
 //! Resolves the conflicts between blocks that keepalived tolerates and validation would reject.
+//!
+//! Each function here changes the parsed configuration to have the effect that it has under
+//! keepalived, or the closest safe one, and warns about the change.
 
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{RawConfig, RawInstance, RawService};
 use crate::syntax::{MAX_GROUP_NAME_LEN, is_group_name_char};
-use hamesh_model::ipvs::{Forwarding, ServiceKey};
+use hamesh_model::ipvs::ServiceKey;
 use hamesh_state::command::Family;
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,7 +19,7 @@ pub(super) fn vrrp(config: &mut RawConfig, cx: &ParseContext) {
     assign_shared_addresses(&mut config.instances, cx);
     remove_static_vips(config, cx);
     for instance in &mut config.instances {
-        remove_vips_from_routers(instance, cx);
+        remove_vips_from_transport(instance, cx);
     }
 }
 
@@ -117,27 +121,28 @@ fn encode_name(name: &str) -> String {
     encoded
 }
 
-/// Only one lease can cover an address, so the instance whose name sorts first gets it. The others
+/// Removes an address that is in several instances from all but one of them.
+///
+/// Only one lease can cover an address, so the instance whose name sorts first keeps it. The others
 /// still advertise it. An address on two different interfaces is left for validation to reject,
 /// because one LAN would lose it.
 fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
     let mut by_name: Vec<_> = instances.iter_mut().collect();
     by_name.sort_by(|a, b| a.name.value.cmp(&b.name.value));
 
+    // The first instance to list each address on each interface, and where it does so.
     let mut owners = BTreeMap::new();
     for instance in by_name {
         let addresses: Vec<_> = instance.all_addresses().cloned().collect();
-        for Spanned {
-            value: address,
-            span,
-        } in addresses
-        {
-            let ip = address.addr();
+        for address in addresses {
+            let span = address.span;
+            let ip = address.value.addr();
             let primary = instance
                 .interface
                 .as_ref()
                 .map(|interface| &interface.value);
             let interface = instance.secondary_interface(ip).or(primary).cloned();
+
             let name = &instance.name.value;
             let (owner, first) = owners
                 .entry((ip, interface))
@@ -152,16 +157,23 @@ fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
             let warning = Diagnostic::warning(&span, message).related(first, "also listed here");
             cx.report(warning.help(help));
 
-            if instance.addresses.iter().any(|own| own.value == address) {
-                instance.advertised_only.push(ip);
-            }
-            instance.addresses.retain(|own| own.value != address);
-            instance.excluded.retain(|own| own.value != address);
-            instance.address_options.remove(&ip);
+            stop_assigning(instance, address.value);
         }
     }
 }
 
+/// Removes `address` from the VIPs of `instance`. An advertised address remains advertised.
+fn stop_assigning(instance: &mut RawInstance, address: IpNet) {
+    if instance.addresses.iter().any(|vip| vip.value == address) {
+        instance.advertised_only.push(address.addr());
+    }
+
+    instance.addresses.retain(|vip| vip.value != address);
+    instance.excluded.retain(|vip| vip.value != address);
+    instance.address_options.remove(&address.addr());
+}
+
+/// Removes the static addresses that are also VIPs.
 fn remove_static_vips(config: &mut RawConfig, cx: &ParseContext) {
     config.statics.addresses.retain(|_, entries| {
         entries.retain(|entry| {
@@ -182,8 +194,10 @@ fn remove_static_vips(config: &mut RawConfig, cx: &ParseContext) {
     });
 }
 
+/// Removes an instance's own VIPs from its source address and its unicast peers.
+///
 /// A BACKUP does not have the VIPs, so it can neither send nor receive advertisements with them.
-fn remove_vips_from_routers(instance: &mut RawInstance, cx: &ParseContext) {
+fn remove_vips_from_transport(instance: &mut RawInstance, cx: &ParseContext) {
     let vips: BTreeSet<IpAddr> = instance
         .all_addresses()
         .map(|address| address.value.addr())
@@ -220,10 +234,10 @@ fn remove_vips_from_routers(instance: &mut RawInstance, cx: &ParseContext) {
     }
 }
 
-/// Removes the virtual servers and real servers that keepalived cannot add to IPVS, and merges
-/// duplicates.
+/// Removes the virtual servers that keepalived cannot add to IPVS, and merges duplicates.
 pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawService> {
     let mut services: Vec<RawService> = Vec::new();
+    // The index in `services` of the service that has each key.
     let mut first_uses = BTreeMap::new();
     for mut service in parsed {
         if service.servers.is_empty() {
@@ -242,16 +256,16 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
             continue;
         }
 
-        let used: BTreeMap<_, usize> = keys
+        let repeated: BTreeMap<_, usize> = keys
             .iter()
             .filter_map(|key| Some((*key, *first_uses.get(key)?)))
             .collect();
-        let earlier_services: BTreeSet<_> = used.values().copied().collect();
+        let earlier_services: BTreeSet<_> = repeated.values().copied().collect();
         for index in earlier_services {
             merge_servers(&mut services[index], &service, &keys, cx);
         }
 
-        service.retain_keys(|key| !used.contains_key(&key));
+        service.retain_keys(|key| !repeated.contains_key(&key));
         if service.listen.is_empty() && service.mark.is_empty() {
             continue;
         }
@@ -280,13 +294,15 @@ fn mixes_families(service: &RawService, keys: &BTreeSet<ServiceKey>) -> bool {
         keys.iter()
             .any(|key| key.family() != Family::of(server.ip()))
     };
-    service.destinations().any(|(server, method, _)| {
-        !matches!(method, Forwarding::Tunnel(_)) && is_other_family(server)
-    })
+    service
+        .destinations()
+        .any(|server| !server.is_tunnelled() && is_other_family(server.address))
 }
 
-/// IPVS keeps the options of the `first` definition, and accepts the real servers of both. This is
-/// possible only if the `second` has all addresses of the first.
+/// Handles two virtual servers that share an address, and warns about the duplicate.
+///
+/// Under keepalived, IPVS keeps the options of the `first` and accepts the real servers of both.
+/// hamesh can do the same only if the `second` has all addresses of the `first`.
 fn merge_servers(
     first: &mut RawService,
     second: &RawService,

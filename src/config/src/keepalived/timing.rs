@@ -1,14 +1,18 @@
-//! VRRP timers and gratuitous ARP (GARP) settings. Most `global_defs` keywords are instance
-//! keywords after `vrrp_`.
+//! VRRP timers and gratuitous ARP (GARP) settings.
+//!
+//! Most settings can be given for one instance, or for all instances in `global_defs`, where the
+//! keyword has the prefix `vrrp_`.
 
 use super::keywords::KeywordSet;
 use super::lexer::Statement;
 use super::value::{self, flag};
-use crate::diagnostic::{ParseContext, Span};
+use crate::diagnostic::{ParseContext, Spanned};
 use crate::syntax::{MAX_DELAY, MAX_GARP_REFRESH, limit_duration};
 use hamesh_state::command::Family;
 use hamesh_vrrp::timing::{Garp, Timing};
 use std::time::Duration;
+
+const MAX_DOWN_TIMER_ADVERTS: u8 = 100;
 
 pub(super) const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
     "vrrp_garp_master_delay vrrp_garp_master_repeat vrrp_garp_master_refresh \
@@ -26,8 +30,9 @@ pub(super) const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
      higher_prio_send_advert preempt_delay",
 );
 
-/// The timing keywords of `global_defs`, or of one instance. An instance starts with a copy of the
-/// global options.
+/// The timing settings of `global_defs` or of one instance, named after their keywords.
+///
+/// An instance starts with a copy of the global options.
 #[derive(Clone, Default)]
 pub(super) struct TimingOptions {
     garp_master_delay: Option<Duration>,
@@ -35,12 +40,14 @@ pub(super) struct TimingOptions {
     garp_master_refresh: Option<Duration>,
     garp_lower_prio_delay: Option<Duration>,
     garp_lower_prio_repeat: Option<u8>,
+    /// The refresh interval for VIPs that are not on the primary interface.
     garp_extra_if: Option<Duration>,
+    /// The IPv6 counterpart of `garp_interval`, for unsolicited neighbour advertisements.
     gna_interval: Duration,
     min_garp: bool,
     /// The settings whose defaults depend on no other keyword.
     timing: Timing,
-    preempt_delay: Option<(Duration, Span)>,
+    preempt_delay: Option<Spanned<Duration>>,
 }
 
 impl TimingOptions {
@@ -80,19 +87,21 @@ impl TimingOptions {
             "min_garp" => self.min_garp = flag(line, cx),
             // keepalived raises 0 to 1.
             "down_timer_adverts" => {
-                timing.down_timer_adverts = value::number(line, 0..=100, cx).unwrap_or(1_u8).max(1);
+                timing.down_timer_adverts = value::number(line, 0..=MAX_DOWN_TIMER_ADVERTS, cx)
+                    .unwrap_or(1)
+                    .max(1);
             }
             "lower_prio_no_advert" => timing.lower_prio_no_advert = flag(line, cx),
             "higher_prio_send_advert" => timing.higher_prio_send_advert = flag(line, cx),
             "startup_delay" => timing.startup_delay = delay(line, cx).unwrap_or_default(),
             "delay_after_boot" => timing.delay_after_boot = delay(line, cx).unwrap_or_default(),
-            _ => self.preempt_delay = delay(line, cx).map(|delay| (delay, line.span().clone())),
+            _ => self.preempt_delay = delay(line, cx).map(|delay| line.spanned(delay)),
         }
     }
 
     /// Discards `preempt_delay` with a warning. `reason` completes the phrase "has no effect ...".
     pub fn ignore_preempt_delay(&mut self, reason: &str, cx: &ParseContext) {
-        if let Some((_, span)) = self.preempt_delay.take() {
+        if let Some(Spanned { span, .. }) = self.preempt_delay.take() {
             cx.warn(
                 &span,
                 format!("`preempt_delay` has no effect {reason}, as in keepalived"),
@@ -110,8 +119,19 @@ impl TimingOptions {
         self.timing.higher_prio_send_advert = false;
     }
 
-    /// Applies the remaining defaults to an instance's options.
+    /// Applies the remaining defaults to an instance's options. `globals` are from `global_defs`.
     pub fn build(self, globals: &Self, family: Family, has_secondary_interface: bool) -> Timing {
+        let garp = self.build_garp(globals, family, has_secondary_interface);
+        let preempt_delay = self.preempt_delay.map(|delay| delay.value);
+
+        Timing {
+            garp,
+            preempt_delay: preempt_delay.unwrap_or_default(),
+            ..self.timing
+        }
+    }
+
+    fn build_garp(&self, globals: &Self, family: Family, has_secondary_interface: bool) -> Garp {
         let mut garp = self.timing.garp;
         // `vrrp_min_garp` means a single GARP, without a second burst or refreshes.
         if self.min_garp {
@@ -133,12 +153,12 @@ impl TimingOptions {
             refresh = extra;
         }
 
-        let garp = Garp {
+        Garp {
             repeat: self.garp_master_repeat.unwrap_or(garp.repeat),
             delay: self.garp_master_delay.unwrap_or(garp.delay),
             refresh,
-            // The `lower_prio` settings default to the global `master` settings, not to those of
-            // the instance.
+            // The `lower_prio` settings default to the global `master` settings, even if the
+            // instance has its own.
             lower_prio_repeat: self
                 .garp_lower_prio_repeat
                 .or(globals.garp_master_repeat)
@@ -153,15 +173,6 @@ impl TimingOptions {
                 garp.interval
             },
             ..garp
-        };
-
-        Timing {
-            garp,
-            preempt_delay: self
-                .preempt_delay
-                .map(|(delay, _)| delay)
-                .unwrap_or_default(),
-            ..self.timing
         }
     }
 }
@@ -176,8 +187,9 @@ fn whole_seconds(max: Duration, line: &Statement, cx: &ParseContext) -> Option<D
     value::number(line, 0..=max.as_secs(), cx).map(Duration::from_secs)
 }
 
-/// Parses `[all] SECONDS`. `all` includes addresses without a virtual MAC, which hamesh always
-/// does.
+/// Parses `garp_extra_if [all] SECONDS`.
+///
+/// `all` is skipped: it adds the addresses without a virtual MAC, which hamesh always includes.
 fn extra_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let mut line = line.clone();
     line.arguments.retain(|word| word.value != "all");

@@ -1,5 +1,8 @@
 //! The named objects that instances and checks refer to: `vrrp_script`, `vrrp_track_process`,
 //! `track_file` and `bfd_instance`.
+//!
+//! Each block becomes a [`Tracker`]. The `track_*` lists and the checkers later look these up by
+//! name in [`Trackers`].
 
 use super::command::Scripts;
 use super::keywords::{KeywordSet, report_unexpected};
@@ -14,17 +17,19 @@ use crate::schema::{
 use crate::syntax::{BfdNeighbour, check_bfd_interval};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// The largest magnitude of a weight that adjusts a VRRP priority.
 pub(super) const MAX_PRIORITY_WEIGHT: i32 = 254;
 
+const DEFAULT_FILE_WEIGHT: i32 = 1;
 const MIN_SCRIPT_INTERVAL: Duration = Duration::from_millis(10);
 const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(10);
 const DEFAULT_BFD_MULTIPLIER: u8 = 5;
-/// keepalived's default for IPv6. RFC 5881 section 5 requires 255, so other implementations discard
-/// these packets.
+/// keepalived's default hop limit for IPv6 sessions. RFC 5881 section 5 requires 255, so other
+/// implementations discard these packets.
 const DEFAULT_BFD_HOP_LIMIT: u8 = 64;
 
 /// The value of `weight N [reverse|noreverse]`.
@@ -40,8 +45,8 @@ impl Weight {
         Self::default().overridden(&line.head, &line.arguments, max, cx)
     }
 
-    /// Parses the `arguments` after the word `weight`. `reverse` keeps its value unless they
-    /// specify it.
+    /// Returns the weight that the `arguments` after the word `weight` specify. `reverse` is
+    /// inherited from `self` unless they set it.
     pub fn overridden(
         self,
         keyword: &Word,
@@ -98,8 +103,9 @@ pub(super) struct Trackers {
 }
 
 impl Trackers {
-    /// Parses the definitions, and adds the scripts, BFD sessions and initial file contents to
-    /// `config`.
+    /// Parses all definitions.
+    ///
+    /// The scripts, BFD sessions and initial file contents are also added to `config`.
     pub fn parse(
         statements: &[Statement],
         scripts: &Scripts,
@@ -163,6 +169,7 @@ fn collect_named<'a, T>(
     by_name
 }
 
+/// Parses `vrrp_script`. Returns `None` if keepalived ignores the script.
 fn parse_script(
     block: &Statement,
     scripts: &Scripts,
@@ -181,6 +188,7 @@ fn parse_script(
     let count = |line| value::number(line, 0..=u32::MAX, cx).unwrap_or(1).max(1);
     for line in block.children() {
         match line.keyword() {
+            // `parse_check` reads these below.
             "script" | "user" => {}
             "interval" => interval = script_duration(line, cx).unwrap_or(interval),
             "timeout" => timeout = script_duration(line, cx).or(timeout),
@@ -207,8 +215,10 @@ fn parse_script(
     })
 }
 
-/// keepalived applies even a weight that is out of range, which gives the lowest or highest
-/// priority.
+/// Parses the `weight` of a script, and clamps it to the valid range.
+///
+/// keepalived applies even a weight that is out of range, which gives the lowest or the highest
+/// priority, as the clamped weight does.
 fn script_weight(line: &Statement, cx: &ParseContext) -> Option<Weight> {
     let weight = Weight::parse(line, i32::MAX, cx)?;
     let value = weight
@@ -250,6 +260,7 @@ fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     }
 }
 
+/// Parses `vrrp_track_process`.
 fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackProcess>> {
     const KEYWORDS: KeywordSet = KeywordSet(
         "process param_match weight quorum quorum_max delay fork_delay \
@@ -314,6 +325,7 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
     }
 
     value::require(command.first(), "process", block, cx)?;
+
     let arguments = match arguments {
         Some(arguments) => arguments,
         None if command.len() > 1 => ArgumentMatch::Exact,
@@ -333,6 +345,7 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
     })
 }
 
+/// Parses `track_file`, and adds its `init_file` setting to `config`.
 fn parse_file(
     block: &Statement,
     config: &mut RawConfig,
@@ -340,14 +353,17 @@ fn parse_file(
 ) -> Option<Tracker<PathBuf>> {
     let mut path = None;
     let mut weight = Weight {
-        value: 1,
+        value: DEFAULT_FILE_WEIGHT,
         reverse: false,
     };
     let mut init = None;
+
     for line in block.children() {
         match line.keyword() {
             "file" if path.is_some() => value::warn_duplicate(line, "file", cx),
-            "weight" if weight.value != 1 => value::warn_duplicate(line, "weight", cx),
+            "weight" if weight.value != DEFAULT_FILE_WEIGHT => {
+                value::warn_duplicate(line, "weight", cx);
+            }
             "file" => path = value::string(line, cx).map(PathBuf::from),
             // The range is wide because `FILE_CHECK` applies the weight to a real server.
             "weight" => weight = Weight::parse(line, i32::MAX, cx).unwrap_or(weight),
@@ -367,6 +383,7 @@ fn parse_file(
     })
 }
 
+/// Parses `init_file [VALUE] [overwrite]`.
 fn parse_init_file(line: &Statement, cx: &ParseContext) -> FileInit {
     let mut init = FileInit {
         initial_value: 0,
@@ -389,41 +406,53 @@ fn parse_init_file(line: &Statement, cx: &ParseContext) -> FileInit {
     init
 }
 
-/// Adds the session to `config`, and returns its name and tracker.
-fn parse_bfd(
-    block: &Statement,
-    config: &mut RawConfig,
-    cx: &ParseContext,
-) -> Option<(String, Tracker<BfdUsers>)> {
+/// The settings of one `bfd_instance`, before defaults are applied.
+struct BfdOptions {
+    /// The settings that need no further processing. The neighbour and the TTL are placeholders.
+    session: BfdConfig,
+    neighbour: Option<BfdNeighbour>,
+    ttl: Option<u8>,
+    weight: Weight,
+    /// The subsystems that the block names with `vrrp` and `checker`. Naming none permits both.
+    users: Option<BfdUsers>,
+}
+
+impl BfdOptions {
     const KEYWORDS: KeywordSet = KeywordSet(
-        "neighbor_ip neighbour_ip source_ip min_rx min_tx idle_tx multiplier passive \
-         ttl hoplimit max_hops multihop
-         weight vrrp checker",
+        "neighbor_ip neighbour_ip source_ip min_rx min_tx idle_tx multiplier passive ttl hoplimit
+         max_hops multihop weight vrrp checker",
     );
 
-    let name = value::argument(block, cx)?;
-    let mut session = BfdConfig {
-        neighbour: [0; 4].into(),
-        interface: None,
-        source: None,
-        min_tx: DEFAULT_BFD_INTERVAL,
-        min_rx: DEFAULT_BFD_INTERVAL,
-        idle_tx: BFD_IDLE_TX,
-        multiplier: DEFAULT_BFD_MULTIPLIER,
-        passive: false,
-        ttl: BFD_TTL,
-        max_hops: 0,
-        multihop: false,
-    };
-    let mut neighbour = None;
-    let mut ttl = None;
-    let mut weight = Weight::default();
-    let mut vrrp = false;
-    let mut checker = false;
+    fn new() -> Self {
+        let session = BfdConfig {
+            neighbour: Ipv4Addr::UNSPECIFIED.into(),
+            interface: None,
+            source: None,
+            min_tx: DEFAULT_BFD_INTERVAL,
+            min_rx: DEFAULT_BFD_INTERVAL,
+            idle_tx: BFD_IDLE_TX,
+            multiplier: DEFAULT_BFD_MULTIPLIER,
+            passive: false,
+            ttl: BFD_TTL,
+            max_hops: 0,
+            multihop: false,
+        };
 
-    for line in block.children() {
+        Self {
+            session,
+            neighbour: None,
+            ttl: None,
+            weight: Weight::default(),
+            users: None,
+        }
+    }
+
+    fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
+        let session = &mut self.session;
         match line.keyword() {
-            "neighbor_ip" | "neighbour_ip" => neighbour = value::parse(line, "an IP address", cx),
+            "neighbor_ip" | "neighbour_ip" => {
+                self.neighbour = value::parse(line, "an IP address", cx);
+            }
             "source_ip" => session.source = value::parse(line, "an IP address", cx),
             "min_rx" => session.min_rx = bfd_interval(line, cx).unwrap_or(session.min_rx),
             "min_tx" => session.min_tx = bfd_interval(line, cx).unwrap_or(session.min_tx),
@@ -432,31 +461,54 @@ fn parse_bfd(
                 session.multiplier = value::number(line, 1..=255, cx).unwrap_or(session.multiplier);
             }
             "passive" => session.passive = true,
-            "ttl" | "hoplimit" => ttl = value::number(line, 1..=255, cx),
+            "ttl" | "hoplimit" => self.ttl = value::number(line, 1..=255, cx),
             // Both -1 and 255 disable the hop check.
             "max_hops" => {
                 let hops = value::number(line, -1..=255, cx).unwrap_or(0);
                 session.max_hops = u8::try_from(hops).unwrap_or(u8::MAX);
             }
             "multihop" => session.multihop = value::flag(line, cx),
-            "weight" => weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(weight),
-            "vrrp" => vrrp = true,
-            "checker" => checker = true,
-            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+            "weight" => {
+                self.weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(self.weight);
+            }
+            "vrrp" => self.add_user(BfdUsers::Vrrp),
+            "checker" => self.add_user(BfdUsers::Checker),
+            _ => report_unexpected(&line.head, &[Self::KEYWORDS], cx),
         }
     }
 
-    let BfdNeighbour { address, interface } = value::require(neighbour, "neighbor_ip", block, cx)?;
-    let ttl = ttl.unwrap_or(if address.is_ipv4() {
+    fn add_user(&mut self, user: BfdUsers) {
+        self.users = match self.users {
+            Some(previous) if previous != user => Some(BfdUsers::Both),
+            Some(_) | None => Some(user),
+        };
+    }
+}
+
+/// Parses `bfd_instance`, adds the session to `config`, and returns its name and tracker.
+fn parse_bfd(
+    block: &Statement,
+    config: &mut RawConfig,
+    cx: &ParseContext,
+) -> Option<(String, Tracker<BfdUsers>)> {
+    let name = value::argument(block, cx)?;
+    let mut options = BfdOptions::new();
+    for line in block.children() {
+        options.parse_line(line, cx);
+    }
+
+    let BfdNeighbour { address, interface } =
+        value::require(options.neighbour, "neighbor_ip", block, cx)?;
+    let default_ttl = if address.is_ipv4() {
         BFD_TTL
     } else {
         DEFAULT_BFD_HOP_LIMIT
-    });
+    };
     let session = BfdConfig {
         neighbour: address,
         interface,
-        ttl,
-        ..session
+        ttl: options.ttl.unwrap_or(default_ttl),
+        ..options.session
     };
 
     let repeats = |other: &&RawBfd| {
@@ -476,14 +528,9 @@ fn parse_bfd(
         node_sources: BTreeMap::new(),
     });
 
-    let users = match (vrrp, checker) {
-        (true, false) => BfdUsers::Vrrp,
-        (false, true) => BfdUsers::Checker,
-        _ => BfdUsers::Both,
-    };
     let tracker = Tracker {
-        object: users,
-        weight,
+        object: options.users.unwrap_or(BfdUsers::Both),
+        weight: options.weight,
     };
     Some((name.value, tracker))
 }

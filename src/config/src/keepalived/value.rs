@@ -1,5 +1,6 @@
-//! Parsers for the arguments of a statement. Those that take a context report an invalid value and
-//! return `None`.
+//! Parsers for the arguments of a statement.
+//!
+//! A parser that takes a context reports an invalid value to it, and returns `None`.
 //!
 //! keepalived reads as much of a line as it can. It ignores surplus arguments, and usually the text
 //! after a number.
@@ -15,18 +16,19 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The fallback for an error that invalidates a whole block.
+/// The text to pass to [`ParseContext::recover`] if an error invalidates a whole block.
 pub(super) const BLOCK_IGNORED: &str = "the block is ignored, as in keepalived";
 
-/// keepalived stores timeouts as 32-bit numbers of microseconds.
+/// The longest timeout, about 71 minutes. keepalived stores timeouts as 32-bit microseconds.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_micros(u32::MAX as u64);
 
-/// Returns the first argument. keepalived does not start if it is missing.
+/// Returns the first argument. If it is missing, the configuration is rejected, because
+/// keepalived would not start.
 pub(super) fn argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
     cx.without_recovery(|| optional_argument(line, cx))
 }
 
-/// Like [`argument`], for the keywords that keepalived ignores without one.
+/// Like [`argument`], but a missing argument only causes the line to be ignored.
 pub(super) fn optional_argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
     ignore_surplus(line, 1, cx);
     line.arguments
@@ -45,6 +47,7 @@ pub(super) fn ignore_surplus(line: &Statement, count: usize, cx: &ParseContext) 
     }
 }
 
+/// Like [`optional_argument`], without the position.
 pub(super) fn string(line: &Statement, cx: &ParseContext) -> Option<String> {
     Some(optional_argument(line, cx)?.value)
 }
@@ -145,6 +148,7 @@ pub(super) fn spanned_number<T: FromStr + Ord + Display>(
     })
 }
 
+/// Like [`spanned_number`], without the position.
 pub(super) fn number<T: FromStr + Ord + Display>(
     line: &Statement,
     range: RangeInclusive<T>,
@@ -186,12 +190,13 @@ pub(super) fn boolean(line: &Statement, cx: &ParseContext) -> Option<bool> {
     }
 }
 
-/// Like [`boolean`], for a setting that is off by default.
+/// Like [`boolean`], but an invalid argument counts as false.
 pub(super) fn flag(line: &Statement, cx: &ParseContext) -> bool {
     boolean(line, cx).unwrap_or(false)
 }
 
-/// Parses a keyword that enables a setting whatever follows it, even `off`.
+/// Parses a keyword that takes no value, and returns true. As in keepalived, the setting is enabled
+/// whatever follows, even `off`, so an argument causes a warning.
 pub(super) fn switch(line: &Statement, cx: &ParseContext) -> bool {
     if let Some(word) = line.arguments.first() {
         cx.warn(
@@ -269,6 +274,7 @@ pub(super) fn host_address(
     })
 }
 
+/// Applies [`host_address`] to the first argument.
 pub(super) fn ip_address(line: &Statement, cx: &ParseContext) -> Option<Spanned<IpAddr>> {
     host_address(&argument(line, cx)?, cx)
 }
@@ -288,7 +294,9 @@ pub(super) fn multicast_group(line: &Statement, cx: &ParseContext) -> Option<Spa
 
 /// Parses a port. 0 means none.
 pub(super) fn port(word: &Word, cx: &ParseContext) -> Option<u16> {
-    let min = u16::from(!word.value.bytes().all(|byte| byte == b'0'));
+    // Text without digits is also read as 0, so accept 0 only if it is written out.
+    let is_zero = word.value.bytes().all(|byte| byte == b'0');
+    let min = u16::from(!is_zero);
     leading_number(word, "the port", min..=u16::MAX, cx)
 }
 
@@ -311,8 +319,9 @@ pub(super) fn endpoint(line: &Statement, cx: &ParseContext) -> Option<Spanned<So
     Some(address.map(|address| SocketAddr::new(address, port)))
 }
 
-/// Parses `[DIGITS][.DIGITS]` as seconds, truncated to nanoseconds. Returns `None` above `u64::MAX`
-/// nanoseconds.
+/// Parses `[DIGITS][.DIGITS]` as seconds, truncated to nanoseconds.
+///
+/// Returns `None` for other text, or for more than `u64::MAX` nanoseconds.
 pub(super) fn decimal_seconds(text: &str) -> Option<Duration> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
@@ -320,20 +329,25 @@ pub(super) fn decimal_seconds(text: &str) -> Option<Duration> {
         return None;
     }
 
+    // Pad or cut the fraction to nine digits.
     let nanos = format!("{whole}{fraction:0<9.9}").parse().ok()?;
     Some(Duration::from_nanos(nanos))
 }
 
+/// Parses the first argument with [`decimal_seconds`].
 pub(super) fn spanned_seconds(line: &Statement, cx: &ParseContext) -> Option<Spanned<Duration>> {
     parse_with(line, "a number of seconds", cx, decimal_seconds)
 }
 
+/// Like [`spanned_seconds`], without the position.
 pub(super) fn seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     Some(spanned_seconds(line, cx)?.value)
 }
 
-/// Parses the interval or timeout of a check. keepalived reads `3s` as 3 microseconds, which is
-/// never intended.
+/// Parses the interval or timeout of a check, which must not be zero.
+///
+/// A suffix, as in `3s`, is ignored with a warning. keepalived reads that as 3 microseconds,
+/// which is never intended.
 pub(super) fn positive_seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let convert = |text: &str| {
         let number = text.trim_end_matches(['s', 'S', ';', ',']);
@@ -362,8 +376,9 @@ pub(super) fn names(list: &Statement) -> Vec<Word> {
     list.children().iter().flat_map(Statement::words).collect()
 }
 
-/// Returns the name in `KEYWORD NAME { ... }`, unless it is missing or in `defined`, to which it is
-/// added.
+/// Returns the name in `KEYWORD NAME { ... }`, and adds it to `defined`.
+///
+/// Returns `None`, after a warning, if the name is missing or was already defined.
 pub(super) fn new_name(
     block: &Statement,
     defined: &mut BTreeSet<String>,
@@ -401,8 +416,7 @@ pub(super) fn lookup<'a, T>(
     })
 }
 
-/// Passes `value` through. If it is `None`, warns that `block` is ignored because it lacks
-/// `keyword`.
+/// Returns `value`. If that is `None`, warns that `block` is ignored for lack of `keyword`.
 pub(super) fn require<T>(
     value: Option<T>,
     keyword: &str,

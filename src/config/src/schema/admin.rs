@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use subtle::ConstantTimeEq;
 
-/// The default of `admin.metrics`.
+/// The default of `admin.listen`.
 pub const DEFAULT_API_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9746);
 
 /// The `[admin]` section.
@@ -17,16 +17,16 @@ pub struct AdminConfig {
     /// The Unix socket of the API.
     pub socket: PathBuf,
     /// The address of the TCP listener, unless it is disabled.
-    pub metrics: Option<SocketAddr>,
-    /// Permits commands over TCP.
+    pub listen: Option<SocketAddr>,
+    /// The token that a client must present to run commands over TCP.
     pub token: Option<ApiToken>,
-    /// If set, the TCP listener serves only HTTPS.
+    /// The certificate of the TCP listener. If set, the listener serves only HTTPS.
     pub certificate: Option<ServerCertificate>,
 }
 
 impl AdminConfig {
-    /// The directory for the lease record and other state that a reboot must clear. It is beside
-    /// the socket.
+    /// The directory, next to the socket, for state that a reboot must clear, such as the record
+    /// of the current lease.
     pub fn runtime_dir(&self) -> PathBuf {
         self.socket.with_file_name("hamesh.state")
     }
@@ -36,7 +36,7 @@ impl Default for AdminConfig {
     fn default() -> Self {
         Self {
             socket: "/run/hamesh/hamesh.sock".into(),
-            metrics: Some(DEFAULT_API_ADDRESS),
+            listen: Some(DEFAULT_API_ADDRESS),
             token: None,
             certificate: None,
         }
@@ -48,18 +48,19 @@ impl Default for AdminConfig {
 pub struct ApiToken([u8; 32]);
 
 impl ApiToken {
-    /// The API does not limit the number of attempts, so a token must be too long to guess.
+    /// The minimum length of a token. The API does not limit the number of attempts, so a token
+    /// must be too long to guess.
     pub const MIN_LEN: usize = 16;
 
-    /// Returns `None` unless `text` consists of at least [`Self::MIN_LEN`] visible ASCII
-    /// characters.
+    /// Hashes `text`. Returns `None` unless it consists of at least [`Self::MIN_LEN`]
+    /// visible ASCII characters.
     pub fn new(text: &str) -> Option<Self> {
         let is_valid =
             text.len() >= Self::MIN_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
         is_valid.then(|| Self(sha256(text.as_bytes())))
     }
 
-    /// Compares in constant time.
+    /// Whether `presented` is this token. The comparison takes constant time.
     pub fn matches(&self, presented: &str) -> bool {
         self.0.ct_eq(&sha256(presented.as_bytes())).into()
     }

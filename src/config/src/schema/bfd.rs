@@ -25,14 +25,14 @@ pub struct BfdConfig {
     pub min_rx: Duration,
     /// Replaces `min_tx` while the session is not up. At least 1 s.
     pub idle_tx: Duration,
-    /// The number of missed packets after which the neighbour declares the session down.
-    /// At least 1.
+    /// The number of missed packets, at least 1, after which the neighbour declares a failure.
     pub multiplier: u8,
     /// Whether to wait for the neighbour's first packet before sending.
     pub passive: bool,
     /// The TTL or hop limit of outgoing packets. At least 1.
     pub ttl: u8,
-    /// Packets that arrive with a TTL below `ttl - max_hops` are discarded.
+    /// The number of routers that a received packet may have crossed. Packets that arrive with a
+    /// TTL below `ttl - max_hops` are discarded.
     pub max_hops: u8,
     /// Whether to use multihop BFD (RFC 5883).
     pub multihop: bool,

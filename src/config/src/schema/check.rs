@@ -23,9 +23,9 @@ pub struct Check {
     pub interval: Duration,
     /// The interval while `rise` or `fall` is being counted. At most `interval`.
     pub retry_interval: Duration,
-    /// A probe fails after this time. Probes never overlap, even if it exceeds `interval`.
+    /// The time after which a probe fails. Probes never overlap, even if this exceeds `interval`.
     pub timeout: Duration,
-    /// The first probes are spread over this time, unless the node holds the VIP.
+    /// The period over which the first probes are spread, unless the node holds the VIP.
     pub warmup: Duration,
     /// Consecutive failures that mark the server down, 1 to 100.
     pub fall: u8,
@@ -69,24 +69,24 @@ pub enum Probe {
     Script {
         /// The program to run.
         command: ScriptCommand,
-        /// If true, an exit status of 2 to 255 is also a success and sets the weight to the status
-        /// minus 2.
+        /// Whether the script can set the weight. If true, an exit status of 2 to 255 is also a
+        /// success, and the weight becomes the status minus 2.
         dynamic: bool,
     },
     /// Reads a number from a local file. A missing number counts as 0.
     File {
         /// The file to read.
         path: PathBuf,
-        /// Multiplied by the number and added to the server's weight. If 0, a non-zero number is a
-        /// failure instead.
+        /// The factor by which the number is multiplied before it is added to the server's weight.
+        /// With a factor of 0, a non-zero number is a failure instead.
         weight: i32,
         /// Swaps success and failure. Only set if `weight` is 0.
         reverse: bool,
     },
     /// Succeeds if a local process has this name.
     Process(String),
-    /// Succeeds if the named BFD session is up. Changes apply immediately, regardless of the
-    /// interval.
+    /// Succeeds if the named BFD session is up. A change applies at once, without waiting
+    /// for the next interval.
     Bfd(String),
 }
 
@@ -236,16 +236,16 @@ pub struct ConnectOptions {
 pub struct SlowPolicy {
     /// A response is slow if it takes longer than this.
     pub threshold: Duration,
-    /// The percentage of the weight that remains, 1 to 99. With 0, slow responses count as
-    /// failures.
+    /// The percentage of the weight that a slow server keeps, 1 to 99. With 0, a slow response
+    /// counts as a failure instead.
     pub weight_percent: u8,
 }
 
 /// Marks a server down if too many recent probes failed, consecutively or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LossPolicy {
-    /// The number of recent probes to consider, 2 to 100. The policy applies once the window is
-    /// full.
+    /// The number of recent probes to consider, 2 to 100. The policy has no effect until that
+    /// many probes have run.
     pub window: u8,
     /// The number of failures to tolerate, 1 to `window - 1`.
     pub max_failures: u8,

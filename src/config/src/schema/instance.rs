@@ -39,37 +39,39 @@ pub enum VipMode {
 
 /// One virtual router (`[vip.NAME]`, keepalived's `vrrp_instance`).
 ///
-/// An instance outside a sync group has its own lease, so the manual and the diagnostics call it a
-/// VIP group.
+/// The manual and the diagnostics call this a VIP group. An instance has its own lease, unless it
+/// belongs to a sync group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceConfig {
-    /// How the VIPs are announced. The VRRP settings below have no effect except with
-    /// [`VipMode::Vrrp`].
+    /// How the VIPs are announced. The VRRP settings below apply only to [`VipMode::Vrrp`].
     pub mode: VipMode,
-    /// How long a director keeps serving after a planned withdrawal of its host routes. Zero with
-    /// VRRP.
+    /// How long a director keeps serving after a planned withdrawal of its host routes. This is
+    /// always zero with VRRP.
     pub withdrawal_delay: Duration,
     /// This director's own lease group, if the mode is anycast.
     pub anycast_group: Option<GroupName>,
+
     /// The primary interface, which carries the advertisements.
     pub interface: String,
     /// The family of the advertised addresses.
     pub family: Family,
-    /// The virtual router ID, 1 to 255. Unique per interface and family. 0 in the modes without
-    /// VRRP.
+    /// The virtual router ID, 1 to 255, which is unique per interface and family. It is 0 in
+    /// the modes without VRRP.
     pub vrid: u8,
-    /// The name of the macvlan that carries the VIPs and the virtual MAC. By default the VIPs are
-    /// on `interface`.
+    /// The name of the macvlan that carries the VIPs and the virtual MAC. With `None`, the VIPs are
+    /// directly on `interface`.
     pub virtual_mac: Option<String>,
     /// Whether to send advertisements from `interface` instead of the macvlan.
     pub vmac_xmit_base: bool,
     /// Whether to enter FAULT while `interface` is down.
     pub track_primary: bool,
+
     /// The VRRP version.
     pub version: Version,
     /// The advertisement interval. Version 2: 1 to 255 whole seconds. Version 3: 10 ms to 40.95 s
     /// in steps of 10 ms.
     pub interval: Duration,
+
     /// Up to 255 VIPs, in advertisement order. May be empty if the instance only triggers scripts.
     pub addresses: Vec<IpNet>,
     /// VIPs of either family that are not advertised.
@@ -79,9 +81,11 @@ pub struct InstanceConfig {
     pub advertised_only: Vec<IpAddr>,
     /// The options of the addresses that have any.
     pub address_options: BTreeMap<IpAddr, AddressOptions>,
+
     /// This node's priority, 1 to 255. A node without one never becomes MASTER.
     pub priority: Option<u8>,
-    /// `Accept_Mode` (RFC 9568 section 6.1). See [`Self::accepts_packets`].
+    /// Whether the MASTER accepts packets sent to the VIPs (`Accept_Mode`, RFC 9568 section 6.1).
+    /// See also [`Self::accepts_packets`].
     pub accept: bool,
     /// Whether to stay BACKUP while a MASTER with a lower priority is alive.
     pub nopreempt: bool,
@@ -95,6 +99,7 @@ pub struct InstanceConfig {
     pub legacy_peers: LegacyPeers,
     /// Whether BACKUP directors also act as real servers, through direct routing.
     pub localnode: bool,
+
     /// The source address of advertisements. Defaults to the interface's first address.
     pub source: Option<IpAddr>,
     /// Whether to enter FAULT while `source` is not assigned to `interface`.
@@ -103,16 +108,19 @@ pub struct InstanceConfig {
     pub unicast: Option<Unicast>,
     /// Replaces the standard multicast group.
     pub multicast: Option<IpAddr>,
+
     /// Delays and gratuitous ARP settings.
     pub timing: Timing,
     /// Instances with the same value share one gratuitous ARP rate limit, even across interfaces.
     pub garp_group: Option<String>,
+
     /// The conditions that change the priority or cause FAULT.
     pub track: Vec<Track>,
     /// Notifications about state changes.
     pub notify: InstanceNotify,
     /// Routes and rules that are installed on the MASTER.
     pub routing: Routing,
+
     /// The sync group whose lease covers this instance.
     pub sync_group: Option<GroupName>,
     /// Whether a healthy director serves this anycast instance even without a lease. The gate
@@ -157,8 +165,9 @@ impl InstanceConfig {
             .unwrap_or(&self.interface)
     }
 
-    /// Returns the VIPs on `interface`. Those on the instance's macvlan count as being on the
-    /// primary interface.
+    /// Returns the VIPs on `interface`.
+    ///
+    /// The VIPs on the instance's macvlan count as being on the primary interface.
     pub fn addresses_on<'a>(&'a self, interface: &'a str) -> impl Iterator<Item = Vip> + 'a {
         self.all_addresses()
             .filter(move |net| self.interface_of(net.addr()) == interface)
@@ -301,7 +310,8 @@ impl InstanceConfig {
     }
 }
 
-/// 00-00-5e-00-01-VRID, or 00-00-5e-00-02-VRID for IPv6 (RFC 9568 section 7.3).
+/// Returns the virtual router MAC address: 00-00-5e-00-01-VRID for IPv4, and 00-00-5e-00-02-VRID
+/// for IPv6 (RFC 9568 section 7.3).
 fn virtual_mac(family: Family, vrid: u8) -> [u8; 6] {
     let family_octet = if family == Family::V4 { 1 } else { 2 };
     [0, 0, 0x5e, 0, family_octet, vrid]
@@ -331,8 +341,9 @@ pub struct Macvlan<'a> {
     pub mac: [u8; 6],
 }
 
-/// Instances that fail over together under one lease (`[sync.NAME]`, keepalived's
-/// `vrrp_sync_group`).
+/// A set of instances that fail over together under one lease.
+///
+/// This is `[sync.NAME]`, or keepalived's `vrrp_sync_group`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncGroup {
     /// The sorted member names. The first member's family and VRID identify the lease.

@@ -13,27 +13,77 @@ pub struct LeaseProfile {
     pub renew: Duration,
     /// Raft's timers.
     pub raft: RaftTiming,
-    /// For a director that loses a lease repeatedly: the maximum hold-down time, and how long its
-    /// lease stays longer after the last stall. Zero disables both.
+    /// The damping of a director that loses its lease repeatedly. This is both the longest
+    /// hold-down time, and the time for which the director keeps a longer lease after its last
+    /// stall. Zero disables damping.
     pub damping: Duration,
 }
 
 /// The named profiles, fastest first.
 pub const LEASE_PROFILES: [(&str, LeaseProfile); 4] = [
-    ("fast", profile(125, 25, 30, 100, 200)), // a stall of 90 ms closes the gate
-    ("default", profile(1000, 200, 50, 150, 300)),
-    ("vm", profile(2000, 400, 100, 300, 600)), // outlasts the pause of a live migration
-    ("wan", profile(3000, 600, 250, 600, 1200)),
+    ("fast", FAST),
+    ("default", DEFAULT),
+    ("vm", VM),
+    ("wan", WAN),
 ];
+
+/// The shortest lease. A stall of 90 ms already closes the gate.
+const FAST: LeaseProfile = LeaseProfile {
+    ttl: Duration::from_millis(125),
+    renew: Duration::from_millis(25),
+    raft: RaftTiming {
+        heartbeat: Duration::from_millis(30),
+        election_min: Duration::from_millis(100),
+        election_max: Duration::from_millis(200),
+    },
+    damping: DEFAULT_DAMPING,
+};
+
+/// The profile that applies without a `[lease]` section.
+const DEFAULT: LeaseProfile = LeaseProfile {
+    ttl: Duration::from_millis(1000),
+    renew: Duration::from_millis(200),
+    raft: RaftTiming {
+        heartbeat: Duration::from_millis(50),
+        election_min: Duration::from_millis(150),
+        election_max: Duration::from_millis(300),
+    },
+    damping: DEFAULT_DAMPING,
+};
+
+/// A lease that outlasts the pause of a live migration.
+const VM: LeaseProfile = LeaseProfile {
+    ttl: Duration::from_millis(2000),
+    renew: Duration::from_millis(400),
+    raft: RaftTiming {
+        heartbeat: Duration::from_millis(100),
+        election_min: Duration::from_millis(300),
+        election_max: Duration::from_millis(600),
+    },
+    damping: DEFAULT_DAMPING,
+};
+
+/// Timers for links with a long round-trip time.
+const WAN: LeaseProfile = LeaseProfile {
+    ttl: Duration::from_millis(3000),
+    renew: Duration::from_millis(600),
+    raft: RaftTiming {
+        heartbeat: Duration::from_millis(250),
+        election_min: Duration::from_millis(600),
+        election_max: Duration::from_millis(1200),
+    },
+    damping: DEFAULT_DAMPING,
+};
 
 /// The maximum lease duration. After a crash, VIPs are unreachable until the lease expires.
 pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
 
 const DEFAULT_DAMPING: Duration = Duration::from_secs(30);
+const RENEWALS_PER_LEASE: u32 = 5;
 
 impl Default for LeaseProfile {
     fn default() -> Self {
-        LEASE_PROFILES[1].1
+        DEFAULT
     }
 }
 
@@ -46,19 +96,18 @@ impl LeaseProfile {
     /// # Errors
     /// Returns the minimum duration if `ttl` is below it.
     pub fn with_ttl(ttl: Duration) -> Result<Self, Duration> {
-        let fastest = LEASE_PROFILES[0].1;
-        if ttl < fastest.ttl {
-            return Err(fastest.ttl);
+        if ttl < FAST.ttl {
+            return Err(FAST.ttl);
         }
 
-        let renew = ttl / 5;
+        let renew = ttl / RENEWALS_PER_LEASE;
         let fits = |raft: &RaftTiming| 2 * raft.election_max + renew <= ttl;
         let raft = LEASE_PROFILES
             .iter()
             .rev()
             .map(|(_, profile)| profile.raft)
             .find(fits)
-            .unwrap_or(fastest.raft);
+            .unwrap_or(FAST.raft);
 
         Ok(Self {
             ttl,
@@ -66,26 +115,6 @@ impl LeaseProfile {
             raft,
             damping: DEFAULT_DAMPING,
         })
-    }
-}
-
-/// All arguments are in milliseconds.
-const fn profile(
-    ttl: u64,
-    renew: u64,
-    heartbeat: u64,
-    election_min: u64,
-    election_max: u64,
-) -> LeaseProfile {
-    LeaseProfile {
-        ttl: Duration::from_millis(ttl),
-        renew: Duration::from_millis(renew),
-        raft: RaftTiming {
-            heartbeat: Duration::from_millis(heartbeat),
-            election_min: Duration::from_millis(election_min),
-            election_max: Duration::from_millis(election_max),
-        },
-        damping: DEFAULT_DAMPING,
     }
 }
 

@@ -9,11 +9,12 @@ mod node;
 mod notify;
 mod power_fencing;
 mod root;
+mod scripts;
 mod service;
 mod tls;
 mod track;
 
 pub use self::{
     admin::*, bfd::*, check::*, instance::*, lease::*, node::*, notify::*, power_fencing::*,
-    root::*, service::*, tls::*, track::*,
+    root::*, scripts::*, service::*, tls::*, track::*,
 };

@@ -20,7 +20,8 @@ pub struct NodeConfig {
     pub rack: String,
     /// Director or witness.
     pub role: Role,
-    /// The keys `listen` and `advertise`.
+    /// The addresses on which the node listens for other nodes and that it advertises to them (the
+    /// keys `listen` and `advertise`).
     pub address: MeshAddress,
     /// The interface of the VIP groups that have `interface = "auto"`.
     pub interface: Option<String>,
@@ -48,8 +49,9 @@ impl NodeConfig {
     }
 }
 
-/// Settings that a node applies at startup and that never fail over (`[static.NODE]`, keepalived's
-/// `static_*`).
+/// Settings that a node applies at startup and that never fail over.
+///
+/// This is `[static.NODE]`, or keepalived's `static_*` blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StaticConfig {
     /// Addresses, by interface name. Removed at shutdown.
@@ -66,6 +68,7 @@ impl StaticConfig {
         self.addresses.is_empty() && self.routing.is_empty() && self.files.is_empty()
     }
 
+    /// Adds all entries of `other`.
     pub(crate) fn extend(&mut self, other: Self) {
         for (interface, addresses) in other.addresses {
             self.addresses

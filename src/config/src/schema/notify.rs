@@ -49,7 +49,7 @@ pub struct ScriptCommand {
     pub user: Option<String>,
     /// The program's standard input, at most 4 KiB. It may contain secrets.
     pub input: String,
-    /// Depends on the format of the file that names the script.
+    /// The rules for running the program, which depend on the format of the file that names it.
     pub rules: ScriptRules,
 }
 
@@ -66,7 +66,7 @@ impl ScriptCommand {
     }
 }
 
-/// Omits the input.
+/// Omits `input`, which may contain secrets.
 impl fmt::Debug for ScriptCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
@@ -83,7 +83,8 @@ impl fmt::Debug for ScriptCommand {
 /// The rules by which a script is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ScriptRules {
-    /// The rules for TOML files. The notify scripts of one subject run one after another.
+    /// The rules for TOML files. The notify scripts of one VIP group, service or server
+    /// run one after another.
     Native,
     /// The rules for `keepalived.conf`. Notify scripts do not wait for each other.
     Keepalived {
@@ -110,8 +111,8 @@ pub struct NotifyConfig {
     pub fifo_on_reload: bool,
     /// Mail delivery, if enabled.
     pub mail: Option<MailConfig>,
-    /// How long a script can delay the next one, at least 10 ms. A script that takes longer keeps
-    /// running.
+    /// How long a script can delay the next one, at least 10 ms. After this time the next script
+    /// starts, and the slow one keeps running.
     pub timeout: Duration,
     /// Runs before the director starts.
     pub startup: Option<LifecycleScript>,
@@ -144,7 +145,7 @@ pub struct LifecycleScript {
 /// A named pipe that receives events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FifoConfig {
-    /// The FIFO is created if it does not exist.
+    /// The path of the FIFO, which is created if it does not exist.
     pub path: PathBuf,
     /// The owner of a newly created FIFO. Defaults to the user of `script`.
     pub user: Option<String>,

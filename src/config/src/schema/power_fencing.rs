@@ -1,4 +1,7 @@
-//! The fence agent of a cluster of two directors.
+//! The settings of power fencing, by which one of two directors switches the other off.
+//!
+//! A *fence agent* is the program that controls the power. It reads its options
+//! from standard input.
 
 use super::track::TrackScript;
 use std::fmt;
@@ -11,14 +14,17 @@ pub struct PowerFencingConfig {
     pub peer: String,
     /// How much longer than a lease the peer must be unreachable before the agent runs.
     pub delay: Duration,
-    /// The agent with its options and `action=off` as input.
+    /// The command that switches the peer off: the agent, with its options and
+    /// `action=off` as input.
     pub off: TrackScript,
-    /// The agent with its options and `action=status` as input.
+    /// The command that queries the power state: the agent, with its options and
+    /// `action=status` as input.
     pub status: TrackScript,
     /// The values from `secret_files`, which must be removed from the agent's output.
     pub secrets: Vec<String>,
 }
 
+/// Shows only the peer, because the commands contain secrets.
 impl fmt::Debug for PowerFencingConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PowerFencingConfig")

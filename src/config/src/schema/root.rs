@@ -20,6 +20,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// Returns the name by which operators know the lease of `group`: `web` for `web@lb1`, and
+/// otherwise `group` itself.
+pub fn public_name(group: &str) -> &str {
+    split_anycast_group(group).map_or(group, |(vip, _)| vip)
+}
+
 /// The validated configuration of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -31,18 +37,21 @@ pub struct Config {
     pub power_fencing: Option<PowerFencingConfig>,
     /// Lease and Raft timing.
     pub lease: LeaseProfile,
+
     /// All VRRP instances, including those for which this node has no priority.
     pub instances: BTreeMap<InstanceName, InstanceConfig>,
     /// Sets of instances that share a lease.
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
     /// IPVS virtual services.
     pub services: BTreeMap<String, ServiceConfig>,
+
     /// Scripts that instances can track.
     pub scripts: BTreeMap<String, TrackScript>,
     /// BFD sessions that instances and health checks can refer to.
     pub bfd: BTreeMap<String, BfdConfig>,
     /// Link state debouncing, by interface name.
     pub interface_delays: BTreeMap<String, UpDownDelays>,
+
     /// Addresses, routes and rules that do not fail over.
     pub statics: StaticConfig,
     /// Global notification settings.
@@ -51,9 +60,10 @@ pub struct Config {
     pub health: HealthConfig,
     /// Global IPVS settings.
     pub ipvs: IpvsConfig,
-    /// The network namespace that the whole daemon runs in, by its name in `/run/netns`. From
-    /// `keepalived.conf`.
+    /// The network namespace that the whole daemon runs in, by its name in `/run/netns`. Only
+    /// `keepalived.conf` can set this.
     pub net_namespace: Option<String>,
+
     /// The `cluster.toml`, if the node uses one.
     pub cluster_file: Option<ClusterFile>,
     /// Whether `node.keepalived_config` is set.
@@ -71,8 +81,8 @@ impl Config {
         self.cluster_file.as_ref()?.text.as_deref()
     }
 
-    /// Returns how long a node must wait until every lease has ended, even one that its `state`
-    /// does not show.
+    /// Returns how long this node must wait to be sure that every lease has ended, including a
+    /// lease that its copy of the `state` does not show.
     pub fn longest_promise(&self, state: &State) -> Duration {
         holder::longest_promise(
             state,
@@ -106,8 +116,9 @@ impl Config {
             .filter(|instance| instance.priority.is_some())
     }
 
-    /// Returns the name of the group whose lease covers `instance`. An unknown name is returned
-    /// unchanged.
+    /// Returns the name of the group whose lease covers `instance`.
+    ///
+    /// An unknown name is returned unchanged.
     pub fn group_of<'a>(&'a self, instance: &'a str) -> &'a str {
         self.instances
             .get(instance)
@@ -116,11 +127,15 @@ impl Config {
 
     /// Returns the sorted names of the instances that the lease of `group` covers.
     pub fn instances_of(&self, group: &str) -> Vec<InstanceName> {
-        let name = split_anycast_group(group).map_or(group, |(vip, _)| vip);
-        match (self.sync_groups.get(group), self.instances.get(name)) {
-            (Some(sync_group), _) => sync_group.instances.clone(),
-            (None, Some(instance)) if instance.group_name(name) == group => vec![name.to_owned()],
-            (None, _) => Vec::new(),
+        if let Some(sync_group) = self.sync_groups.get(group) {
+            return sync_group.instances.clone();
+        }
+
+        // Any other group is named after its only instance: `web`, or `web@lb1` with anycast.
+        let name = public_name(group);
+        match self.instances.get(name) {
+            Some(instance) if instance.group_name(name) == group => vec![name.to_owned()],
+            Some(_) | None => Vec::new(),
         }
     }
 
@@ -129,19 +144,20 @@ impl Config {
     /// A macvlan goes down with its parent, so it inherits the down delay. It needs no up delay
     /// beyond the parent's.
     pub fn link_delays(&self) -> BTreeMap<String, UpDownDelays> {
-        let inherited = self
-            .instances
-            .values()
-            .flat_map(InstanceConfig::macvlans)
-            .filter_map(|macvlan| {
-                let delays = UpDownDelays {
+        let mut delays = BTreeMap::new();
+        for macvlan in self.instances.values().flat_map(InstanceConfig::macvlans) {
+            if let Some(parent) = self.interface_delays.get(macvlan.parent) {
+                let inherited = UpDownDelays {
+                    down: parent.down,
                     up: Duration::ZERO,
-                    ..*self.interface_delays.get(macvlan.parent)?
                 };
-                Some((macvlan.name.to_owned(), delays))
-            });
+                delays.insert(macvlan.name.to_owned(), inherited);
+            }
+        }
 
-        inherited.chain(self.interface_delays.clone()).collect()
+        // A delay that is configured for the macvlan itself takes precedence.
+        delays.extend(self.interface_delays.clone());
+        delays
     }
 
     /// Lists the interfaces without which an instance is in FAULT on this node, as pairs of
@@ -153,24 +169,7 @@ impl Config {
                 continue;
             }
 
-            // hamesh creates the macvlan devices, so only their parents must exist.
-            let macvlans = instance.macvlans();
-            let underlying = |name| {
-                macvlans
-                    .iter()
-                    .find(|device| device.name == name)
-                    .map_or(name, |device| device.parent)
-            };
-            let tracked = instance
-                .secondary_interfaces()
-                .into_iter()
-                .filter(|name| !instance.is_untracked_interface(name));
-            let required: BTreeSet<&str> = tracked
-                .map(underlying)
-                .chain([instance.interface.as_str()])
-                .collect();
-
-            for interface in required {
+            for interface in tracked_interfaces(instance) {
                 pairs.push((name.as_str(), interface));
             }
         }
@@ -196,11 +195,30 @@ impl Config {
     }
 }
 
+/// Returns the primary interface of `instance`, and the secondary ones without `no_track`.
+///
+/// A macvlan is replaced by its parent, because hamesh creates the macvlan itself.
+fn tracked_interfaces(instance: &InstanceConfig) -> BTreeSet<&str> {
+    let macvlans = instance.macvlans();
+    let mut interfaces = BTreeSet::from([instance.interface.as_str()]);
+
+    for name in instance.secondary_interfaces() {
+        if instance.is_untracked_interface(name) {
+            continue;
+        }
+
+        let macvlan = macvlans.iter().find(|macvlan| macvlan.name == name);
+        interfaces.insert(macvlan.map_or(name, |macvlan| macvlan.parent));
+    }
+
+    interfaces
+}
+
 /// The location and contents of `cluster.toml`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterFile {
     /// The value of `node.cluster`.
     pub path: PathBuf,
-    /// `None` if a joining node has not received the file yet.
+    /// The contents, or `None` if a joining node has not received the file yet.
     pub text: Option<String>,
 }

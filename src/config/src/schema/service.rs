@@ -16,23 +16,25 @@ pub struct ServiceConfig {
     /// The instance that the service fails over with. `None` for a standalone service, which runs
     /// on every director.
     pub vip: Option<String>,
-    /// Whether `vip` is an anycast group. All its directors then select the same real server for a
-    /// client.
+    /// Whether `vip` is an anycast group. If so, all its directors select the same real server
+    /// for any given client.
     pub anycast: bool,
     /// One or more address and port pairs or firewall marks.
     pub listen: Vec<ServiceKey>,
     /// The transport protocol.
     pub protocol: Protocol,
+
     /// The name of the IPVS scheduler.
     pub scheduler: &'static str,
     /// Scheduler-specific flags.
     pub flags: SchedulerFlags,
     /// Whether to schedule each datagram separately. UDP only.
     pub one_packet: bool,
+
     /// The real servers.
     pub servers: Vec<RealServerConfig>,
-    /// A client stays on its server until it has been idle for this long. Whole seconds,
-    /// at least 1.
+
+    /// How long an idle client stays assigned to its server, in whole seconds and at least 1.
     pub persistence: Option<Duration>,
     /// Applies persistence per client network instead of per address.
     pub granularity: Option<Granularity>,
@@ -42,27 +44,31 @@ pub struct ServiceConfig {
     pub drain: Option<Duration>,
     /// The time over which a recovered server ramps up to its full weight.
     pub slow_start: Duration,
+
     /// Runs when the service reaches its quorum.
     pub quorum_up: Option<ScriptCommand>,
     /// Runs when the service loses its quorum.
     pub quorum_down: Option<ScriptCommand>,
     /// Whether to send mail on quorum changes.
     pub mail: bool,
+
     /// The fallback that replaces all real servers while the quorum is lost.
     pub sorry_server: Option<(SocketAddr, Forwarding)>,
-    /// Whether the sorry server stays at weight 0, keeping its connections, when the quorum
-    /// returns.
+    /// Whether the sorry server is set to weight 0 instead of being removed when the quorum
+    /// returns, so that it keeps its connections.
     pub sorry_server_inhibit: bool,
     /// Whether to run `notify_down` and `quorum_down` at shutdown.
     pub omega: bool,
     /// Whether only the VIP's holder runs the health checks.
     pub ha_suspend: bool,
+
     /// The minimum total weight of healthy servers.
     pub quorum: u32,
-    /// The quorum is lost below `quorum - hysteresis` and regained at `quorum + hysteresis`.
+    /// The margin around `quorum`. The quorum is lost below `quorum - hysteresis`, and regained at
+    /// `quorum + hysteresis`.
     pub hysteresis: u32,
-    /// With fewer healthy servers than this, the check is assumed to be broken and all servers stay
-    /// in the pool.
+    /// The minimum number of healthy servers. With fewer, the check is assumed to be broken, and
+    /// all servers stay in the pool.
     pub min_up: usize,
 }
 
@@ -74,7 +80,7 @@ impl ServiceConfig {
         })
     }
 
-    /// Returns the group that the service is programmed with.
+    /// Returns the group under which the service is added to IPVS: its instance, or standalone.
     pub fn group(&self) -> ServiceGroup {
         self.vip
             .clone()
@@ -88,6 +94,7 @@ impl ServiceConfig {
                 keepalived_endpoint(*protocol, endpoint.ip, endpoint.port)
             }
             [ServiceKey::Mark(mark, _)] => format!("FWM {mark}"),
+            // keepalived names a `virtual_server_group` without the `/tcp` that hamesh appends.
             _ => format!("[{}]:0", name.split('/').next().unwrap_or(name)),
         }
     }
@@ -108,15 +115,15 @@ pub struct RealServerConfig {
     pub weight: u32,
     /// The IPVS forwarding method.
     pub forwarding: Forwarding,
-    /// The server is up while all of these pass. Servers with equal checks usually share one list.
+    /// The health checks, all of which must pass. Servers with equal checks usually share one list.
     pub checks: Arc<[Check]>,
-    /// Whether a failed server stays at weight 0, keeping its connections, instead of being
-    /// removed.
+    /// Whether a failed server is set to weight 0 instead of being removed, so that it keeps its
+    /// established connections.
     pub inhibit_on_failure: bool,
     /// The connection count at which new connections stop. 0 means unlimited.
     pub upper_threshold: u32,
-    /// The connection count below which new connections resume. 0 means three quarters of
-    /// `upper_threshold`.
+    /// The connection count below which new connections resume. With 0, they resume at three
+    /// quarters of `upper_threshold`.
     pub lower_threshold: u32,
     /// Whether the server starts as down until its checks pass.
     pub alpha: bool,
@@ -185,14 +192,15 @@ pub struct IpvsConfig {
     pub flush: bool,
 }
 
-/// Settings of the kernel's IPVS sync daemon, which replicates connections so that they survive a
-/// failover.
+/// Settings of the kernel's IPVS sync daemon.
+///
+/// The daemon replicates connections to other directors, so that they survive a failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IpvsSyncConfig {
     /// The interface for sync messages.
     pub interface: String,
-    /// The holder of this instance sends, and the other directors receive. With `None`, all
-    /// directors do both.
+    /// The instance whose holder sends connections, while the other directors receive them. With
+    /// `None`, all directors do both.
     pub vip: Option<String>,
     /// The sync ID by which receivers filter messages.
     pub id: u8,

@@ -12,8 +12,8 @@ use std::sync::Arc;
 /// The TLS settings of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// The name for SNI and certificate verification. With `None`, no SNI is sent and the address
-    /// is verified.
+    /// The name for SNI and certificate verification. With `None`, no SNI is sent, and the
+    /// certificate is verified against the IP address.
     pub server_name: Option<String>,
     /// The configured paths.
     pub files: TlsFiles,

@@ -17,21 +17,26 @@ pub(crate) const MAX_INTERFACE_DELAY: Duration = Duration::from_secs(255);
 pub struct Track {
     /// The object to monitor.
     pub target: TrackTarget,
+    /// The effect on the instance.
+    ///
     /// With 0, the instance is in FAULT while the target is down. A positive weight is added to the
-    /// priority while the target is up, a negative one while it is down. For a file, the weight is
-    /// multiplied by the file's value.
+    /// priority while the target is up, and a negative one while it is down. For a file, the weight
+    /// is multiplied by the number in the file.
     pub weight: i16,
     /// Negates the weight. With weight 0, swaps up and down.
     pub reverse: bool,
 }
 
 impl Track {
-    /// Applies keepalived's rules for instances that ignore weights: address owners and, by
-    /// default, members of a sync group. Returns `None` if keepalived drops the entry.
+    /// Returns the entry as keepalived applies it to an instance that ignores weights, or `None` if
+    /// keepalived drops the entry.
+    ///
+    /// Address owners ignore weights, and by default so do the members of a sync group.
     pub(crate) fn unweighted(self, is_owner: bool) -> Option<Self> {
         match self.target {
             _ if self.weight == 0 => Some(self),
-            // keepalived keeps these two weights, although it logs that it ignores an interface's.
+            // keepalived keeps the weight of a process. Except for an owner, it also keeps that of
+            // an interface, although it logs that it ignores it.
             TrackTarget::Process(_) => Some(self),
             TrackTarget::Interface(_) => (!is_owner).then_some(self),
             // A file with the default weight of 1 stays, and causes FAULT.
@@ -68,7 +73,8 @@ pub struct TrackCheck {
     pub check: Check,
 }
 
-/// An arbitrary order, for use as a map key. Patterns and TLS settings have none of their own.
+/// An arbitrary but consistent order, for use as a map key. It compares the `Debug` output, because
+/// regular expressions and TLS settings do not implement `Ord`.
 impl Ord for TrackCheck {
     fn cmp(&self, other: &Self) -> Ordering {
         if self == other {

@@ -13,8 +13,10 @@ use hamesh_model::address::{FLAGS, Label, Vip};
 use ipnet::{IpNet, Ipv4Net};
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Parses an address and its options. `on_unknown` handles any other word and returns whether to
-/// continue.
+/// Parses an address and its options. Returns `None` if the address is missing or invalid.
+///
+/// `on_unknown` is called for each word that is not a known option. It returns true to continue
+/// with the next word, or false to ignore the rest of the line.
 pub fn parse_address(
     words: &[Spanned<String>],
     on_unknown: impl Fn(&Spanned<String>) -> bool,
@@ -41,11 +43,17 @@ pub fn parse_address(
                 };
                 set_option(&mut options, address.as_mut(), keyword, value, cx);
             }
-            text => match FLAGS.iter().find(|(name, _)| *name == text) {
-                Some((_, flag)) => options.attributes.flags |= flag,
-                None if on_unknown(keyword) => {}
-                None => break,
-            },
+            text => {
+                if let Some((_, flag)) = FLAGS.iter().find(|(name, _)| *name == text) {
+                    options.attributes.flags |= flag;
+                    continue;
+                }
+
+                let should_continue = on_unknown(keyword);
+                if !should_continue {
+                    break;
+                }
+            }
         }
     }
 
@@ -56,7 +64,9 @@ pub fn parse_address(
     Some((address, options))
 }
 
-/// Parses a static address and returns it with its interface.
+/// Parses a static address, which stays assigned regardless of any lease.
+///
+/// Returns the name of its interface, which is `dev` or else `default_interface`, and the address.
 pub fn parse_static_address(
     words: &[Spanned<String>],
     default_interface: Option<&str>,
@@ -98,6 +108,7 @@ pub fn warn_static_no_track(words: &[Spanned<String>], cx: &ParseContext) -> boo
     true
 }
 
+/// Why a text is not an address that can be assigned to an interface.
 #[derive(Debug, thiserror::Error)]
 enum AddressError<'a> {
     #[error("`{0}` is not an address")]
@@ -127,6 +138,9 @@ fn parse_assignable(text: &str) -> Result<IpNet, AddressError<'_>> {
         .ok_or(AddressError::PrefixLength(length, max_length))
 }
 
+/// Applies one `KEYWORD VALUE` option.
+///
+/// `address` is `None` if the address was invalid. The options that depend on it are then skipped.
 fn set_option(
     options: &mut AddressOptions,
     address: Option<&mut IpNet>,
@@ -134,48 +148,81 @@ fn set_option(
     value: &Spanned<String>,
     cx: &ParseContext,
 ) {
-    let Spanned { value: text, span } = value;
-    let attributes = &mut options.attributes;
-
     match (keyword.value.as_str(), address) {
         ("dev", _) => set_device(options, value, cx),
-        // Lifetimes are refreshed while the address is held, so any non-zero value means forever.
-        ("preferred_lft", _) => match text.parse::<u32>() {
-            Ok(seconds) => attributes.preferred = Some(seconds > 0),
-            Err(_) if text == "forever" => attributes.preferred = Some(true),
-            Err(_) => cx.error(
-                span,
-                format!("`{text}` is not a number of seconds or `forever`"),
-            ),
-        },
+        ("preferred_lft", _) => set_preferred_lifetime(options, value, cx),
         (_, None) => {}
-        ("peer", Some(local)) => match parse_assignable(text) {
-            Ok(peer)
-                if peer.addr().is_ipv4() == local.addr().is_ipv4()
-                    && peer.addr() != local.addr() =>
-            {
-                attributes.peer = Some(peer.addr());
-                // As in `ip address`, the peer's prefix length replaces the local one.
-                *local = IpNet::new_assert(local.addr(), peer.prefix_len());
-            }
-            Ok(_) | Err(_) => cx.error(
-                span,
-                format!(
-                    "`{text}` is not a valid peer address for `{}`",
-                    local.addr()
-                ),
-            ),
-        },
+        ("peer", Some(local)) => set_peer(options, local, value, cx),
         (name, Some(IpNet::V6(_))) => cx.warn(
             &keyword.span,
             format!("`{name}` is ignored for IPv6 addresses"),
         ),
-        ("scope", _) => attributes.scope = parse_scope(value, cx).unwrap_or_default(),
-        ("label", _) => match Label::new(text) {
+        (name, Some(IpNet::V4(net))) => set_ipv4_option(options, *net, name, value, cx),
+    }
+}
+
+/// Applies `preferred_lft SECONDS` or `preferred_lft forever`.
+fn set_preferred_lifetime(
+    options: &mut AddressOptions,
+    value: &Spanned<String>,
+    cx: &ParseContext,
+) {
+    let Spanned { value: text, span } = value;
+
+    // Lifetimes are refreshed while the address is held, so any non-zero value means forever.
+    match text.parse::<u32>() {
+        Ok(seconds) => options.attributes.preferred = Some(seconds > 0),
+        Err(_) if text == "forever" => options.attributes.preferred = Some(true),
+        Err(_) => cx.error(
+            span,
+            format!("`{text}` is not a number of seconds or `forever`"),
+        ),
+    }
+}
+
+/// Applies `peer IP[/LENGTH]`. As in `ip address`, the peer's prefix length replaces the local one.
+fn set_peer(
+    options: &mut AddressOptions,
+    local: &mut IpNet,
+    value: &Spanned<String>,
+    cx: &ParseContext,
+) {
+    let Spanned { value: text, span } = value;
+    let local_ip = local.addr();
+
+    if let Ok(peer) = parse_assignable(text)
+        && peer.addr().is_ipv4() == local_ip.is_ipv4()
+        && peer.addr() != local_ip
+    {
+        options.attributes.peer = Some(peer.addr());
+        *local = IpNet::new_assert(local_ip, peer.prefix_len());
+    } else {
+        cx.error(
+            span,
+            format!("`{text}` is not a valid peer address for `{local_ip}`"),
+        );
+    }
+}
+
+/// Applies `scope`, `label` or the broadcast address, which only IPv4 addresses have.
+fn set_ipv4_option(
+    options: &mut AddressOptions,
+    net: Ipv4Net,
+    keyword: &str,
+    value: &Spanned<String>,
+    cx: &ParseContext,
+) {
+    let Spanned { value: text, span } = value;
+    let attributes = &mut options.attributes;
+
+    match keyword {
+        "scope" => attributes.scope = parse_scope(value, cx).unwrap_or_default(),
+        "label" => match Label::new(text) {
             Some(label) => attributes.label = Some(label),
             None => cx.error(span, format!("label `{text}` is longer than 15 bytes")),
         },
-        (_broadcast, Some(IpNet::V4(net))) => match parse_broadcast(text, *net) {
+        // `brd` or `broadcast`.
+        _ => match parse_broadcast(text, net) {
             Some(broadcast) => attributes.broadcast = Some(broadcast),
             None => cx.error(
                 span,
@@ -205,6 +252,7 @@ fn set_device(options: &mut AddressOptions, value: &Spanned<String>, cx: &ParseC
 /// Parses an address, `+` (all host bits set) or `-` (all host bits clear).
 fn parse_broadcast(text: &str, net: Ipv4Net) -> Option<Ipv4Addr> {
     match text {
+        // A /31 or /32 has no broadcast address.
         "+" | "-" if net.prefix_len() > 30 => None,
         "+" => Some(net.broadcast()),
         "-" => Some(net.network()),

@@ -5,7 +5,15 @@ use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::schema::BodyPattern;
 use std::ops::RangeInclusive;
 
+/// The longest payload of a UDP probe, and the longest reply pattern.
 const MAX_PAYLOAD_BYTES: usize = 512;
+/// The longest domain name in bytes, without a trailing dot (RFC 1035 section 2.3.4).
+const MAX_DOMAIN_LEN: usize = 253;
+/// The longest label of a domain name, in bytes.
+const MAX_LABEL_LEN: usize = 63;
+/// The longest argument of SMTP's HELO command, in bytes.
+const MAX_HELO_LEN: usize = 255;
+const HTTP_STATUS_CODES: RangeInclusive<u16> = 100..=599;
 
 /// Parses a hexadecimal UDP payload.
 pub fn parse_payload(text: &Spanned<String>, cx: &ParseContext) -> Option<Vec<u8>> {
@@ -23,7 +31,8 @@ pub fn parse_payload(text: &Spanned<String>, cx: &ParseContext) -> Option<Vec<u8
 /// Parses the expected start of a UDP reply. `X` matches any hexadecimal digit.
 pub fn parse_reply_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<String> {
     let pattern = text.value.to_ascii_uppercase();
-    if decode_hex(&pattern.replace('X', "0")).is_none_or(|bytes| bytes.len() > MAX_PAYLOAD_BYTES) {
+    let sample_reply = decode_hex(&pattern.replace('X', "0"));
+    if sample_reply.is_none_or(|bytes| bytes.len() > MAX_PAYLOAD_BYTES) {
         let message = format!(
             "the reply must be up to {MAX_PAYLOAD_BYTES} pairs of hexadecimal digits or X wildcards"
         );
@@ -34,14 +43,17 @@ pub fn parse_reply_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<
     Some(pattern)
 }
 
-/// Accepts `.`, or up to 253 bytes in labels of 1 to 63 bytes (RFC 1035 section 2.3.4).
+/// Parses the name that a DNS probe queries: `.` for the root, or labels separated by dots.
 pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
     let labels = text.value.strip_suffix('.').unwrap_or(&text.value);
     let is_label = |label: &str| {
-        (1..=63).contains(&label.len()) && label.bytes().all(|byte| byte.is_ascii_graphic())
+        (1..=MAX_LABEL_LEN).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_graphic())
     };
 
-    if text.value != "." && (labels.len() > 253 || !labels.split('.').all(is_label)) {
+    let is_root = text.value == ".";
+    let is_domain = labels.len() <= MAX_DOMAIN_LEN && labels.split('.').all(is_label);
+    if !is_root && !is_domain {
         let message = format!("invalid domain name `{}`", text.value.escape_default());
         let help = "for example \"example.org\", or \".\" for the root";
         return cx.reject(Diagnostic::error(&text.span, message).help(help));
@@ -50,9 +62,10 @@ pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> 
     Some(text.value)
 }
 
-/// Accepts only printable ASCII, so that the name cannot inject SMTP commands.
+/// Parses the name that an SMTP probe sends with HELO. Only printable ASCII is accepted, so that
+/// the name cannot inject SMTP commands.
 pub fn parse_helo_name(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
-    if !(1..=255).contains(&text.value.len())
+    if !(1..=MAX_HELO_LEN).contains(&text.value.len())
         || !text.value.bytes().all(|byte| byte.is_ascii_graphic())
     {
         let message = format!("invalid HELO name `{}`", text.value.escape_default());
@@ -63,6 +76,7 @@ pub fn parse_helo_name(text: Spanned<String>, cx: &ParseContext) -> Option<Strin
     Some(text.value)
 }
 
+/// Reports an error unless `path` is an absolute URI path, with an optional query.
 pub fn check_http_path(path: &Spanned<String>, cx: &ParseContext) {
     if !path.value.starts_with('/') {
         cx.error(&path.span, "the HTTP path must start with `/`");
@@ -74,13 +88,13 @@ pub fn check_http_path(path: &Spanned<String>, cx: &ParseContext) {
     }
 }
 
-/// Parses `200` or `200-299`.
+/// Parses an HTTP status code such as `200`, or a range such as `200-299`.
 pub fn parse_status_range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let code = |text: &str| {
         text.parse::<u16>()
             .ok()
-            .filter(|code| (100..=599).contains(code))
+            .filter(|code| HTTP_STATUS_CODES.contains(code))
     };
 
     let range = code(first)?..=code(last)?;
@@ -100,13 +114,14 @@ pub fn parse_digest(text: &Spanned<String>, cx: &ParseContext) -> Option<[u8; 16
     cx.reject(Diagnostic::error(&text.span, message).help(help))
 }
 
+/// Compiles a regular expression that is matched against the body of an HTTP response.
 pub fn parse_body_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<BodyPattern> {
     let rendered = match BodyPattern::new(&text.value) {
         Ok(pattern) => return Some(pattern),
         Err(error) => error.to_string(),
     };
 
-    // Only the last line gives the reason. The lines before it quote the pattern.
+    // The last line of the error gives the reason. The lines before it quote the pattern.
     let reason = rendered
         .lines()
         .last()

@@ -5,14 +5,17 @@ use hamesh_model::ipvs::{Checksum, Forwarding, SchedulerFlags, Tunnel};
 use hamesh_state::command::Family;
 use hamesh_vrrp::hmac::Mode;
 
+/// Address families, as `ip` names them.
 pub const FAMILIES: [(&str, Family); 2] = [("inet", Family::V4), ("inet6", Family::V6)];
 
+/// The modes of HMAC authentication for VRRP advertisements.
 pub const HMAC_MODES: [(&str, Mode); 3] = [
     ("enforce", Mode::Enforce),
     ("permissive", Mode::Permissive),
     ("receive-only", Mode::ReceiveOnly),
 ];
 
+/// The record types that a DNS probe can query.
 pub const DNS_RECORD_TYPES: [(&str, DnsRecordType); 9] = [
     ("A", DnsRecordType::A),
     ("NS", DnsRecordType::Ns),
@@ -25,12 +28,14 @@ pub const DNS_RECORD_TYPES: [(&str, DnsRecordType); 9] = [
     ("DNSKEY", DnsRecordType::Dnskey),
 ];
 
+/// The protocol versions of an HTTP probe. `1.0C` is HTTP/1.0 with `Connection: close`.
 pub const HTTP_VERSIONS: [(&str, HttpVersion); 3] = [
     ("1.0", HttpVersion::Http10),
     ("1.0C", HttpVersion::Http10Close),
     ("1.1", HttpVersion::Http11),
 ];
 
+/// The ways to compare a tracked process's arguments with the configured ones.
 pub const ARGUMENT_MATCHES: [(&str, ArgumentMatch); 4] = [
     ("any", ArgumentMatch::Any),
     ("exact", ArgumentMatch::Exact),
@@ -38,6 +43,7 @@ pub const ARGUMENT_MATCHES: [(&str, ArgumentMatch); 4] = [
     ("partial", ArgumentMatch::Partial),
 ];
 
+/// The events that can run a notify script.
 pub const NOTIFY_TRIGGERS: [(&str, NotifyTrigger); 7] = [
     ("master", NotifyTrigger::Master),
     ("backup", NotifyTrigger::Backup),
@@ -48,27 +54,31 @@ pub const NOTIFY_TRIGGERS: [(&str, NotifyTrigger); 7] = [
     ("any", NotifyTrigger::Any),
 ];
 
+/// The kinds of events to which a notify FIFO can be limited.
 pub const FIFO_TOPICS: [(&str, FifoTopic); 2] =
     [("vips", FifoTopic::Vips), ("services", FifoTopic::Services)];
 
+/// The IPVS forwarding methods that take no parameters.
 pub const FORWARDING_METHODS: [(&str, Forwarding); 3] = [
     ("nat", Forwarding::Nat),
     ("direct", Forwarding::Direct),
     ("tunnel", Forwarding::Tunnel(Tunnel::Ipip)),
 ];
 
-/// GUE supports all three. GRE supports the first two.
+/// The checksum modes of a tunnel. GUE supports all three, and GRE the first two.
 pub const TUNNEL_CHECKSUMS: [(&str, Checksum); 3] = [
     ("none", Checksum::None),
     ("full", Checksum::Full),
     ("remote", Checksum::Remote),
 ];
 
+/// The IPVS persistence engines, with their names in the kernel.
 pub const PERSISTENCE_ENGINES: [(&str, &str); 1] = [("sip", "sip")];
 
+/// A function that sets one scheduler flag.
 type SetFlag = fn(&mut SchedulerFlags);
 
-/// The names are those of ipvsadm.
+/// The flags of IPVS schedulers, as ipvsadm names them. Several names set the same flag.
 pub const SCHEDULER_FLAGS: [(&str, SetFlag); 7] = [
     ("flag-1", |flags| flags.first = true),
     ("flag-2", |flags| flags.second = true),

@@ -12,9 +12,15 @@ use std::time::Duration;
 /// The valid lengths of the replay window.
 pub const HMAC_WINDOW_SECS: RangeInclusive<u64> = 1..=300;
 
+/// The default replay window, as a number of advertisement intervals.
+const DEFAULT_WINDOW_INTERVALS: u64 = 3;
+/// The lower limit of the default replay window.
+const MIN_DEFAULT_WINDOW_SECS: u64 = 5;
+
 /// Returns keepalived's default replay window: three advertisement intervals, but at least 5 s.
 pub fn default_hmac_window(advert_interval: Duration) -> Duration {
-    Duration::from_secs((advert_interval.as_secs() * 3).clamp(5, *HMAC_WINDOW_SECS.end()))
+    let seconds = advert_interval.as_secs() * DEFAULT_WINDOW_INTERVALS;
+    Duration::from_secs(seconds.clamp(MIN_DEFAULT_WINDOW_SECS, *HMAC_WINDOW_SECS.end()))
 }
 
 /// Assembles the settings, and checks that the active key exists.
@@ -46,6 +52,7 @@ pub fn read_secret(path: &Path, cx: &ParseContext) -> io::Result<String> {
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
+/// Reads a key from the file at `path`, and reports errors at `span`. See [`parse_hmac_key`].
 pub fn read_hmac_key(path: &Path, span: &Span, cx: &ParseContext) -> Option<Key> {
     match read_secret(path, cx) {
         Ok(text) => parse_hmac_key(&text, span, cx),

@@ -1,5 +1,5 @@
-//! Parsers and limits for values that are written the same way in `cluster.toml` and
-//! `keepalived.conf`.
+//! Parsers and limits for values that have the same syntax in both file formats, `cluster.toml`
+//! and `keepalived.conf`.
 
 mod address;
 mod check;

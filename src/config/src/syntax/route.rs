@@ -1,19 +1,38 @@
 //! Routes and rules in the syntax of `ip route` and `ip rule`.
+//!
+//! [`parse_route`] and [`parse_rule`] walk over the words of one line with an [`OptionParser`].
+//! They report the first error to the [`ParseContext`], and return `None`.
 
 use super::value::{is_interface_name, lookup, parse_prefix};
-use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use hamesh_model::route::{
-    MAIN_TABLE, METRICS, NextHop, PREFERENCES, Realms, Route, RouteAction, Rule,
+    Bounds, MAIN_TABLE, METRICS, MarkSelector, NextHop, PREFERENCES, Realms, Route, RouteAction,
+    Rule,
 };
 use hamesh_state::command::Family;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::IpAddr;
+use std::ops::Range;
 use std::path::Path;
 use std::str::FromStr;
 
+/// The kernel's `RT_TABLE_DEFAULT`.
 const DEFAULT_TABLE: u32 = 253;
+/// The kernel's `RT_TABLE_LOCAL`.
 const LOCAL_TABLE: u32 = 255;
+/// The priorities between the kernel's own rules for the tables `local` and `main`.
+const RULE_PRIORITIES: Range<u32> = 1..32766;
 
+/// The names of scopes, with the kernel's `RT_SCOPE_*` values.
+const SCOPES: [(&str, u8); 5] = [
+    ("global", 0),
+    ("universe", 0),
+    ("site", 200),
+    ("link", 253),
+    ("host", 254),
+];
+
+// The files in which iproute2 assigns names to numbers.
 const TABLE_NAMES_FILE: &str = "/etc/iproute2/rt_tables";
 const REALM_NAMES_FILE: &str = "/etc/iproute2/rt_realms";
 const TOS_NAMES_FILE: &str = "/etc/iproute2/rt_dsfield";
@@ -52,6 +71,7 @@ pub const UNSUPPORTED_ROUTE_OPTIONS: [(&str, &str); 8] = [
     ("vrf", "use `table N` with the table of the VRF"),
 ];
 
+/// The names that a rule's `ipproto` accepts, with their IANA protocol numbers.
 const IP_PROTOCOLS: [(&str, u8); 12] = [
     ("icmp", 1),
     ("igmp", 2),
@@ -67,6 +87,7 @@ const IP_PROTOCOLS: [(&str, u8); 12] = [
     ("udplite", 136),
 ];
 
+/// Parses the arguments of `ip route add`, such as `10.0.0.0/8 via 192.0.2.1 dev eth0`.
 pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route> {
     let mut route = Route::new(default_prefix(Family::V4));
     let mut destination = None;
@@ -86,13 +107,7 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
             "or" => second_gateway = Some(parser.address()?),
             "dev" | "oif" => route.device = Some(parser.interface()?),
             "src" => route.source = Some(parser.address()?),
-            "table" => {
-                let table = parser.value()?;
-                route.table = parse_table(table, cx)?;
-                if route.table == LOCAL_TABLE {
-                    return cx.fail(&table.span, "the table `local` is reserved for the kernel");
-                }
-            }
+            "table" => route.table = parser.route_table()?,
             "metric" | "priority" | "preference" => route.metric = Some(parser.number()?),
             "scope" => route.scope = Some(parse_scope(parser.value()?, cx)?),
             "tos" | "dsfield" => route.tos = parser.tos()?,
@@ -109,16 +124,8 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
             "nexthop" => route.hops = parse_next_hops(&mut parser)?,
             "no_track" => route.untracked = true,
             "protocol" => parser.ignore_protocol()?,
-            _ => match METRICS.iter().position(|(name, _)| *name == keyword) {
-                Some(index) => {
-                    let is_locked = parser.skip(&["lock"]);
-                    if is_locked {
-                        route.locked.insert(index);
-                    }
-
-                    let value = parser.parse("a number", |text| parse_metric(keyword, text))?;
-                    route.metrics.insert(index, value);
-                }
+            _ => match METRICS.iter().position(|metric| metric.keyword == keyword) {
+                Some(index) => parse_route_metric(&mut parser, &mut route, index)?,
                 None if destination.is_none() => destination = Some(parser.keyword),
                 None => return parser.unsupported("route"),
             },
@@ -135,16 +142,7 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
         );
     };
 
-    let default_family = if words.iter().any(|word| word.value == "inet6") {
-        Family::V6
-    } else {
-        Family::V4
-    };
-    let family = route_addresses(&route)
-        .next()
-        .map_or(default_family, Family::of);
-    route.to = parse_network(destination, family, cx)?;
-
+    route.to = parse_network(destination, route_family(&route, words), cx)?;
     if let Some(message) = find_route_error(&route) {
         return cx.reject(Diagnostic::error(&destination.span, message).help(ROUTE_USAGE));
     }
@@ -152,7 +150,35 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
     Some(route)
 }
 
-/// keepalived's `via A or B` is an equal-cost multipath route.
+/// Parses `[lock] VALUE` after the name of the metric at `index` in [`METRICS`].
+fn parse_route_metric(
+    parser: &mut OptionParser<'_>,
+    route: &mut Route,
+    index: usize,
+) -> Option<()> {
+    let is_locked = parser.skip(&["lock"]);
+    if is_locked {
+        route.locked.insert(index);
+    }
+
+    let name = METRICS[index].keyword;
+    let value = parser.parse("a number", |text| parse_metric(name, text))?;
+    route.metrics.insert(index, value);
+    Some(())
+}
+
+/// Infers a route's family from its gateways and source, or else from the word `inet6`.
+fn route_family(route: &Route, words: &[Spanned<String>]) -> Family {
+    if let Some(address) = route_addresses(route).next() {
+        Family::of(address)
+    } else if words.iter().any(|word| word.value == "inet6") {
+        Family::V6
+    } else {
+        Family::V4
+    }
+}
+
+/// Converts `route` to an equal-cost multipath route, for keepalived's `via A or B`.
 fn add_second_gateway(route: &mut Route, gateway: IpAddr) {
     let device = route.device.take();
     let onlink = std::mem::take(&mut route.onlink);
@@ -235,6 +261,9 @@ fn parse_next_hops(parser: &mut OptionParser<'_>) -> Option<Vec<NextHop>> {
     Some(hops)
 }
 
+/// Parses the arguments of `ip rule add`, such as `from 10.0.0.0/8 lookup 7 priority 100`.
+///
+/// A rule without `priority` gets `default_priority`, or is rejected if that is `None`.
 pub fn parse_rule(
     words: &[Spanned<String>],
     default_priority: Option<u32>,
@@ -288,14 +317,24 @@ pub fn parse_rule(
         }
     }
 
-    let span = &words[0].span;
+    finish_rule(rule, table, priority, &words[0].span, cx)
+}
+
+/// Sets the table and the priority of `rule`, after checking them against its action.
+fn finish_rule(
+    rule: Rule,
+    table: Option<u32>,
+    priority: Option<u32>,
+    span: &Span,
+    cx: &ParseContext,
+) -> Option<Rule> {
     if table.is_none() && rule.action == RouteAction::Forward && !rule.l3mdev {
         return cx
             .reject(Diagnostic::error(span, "a rule needs a table or an action").help(RULE_USAGE));
     }
 
     // If the kernel chose the priority, hamesh could not identify the rule later.
-    let Some(priority) = priority.filter(|priority| (1..32766).contains(priority)) else {
+    let Some(priority) = priority.filter(|priority| RULE_PRIORITIES.contains(priority)) else {
         return cx.reject(
             Diagnostic::error(span, "a rule needs a `priority` from 1 to 32765").help(RULE_USAGE),
         );
@@ -315,6 +354,7 @@ pub fn parse_rule(
     })
 }
 
+/// Whether a rule is for IPv6, because it contains an IPv6 address, `inet6` or `default6`.
 pub fn is_ipv6_rule(words: &[Spanned<String>]) -> bool {
     words.iter().any(|word| {
         word.value.contains(':') || ["inet6", "default6"].contains(&word.value.as_str())
@@ -330,6 +370,7 @@ struct OptionParser<'a> {
 }
 
 impl<'a> OptionParser<'a> {
+    /// Returns `None` if the line is empty.
     fn new(words: &'a [Spanned<String>], cx: &'a ParseContext) -> Option<Self> {
         Some(Self {
             keyword: words.first()?,
@@ -354,6 +395,7 @@ impl<'a> OptionParser<'a> {
         }
     }
 
+    /// Consumes the value of the current keyword, and reports an error if the line ends instead.
     fn value(&mut self) -> Option<&'a Spanned<String>> {
         // keepalived allows an address family before an address.
         self.skip(&["inet", "inet6"]);
@@ -367,6 +409,7 @@ impl<'a> OptionParser<'a> {
             .or_else(|| self.cx.fail(span, format!("`{keyword}` needs a value")))
     }
 
+    /// Consumes a value and converts it with `parse`. `expected` describes it in the error.
     fn parse<T>(&mut self, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
         parse_word(self.value()?, expected, self.cx, parse)
     }
@@ -385,12 +428,16 @@ impl<'a> OptionParser<'a> {
         self.parse("a number", |text| text.parse().ok())
     }
 
-    fn range<T: FromStr + PartialOrd>(&mut self) -> Option<(T, T)> {
+    /// Parses `N` or `FIRST-LAST`, and returns the first and last number.
+    fn range<T: FromStr + PartialOrd>(&mut self) -> Option<Bounds<T>> {
         self.parse("a number or a range such as 7-9", |text| {
             let (first, last) = text.split_once('-').unwrap_or((text, text));
             let first: T = first.parse().ok()?;
             let last: T = last.parse().ok()?;
-            (first <= last).then_some((first, last))
+            (first <= last).then_some(Bounds {
+                start: first,
+                end: last,
+            })
         })
     }
 
@@ -413,14 +460,30 @@ impl<'a> OptionParser<'a> {
         })
     }
 
+    /// Parses the table of a route, which cannot be `local`.
+    fn route_table(&mut self) -> Option<u32> {
+        let word = self.value()?;
+        let table = parse_table(word, self.cx)?;
+        if table == LOCAL_TABLE {
+            return self
+                .cx
+                .fail(&word.span, "the table `local` is reserved for the kernel");
+        }
+
+        Some(table)
+    }
+
+    /// Parses a type of service, as a number or a name.
     fn tos(&mut self) -> Option<u8> {
         let cx = self.cx;
         let expected = format!("a number up to 255 or a name in {TOS_NAMES_FILE}");
         self.parse(&expected, |text| parse_id(text, TOS_NAMES_FILE, cx))
     }
 
+    /// Consumes the value of `protocol`, and warns unless it is the number that hamesh always uses.
     fn ignore_protocol(&mut self) -> Option<()> {
-        if self.value()?.value != "112" {
+        let protocol = self.value()?;
+        if protocol.value != "112" {
             let warning = Diagnostic::warning(&self.keyword.span, "`protocol` is ignored");
             self.cx
                 .report(warning.help("hamesh identifies its routes and rules by protocol 112"));
@@ -456,24 +519,37 @@ fn parse_word<T>(
         .or_else(|| cx.fail(&word.span, format!("`{}` is not {expected}", word.value)))
 }
 
-/// Converts a route metric to the kernel's unit. Accepts a raw number, a time in `ms` or `s`, or a
-/// boolean.
+/// Converts the value of a route metric to the kernel's unit.
+///
+/// Accepts a raw number, a time in `ms` or `s`, or a boolean.
 fn parse_metric(metric: &str, text: &str) -> Option<u32> {
-    let units_per_ms = lookup(&[("rtt", 8), ("rttvar", 4)], metric).unwrap_or(1);
-    let scale = |number: &str, factor: u32| number.parse::<u32>().ok()?.checked_mul(factor);
-
     match text {
-        "on" | "true" | "yes" => Some(1),
-        "off" | "false" | "no" => Some(0),
-        "ecn" if metric == "features" => Some(1),
-        _ => match (text.strip_suffix("ms"), text.strip_suffix('s')) {
-            (Some(milliseconds), _) => scale(milliseconds, units_per_ms),
-            (None, Some(seconds)) => scale(seconds, 1000 * units_per_ms),
-            (None, None) => text.parse().ok(),
-        },
+        "on" | "true" | "yes" => return Some(1),
+        "off" | "false" | "no" => return Some(0),
+        "ecn" if metric == "features" => return Some(1),
+        _ => {}
+    }
+
+    // The kernel stores `rtt` in eighths of a millisecond, and `rttvar` in quarters.
+    let units_per_ms = match metric {
+        "rtt" => 8,
+        "rttvar" => 4,
+        _ => 1,
+    };
+
+    if let Some(milliseconds) = text.strip_suffix("ms") {
+        milliseconds.parse::<u32>().ok()?.checked_mul(units_per_ms)
+    } else if let Some(seconds) = text.strip_suffix('s') {
+        seconds
+            .parse::<u32>()
+            .ok()?
+            .checked_mul(1000 * units_per_ms)
+    } else {
+        text.parse().ok()
     }
 }
 
+/// Parses the number or the name of a routing table.
 fn parse_table(word: &Spanned<String>, cx: &ParseContext) -> Option<u32> {
     let expected = format!("a table number or a name in {TABLE_NAMES_FILE}");
     parse_word(word, &expected, cx, |text| match text {
@@ -514,23 +590,23 @@ fn parse_integer(text: &str) -> Option<u32> {
 
 pub(super) fn parse_scope(word: &Spanned<String>, cx: &ParseContext) -> Option<u8> {
     let expected = "a scope: global, site, link, host or a number";
-    parse_word(word, expected, cx, |text| match text {
-        "global" | "universe" => Some(0),
-        "site" => Some(200),
-        "link" => Some(253),
-        "host" => Some(254),
-        number => number.parse().ok(),
+    parse_word(word, expected, cx, |text| {
+        lookup(&SCOPES, text).or_else(|| text.parse().ok())
     })
 }
 
 /// Parses `MARK[/MASK]`.
-fn parse_mark(text: &str) -> Option<(u32, u32)> {
+fn parse_mark(text: &str) -> Option<MarkSelector> {
     let (mark, mask) = text.split_once('/').unwrap_or((text, "0xffffffff"));
-    parse_integer(mark).zip(parse_integer(mask))
+    Some(MarkSelector {
+        mark: parse_integer(mark)?,
+        mask: parse_integer(mask)?,
+    })
 }
 
-/// Parses a prefix and clears its host bits, which the kernel would reject. `family` applies to
-/// `default`.
+/// Parses a prefix and clears its host bits, which the kernel would reject.
+///
+/// `family` decides whether `default`, `all` and `any` mean IPv4 or IPv6.
 fn parse_network(word: &Spanned<String>, family: Family, cx: &ParseContext) -> Option<IpNet> {
     parse_word(word, "a network", cx, |text| match text {
         "default" | "all" | "any" => Some(default_prefix(family)),
@@ -539,6 +615,7 @@ fn parse_network(word: &Spanned<String>, family: Family, cx: &ParseContext) -> O
     })
 }
 
+/// Returns `0.0.0.0/0` or `::/0`.
 fn default_prefix(family: Family) -> IpNet {
     if family == Family::V4 {
         Ipv4Net::default().into()

@@ -1,4 +1,7 @@
-//! Single values: prefixes, names, durations and host addresses.
+//! Parsers and checks for single values, such as prefixes, names, durations and host addresses.
+//!
+//! Functions that take a [`ParseContext`] report an invalid value to it. The others leave the
+//! error message to their caller.
 
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::schema::BFD_IDLE_TX;
@@ -8,39 +11,62 @@ use std::net::{AddrParseError, IpAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The maximum of most VRRP delays, as in keepalived.
+/// The longest value of most VRRP delays, such as `preempt_delay`, as in keepalived.
 pub const MAX_DELAY: Duration = Duration::from_secs(1000);
 /// The maximum interval between gratuitous ARP refreshes, as in keepalived.
 pub const MAX_GARP_REFRESH: Duration = Duration::from_secs(u32::MAX as u64);
-/// BFD packets carry intervals as 32-bit microseconds.
+/// The longest BFD interval. Packets carry intervals as 32-bit numbers of microseconds.
 const MAX_BFD_INTERVAL: Duration = Duration::from_secs(4294);
-/// `IFNAMSIZ` without the terminating NUL.
+/// The longest interface name, in bytes: the kernel's `IFNAMSIZ` without the terminating NUL.
 const MAX_INTERFACE_NAME_LEN: usize = 15;
 /// The longest name of an instance or sync group, in bytes.
 pub const MAX_GROUP_NAME_LEN: usize = 64;
-const SMTP_PORT: u16 = 25;
+/// The port of an SMTP server that is configured without one.
+const DEFAULT_SMTP_PORT: u16 = 25;
+/// The shortest value of a BFD session's `min_tx` and `min_rx`.
+const MIN_BFD_INTERVAL: Duration = Duration::from_millis(1);
+/// The longest text that [`parse_duration`] accepts, in bytes.
+const MAX_DURATION_TEXT_LEN: usize = 24;
+/// The longest duration that [`parse_duration`] accepts, about 584 years.
+const MAX_DURATION: Duration = Duration::from_nanos(u64::MAX);
+/// The bits of an IPv6 multicast address's second byte that hold its scope (RFC 4291 section 2.7).
+const MULTICAST_SCOPE_MASK: u8 = 0x0f;
+/// The scope of an IPv6 multicast group that routers do not forward.
+const LINK_LOCAL_SCOPE: u8 = 2;
 
 /// Parses `ADDRESS/LENGTH`, or `ADDRESS` as a host prefix. Host bits are kept.
 pub fn parse_prefix(text: &str) -> Option<IpNet> {
-    text.parse()
-        .ok()
-        .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+    if let Ok(prefix) = text.parse() {
+        return Some(prefix);
+    }
+
+    let address: IpAddr = text.parse().ok()?;
+    Some(IpNet::from(address))
 }
 
+/// Whether `ip` is in `fe80::/10`.
 pub fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Whether `ip` is a multicast group that can carry advertisements.
+/// Whether VRRP advertisements can be sent to `ip`: any IPv4 multicast group, or an IPv6 multicast
+/// group with link-local scope.
 pub fn is_advert_group(ip: IpAddr) -> bool {
-    // Only IPv6 addresses have a scope field. Scope 2 is link-local (RFC 4291 section 2.7).
-    ip.is_multicast() && !matches!(ip, IpAddr::V6(group) if group.octets()[1] & 0x0f != 2)
+    match ip {
+        IpAddr::V4(group) => group.is_multicast(),
+        IpAddr::V6(group) => {
+            let scope = group.octets()[1] & MULTICAST_SCOPE_MASK;
+            group.is_multicast() && scope == LINK_LOCAL_SCOPE
+        }
+    }
 }
 
+/// Whether `c` may appear in the name of an instance or sync group.
 pub fn is_group_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
 }
 
+/// Whether `name` is a valid name for a Linux network interface.
 pub fn is_interface_name(name: &str) -> bool {
     let forbidden = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
     (1..=MAX_INTERFACE_NAME_LEN).contains(&name.len())
@@ -49,6 +75,7 @@ pub fn is_interface_name(name: &str) -> bool {
         && !name.contains(forbidden)
 }
 
+/// Reports an error at `span` unless `name` is a valid interface name.
 pub fn check_interface_name(name: &str, span: &Span, cx: &ParseContext) {
     if !is_interface_name(name) {
         cx.error(span, format!("invalid interface name `{name}`"));
@@ -63,21 +90,20 @@ pub fn lookup<T: Copy>(table: &[(&str, T)], name: &str) -> Option<T> {
         .map(|(_, value)| *value)
 }
 
-/// Decodes pairs of hexadecimal digits.
+/// Decodes pairs of hexadecimal digits. Returns `None` for an odd length or any other character.
 pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Vec<u8> = text
-        .chars()
-        .map(|c| u8::try_from(c.to_digit(16)?).ok())
-        .collect::<Option<_>>()?;
-    if !digits.len().is_multiple_of(2) {
-        return None;
+    let mut bytes = Vec::new();
+    let mut digits = text.chars();
+    while let Some(first) = digits.next() {
+        let high = first.to_digit(16)?;
+        let low = digits.next()?.to_digit(16)?;
+        bytes.push(u8::try_from(high << 4 | low).ok()?);
     }
 
-    let bytes = digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]);
-    Some(bytes.collect())
+    Some(bytes)
 }
 
-/// Rejects a value of `key` that exceeds `max`.
+/// Returns `duration` if it is at most `max`. Otherwise reports an error that names `key`.
 pub fn limit_duration(
     max: Duration,
     duration: Spanned<Duration>,
@@ -91,7 +117,9 @@ pub fn limit_duration(
     Some(duration.value)
 }
 
-/// Rejects a value of `min_tx`, `min_rx` or `idle_tx` that is out of range.
+/// Returns `interval` if it is in the range of `key`, and otherwise reports an error.
+///
+/// `key` is a BFD session's `min_tx`, `min_rx` or `idle_tx`.
 pub fn check_bfd_interval(
     interval: Spanned<Duration>,
     key: &str,
@@ -100,7 +128,7 @@ pub fn check_bfd_interval(
     let min = if key == "idle_tx" {
         BFD_IDLE_TX
     } else {
-        Duration::from_millis(1)
+        MIN_BFD_INTERVAL
     };
     if !(min..=MAX_BFD_INTERVAL).contains(&interval.value) {
         return cx.fail(
@@ -112,9 +140,10 @@ pub fn check_bfd_interval(
     Some(interval.value)
 }
 
-/// An address with an optional interface, such as `fe80::1%eth0`.
+/// The remote end of a BFD session, written as `ADDRESS[%INTERFACE]`, such as `fe80::1%eth0`.
 pub struct BfdNeighbour {
     pub address: IpAddr,
+    /// The interface through which a link-local `address` is reached.
     pub interface: Option<String>,
 }
 
@@ -151,18 +180,25 @@ pub fn parse_granularity(text: &Spanned<String>, cx: &ParseContext) -> Option<Gr
     cx.reject(Diagnostic::error(&text.span, message).help(help))
 }
 
-/// Normalises `HOST` or `HOST:PORT` to `HOST:PORT`. A separate `port`, as in keepalived, takes
-/// precedence.
+/// Converts `HOST` or `HOST:PORT` to `HOST:PORT`, with brackets around an IPv6 address.
+///
+/// keepalived's `smtp_server` takes the port as a separate word. If `port` is given, it overrides
+/// the port in `text`.
 pub fn smtp_server_address(text: &str, port: Option<u16>) -> String {
-    let (host, inline_port) = match text.rsplit_once(':') {
-        Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
-            (host, port.parse().ok())
+    let mut host = text;
+    let mut port_in_text = None;
+    if let Some((before_colon, after_colon)) = text.rsplit_once(':') {
+        // The last colon of an IPv6 address without brackets does not start a port.
+        let is_bare_ipv6 = before_colon.contains(':') && !before_colon.ends_with(']');
+        if !is_bare_ipv6 {
+            host = before_colon;
+            port_in_text = after_colon.parse().ok();
         }
-        Some(_) | None => (text, None),
-    };
-    let port = port.or(inline_port).unwrap_or(SMTP_PORT);
+    }
 
-    if host.contains(':') && !host.starts_with('[') {
+    let port = port.or(port_in_text).unwrap_or(DEFAULT_SMTP_PORT);
+    let needs_brackets = host.contains(':') && !host.starts_with('[');
+    if needs_brackets {
         format!("[{host}]:{port}")
     } else {
         format!("{host}:{port}")
@@ -175,16 +211,17 @@ pub fn is_smtp_word(text: &str) -> bool {
         && !text.contains(|c: char| c.is_control() || c.is_whitespace() || matches!(c, '<' | '>'))
 }
 
-/// Parses a duration such as `200ms` or `1h`. The limit of 584 years keeps deadline arithmetic from
-/// overflowing.
+/// Parses a duration such as `200ms` or `1h`.
+///
+/// Durations above about 584 years are rejected, so that deadline arithmetic cannot overflow.
 pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
     // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
-    if text.len() > 24 {
+    if text.len() > MAX_DURATION_TEXT_LEN {
         return Err(humantime::DurationError::NumberOverflow);
     }
 
     let duration = humantime::parse_duration(text)?;
-    if duration > Duration::from_nanos(u64::MAX) {
+    if duration > MAX_DURATION {
         return Err(humantime::DurationError::NumberOverflow);
     }
 

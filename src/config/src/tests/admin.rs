@@ -13,11 +13,11 @@ fn tcp_listener_is_on_loopback_unless_disabled() {
     let address = |admin| {
         load_files(&[("hamesh.toml", &node(admin)), ("cluster.toml", WEB)])
             .admin
-            .metrics
+            .listen
     };
     assert_eq!(address(""), "127.0.0.1:9746".parse().ok());
-    assert_eq!(address("metrics = false"), None);
-    assert_eq!(address("metrics = '0.0.0.0:80'"), "0.0.0.0:80".parse().ok());
+    assert_eq!(address("listen = false"), None);
+    assert_eq!(address("listen = '0.0.0.0:80'"), "0.0.0.0:80".parse().ok());
 }
 
 #[test]
@@ -34,13 +34,13 @@ fn token_off_loopback_needs_tls() {
             ("k", &key),
         ])
     };
-    assert_eq!(check("metrics = '[::1]:80'"), "");
+    assert_eq!(check("listen = '[::1]:80'"), "");
     assert_eq!(
-        check("metrics = '[::]:80'\ntls = { certificate = 'c', key = 'k' }"),
+        check("listen = '[::]:80'\ntls = { certificate = 'c', key = 'k' }"),
         ""
     );
     assert!(
-        check("metrics = '[::]:80'")
+        check("listen = '[::]:80'")
             .contains("needs `admin.tls`, because [::]:80 is not a loopback address")
     );
     assert!(

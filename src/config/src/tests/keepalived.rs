@@ -656,10 +656,10 @@ proptest::proptest! {
 
     #[test]
     fn parsers_never_panic(text in "([a-z_ ]|[{}\\[\\]=\"'#!$@~.,0-9\n]|vrrp_instance |virtual_ipaddress |\\[vip.a\\]\n|é){0,80}") {
-        use crate::keepalived::parse;
+        use crate::keepalived::{ParseMode, parse};
         let cx = ParseContext::new(Disk);
         let file = Arc::new(SourceFile { path: "x".into(), text });
-        parse(&file, Some("lb1"), false, &cx);
+        parse(&file, Some("lb1"), ParseMode::Full, &cx);
         toml::parse_cluster(&file, &cx);
         toml::parse_node(&file, &cx);
         if let Err(errors) = cx.finish(|_| None::<()>) {

@@ -5,52 +5,30 @@ use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::RawAdmin;
 use crate::schema::{AdminConfig, ApiToken, DEFAULT_API_ADDRESS, ServerCertificate, read_key_pair};
 use crate::syntax::read_secret;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The size of `sun_path` without the terminating NUL.
+/// The longest path of a Unix socket: the size of `sun_path` without the terminating NUL.
 const MAX_SOCKET_PATH_LEN: usize = 107;
 
+/// Reads the section's keys. [`load_credentials`] opens the files that they name.
 pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
-    let mut config = AdminConfig::default();
-    match section.get("metrics") {
-        None => {}
-        Some(value) if value.is_boolean() => {
-            config.metrics = section.flag("metrics").then_some(DEFAULT_API_ADDRESS);
-        }
-        Some(value) => {
-            let address = value.parse("an address and port", &DEFAULT_API_ADDRESS.to_string());
-            config.metrics = address.map(|address| address.value).or(config.metrics);
-        }
-    }
-
-    if let Some(Spanned { value: path, span }) = section.get("socket").and_then(Value::string) {
-        if !(1..=MAX_SOCKET_PATH_LEN).contains(&path.len()) {
-            let message = format!(
-                "the socket path must have 1 to {MAX_SOCKET_PATH_LEN} bytes, but has {}",
-                path.len()
-            );
-            section.cx.error(&span, message);
-        }
-        config.socket = span.file.resolve(&path);
-    }
+    let defaults = AdminConfig::default();
+    let config = AdminConfig {
+        listen: read_api_address(section, defaults.listen),
+        socket: read_socket_path(section).unwrap_or(defaults.socket),
+        ..defaults
+    };
 
     let token_file = section.get("token_file").and_then(Value::path);
     let tls_files = section.read_table("tls", read_tls_files);
     let has_tls = section.get("tls").is_some();
     if let Some(token_file) = &token_file
-        && let Some(address) = config.metrics
+        && let Some(address) = config.listen
         && !has_tls
-        && !address.ip().to_canonical().is_loopback()
     {
-        let message = format!(
-            "`admin.token_file` needs `admin.tls`, because {address} is not a loopback address"
-        );
-        let help = "set tls = { certificate = \"FILE\", key = \"FILE\" }, \
-                    or remove `token_file` for read-only access";
-        section
-            .cx
-            .report(Diagnostic::error(&token_file.span, message).help(help));
+        check_plaintext_token(token_file, address, section.cx);
     }
 
     RawAdmin {
@@ -58,6 +36,51 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
         token_file,
         tls_files,
     }
+}
+
+/// Reads `listen`, which is the address of the HTTP API, or a boolean for the default address.
+///
+/// Returns `None` if the API is disabled.
+fn read_api_address(section: &Section<'_>, default: Option<SocketAddr>) -> Option<SocketAddr> {
+    let Some(value) = section.get("listen") else {
+        return default;
+    };
+    if value.is_boolean() {
+        return section.flag("listen").then_some(DEFAULT_API_ADDRESS);
+    }
+
+    match value.parse("an address and port", &DEFAULT_API_ADDRESS.to_string()) {
+        Some(address) => Some(address.value),
+        None => default,
+    }
+}
+
+/// Reads `socket`, relative to the directory of the configuration file.
+fn read_socket_path(section: &Section<'_>) -> Option<PathBuf> {
+    let Spanned { value: path, span } = section.get("socket")?.string()?;
+    if !(1..=MAX_SOCKET_PATH_LEN).contains(&path.len()) {
+        let message = format!(
+            "the socket path must have 1 to {MAX_SOCKET_PATH_LEN} bytes, but has {}",
+            path.len()
+        );
+        section.cx.error(&span, message);
+    }
+
+    Some(span.file.resolve(&path))
+}
+
+/// Reports an error if the token of an API without TLS would travel over the network.
+fn check_plaintext_token(token_file: &Spanned<PathBuf>, address: SocketAddr, cx: &ParseContext) {
+    if address.ip().to_canonical().is_loopback() {
+        return;
+    }
+
+    let message = format!(
+        "`admin.token_file` needs `admin.tls`, because {address} is not a loopback address"
+    );
+    let help = "set tls = { certificate = \"FILE\", key = \"FILE\" }, \
+                or remove `token_file` for read-only access";
+    cx.report(Diagnostic::error(&token_file.span, message).help(help));
 }
 
 /// Reads the paths of the certificate and the key.
@@ -88,6 +111,7 @@ pub fn load_credentials(admin: RawAdmin, cx: &ParseContext) -> AdminConfig {
     }
 }
 
+/// Reads the API token from the file at `path`.
 fn read_token(path: &Spanned<PathBuf>, cx: &ParseContext) -> Option<ApiToken> {
     let message = match read_secret(&path.value, cx).map(|text| ApiToken::new(&text)) {
         Ok(Some(token)) => return Some(token),

@@ -13,6 +13,14 @@ use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default number of consecutive failures that mark a server down.
+const DEFAULT_FALL: u8 = 3;
+/// The default number of consecutive successes that mark a server up.
+const DEFAULT_RISE: u8 = 2;
+
+/// A function that reads the table of one probe type, such as `http = { path = "/" }`.
 type ReadProbe = fn(&Section<'_>) -> Option<Probe>;
 
 /// The probe types that are configured with a table. `bfd` takes a session name instead.
@@ -48,12 +56,8 @@ pub fn read_checks(parent: &Section<'_>, sessions: &[RawBfd]) -> Option<Vec<Chec
 
 /// Reads the table of one check.
 pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
-    let interval = section
-        .duration("interval")
-        .unwrap_or(Duration::from_secs(2));
-    let timeout = section
-        .duration("timeout")
-        .unwrap_or(Duration::from_secs(1));
+    let interval = section.duration("interval").unwrap_or(DEFAULT_INTERVAL);
+    let timeout = section.duration("timeout").unwrap_or(DEFAULT_TIMEOUT);
     if interval.is_zero() || timeout.is_zero() {
         section.error("a check's `interval` and `timeout` must be above 0");
     }
@@ -73,13 +77,12 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     }
 
     // BFD already tolerates lost packets through its multiplier.
-    let (default_fall, default_rise) = if matches!(probe, Some(Probe::Bfd(_))) {
-        (1, 1)
-    } else {
-        (3, 2)
-    };
+    let is_bfd = matches!(probe, Some(Probe::Bfd(_)));
+    let default_fall = if is_bfd { 1 } else { DEFAULT_FALL };
+    let default_rise = if is_bfd { 1 } else { DEFAULT_RISE };
     let fall = section.integer("fall", 1..=100).unwrap_or(default_fall);
     let rise = section.integer("rise", 1..=100).unwrap_or(default_rise);
+
     let warmup = section.duration("warmup").unwrap_or(interval);
     let slow = section.get("slow").and_then(read_slow);
     let loss = section.read_table("loss", read_loss);
@@ -98,12 +101,15 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     })
 }
 
+/// Reads the key that selects the probe type, and reports an error unless there is exactly one.
 fn read_probe(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Probe> {
     // One element per key that is present. It is `None` if the value is invalid.
-    let mut probes: Vec<_> = PROBE_TYPES
-        .iter()
-        .filter_map(|(key, read)| Some(section.get(key)?.read_table(read)))
-        .collect();
+    let mut probes = Vec::new();
+    for (key, read) in PROBE_TYPES {
+        if let Some(value) = section.get(key) {
+            probes.push(value.read_table(read));
+        }
+    }
     if section.get("bfd").is_some() {
         probes.push(read_bfd_reference(section, sessions).map(Probe::Bfd));
     }
@@ -146,6 +152,7 @@ fn read_slow(value: Value<'_>) -> Option<SlowPolicy> {
     })
 }
 
+/// Reads `loss = { window = 10, max_failures = 3 }`.
 fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
     let read_count = |key| section.required(key)?.integer(1..=100);
     let window = read_count("window");
@@ -162,6 +169,7 @@ fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
     Some(loss)
 }
 
+/// Reads the keys that override the destination, source and timeout of a probe's connection.
 fn read_connect_options(section: &Section<'_>) -> ConnectOptions {
     let read_address = |key| Some(section.get(key)?.parse("an address", "10.0.5.11")?.value);
     ConnectOptions {
@@ -177,6 +185,7 @@ fn read_connect_options(section: &Section<'_>) -> ConnectOptions {
     }
 }
 
+/// Reads the table of an `http` probe, or of an `https` probe if `tls` is given.
 fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
     let cx = section.cx;
     let read_pattern = |key| syntax::parse_body_pattern(&section.get(key)?.string()?, cx);
@@ -201,6 +210,7 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
     }))
 }
 
+/// Reads the accepted HTTP status codes, such as `status = "200-299, 304"`.
 fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>> {
     let Spanned { value: text, span } = section.get("status")?.string()?;
     let ranges: Option<Vec<_>> = text
@@ -218,6 +228,7 @@ fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>>
     ranges
 }
 
+/// Reads the TLS keys of an `https` probe, and loads the files that they name.
 fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
     // SNI defaults to `host` without its port. An empty string disables it.
     let server_name = match section.string("sni") {
@@ -250,14 +261,9 @@ fn read_udp(section: &Section<'_>) -> Option<Probe> {
     let max_length = section
         .integer("max_reply_length", 0..=MAX_REPLY_LENGTH)
         .unwrap_or(MAX_REPLY_LENGTH);
-    let reply_prefix = section.get("reply").and_then(|value| {
-        if value.is_boolean() {
-            value.boolean()?.value.then(String::new)
-        } else {
-            syntax::parse_reply_pattern(&value.string()?, section.cx)
-        }
-    });
+    let reply_prefix = read_reply_prefix(section);
 
+    // A probe with the payload `None` sends random bytes.
     let payload = match section.get("payload").and_then(Value::string) {
         None => Some(Vec::new()),
         Some(text) if text.value == "random" => None,
@@ -271,6 +277,19 @@ fn read_udp(section: &Section<'_>) -> Option<Probe> {
             length: min_length..=max_length,
         }),
     })
+}
+
+/// Reads `reply`, the required start of a UDP reply. `true` accepts any reply, as an empty prefix.
+///
+/// Returns `None` if the server need not reply.
+fn read_reply_prefix(section: &Section<'_>) -> Option<String> {
+    let value = section.get("reply")?;
+    if !value.is_boolean() {
+        return syntax::parse_reply_pattern(&value.string()?, section.cx);
+    }
+
+    let is_required = value.boolean()?.value;
+    is_required.then(String::new)
 }
 
 fn read_dns(section: &Section<'_>) -> Option<Probe> {

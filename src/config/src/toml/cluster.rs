@@ -1,5 +1,5 @@
-//! Reads the top level of `cluster.toml`, and its `[lease]`, `[bfd.NAME]` and `[static.NODE]`
-//! sections.
+//! Reads the top level of `cluster.toml`, and the sections `[lease]`, `[bfd.NAME]`
+//! and `[static.NODE]`.
 
 use super::instance::{read_instance, read_source, read_sync_group};
 use super::notify::read_global_notify;
@@ -18,10 +18,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A common default on hardware routers.
+/// The default of a BFD session's `min_tx` and `min_rx`, as on many hardware routers.
 const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(300);
+/// The default number of lost packets after which a BFD session is down.
+const DEFAULT_BFD_MULTIPLIER: u8 = 3;
 
-/// Returns an empty configuration if the file has syntax errors.
+/// Parses `cluster.toml`. Returns an empty configuration if the file has syntax errors.
 pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
     read_document(file, cx, read_cluster).unwrap_or_default()
 }
@@ -62,6 +64,7 @@ fn read_cluster(root: &Section<'_>) -> RawConfig {
     }
 }
 
+/// Reads `[lease]`, which sets the lease duration either by `profile` or by `ttl`.
 fn read_lease(section: &Section<'_>) -> LeaseProfile {
     let cx = section.cx;
     let profile = section
@@ -91,6 +94,7 @@ fn read_lease(section: &Section<'_>) -> LeaseProfile {
     }
 }
 
+/// Derives the lease timing from `ttl`, and reports an error if `ttl` is out of range.
 fn custom_lease(ttl: &Spanned<Duration>, cx: &ParseContext) -> LeaseProfile {
     if ttl.value > MAX_LEASE_TTL {
         let help = format!(
@@ -108,21 +112,24 @@ fn custom_lease(ttl: &Spanned<Duration>, cx: &ParseContext) -> LeaseProfile {
     })
 }
 
+/// Reads `[bfd.NAME]`. Returns `None` if it has no valid `neighbour`.
 fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
     let interval = |key| syntax::check_bfd_interval(section.get(key)?.duration()?, key, section.cx);
     let neighbour = section
         .required("neighbour")
         .and_then(|value| value.parse::<BfdNeighbour>("an address", "10.0.0.254"));
-    let (source, node_sources) = read_source(section);
+    let source = read_source(section);
     let multihop = section.flag("multihop");
     let default_max_hops = if multihop { ANY_HOPS } else { 0 };
 
     let config = BfdConfig {
-        source: source.map(|source| source.value),
+        source: source.shared.map(|source| source.value),
         min_tx: interval("min_tx").unwrap_or(DEFAULT_BFD_INTERVAL),
         min_rx: interval("min_rx").unwrap_or(DEFAULT_BFD_INTERVAL),
         idle_tx: interval("idle_tx").unwrap_or(BFD_IDLE_TX),
-        multiplier: section.integer("multiplier", 1..=255).unwrap_or(3),
+        multiplier: section
+            .integer("multiplier", 1..=255)
+            .unwrap_or(DEFAULT_BFD_MULTIPLIER),
         passive: section.flag("passive"),
         ttl: section.integer("ttl", 1..=255).unwrap_or(BFD_TTL),
         max_hops: section
@@ -136,39 +143,46 @@ fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
     Some(RawBfd {
         name,
         config,
-        node_sources,
+        node_sources: source.by_node,
     })
 }
 
+/// Reads `[static.NODE]`: the addresses, routes, rules and files that a node has without a lease.
 fn read_static(section: &Section<'_>) -> StaticConfig {
     let cx = section.cx;
-    let lines = |key| {
-        section.list(key).filter_map(Value::words).inspect(|words| {
-            syntax::warn_static_no_track(words, cx);
-        })
-    };
-
     let mut statics = StaticConfig::default();
-    for words in lines("addresses") {
+
+    for words in section.list("addresses").filter_map(Value::words) {
+        syntax::warn_static_no_track(&words, cx);
         if let Some((interface, vip)) = syntax::parse_static_address(&words, None, cx) {
             statics.addresses.entry(interface).or_default().push(vip);
         }
     }
 
-    let routes = lines("routes").filter_map(|words| syntax::parse_route(&words, cx));
-    statics.routing.routes.extend(routes);
+    for words in section.list("routes").filter_map(Value::words) {
+        syntax::warn_static_no_track(&words, cx);
+        statics
+            .routing
+            .routes
+            .extend(syntax::parse_route(&words, cx));
+    }
 
-    let rules = lines("rules").filter_map(|words| syntax::parse_rule(&words, None, cx));
-    statics.routing.rules.extend(rules);
+    for words in section.list("rules").filter_map(Value::words) {
+        syntax::warn_static_no_track(&words, cx);
+        statics
+            .routing
+            .rules
+            .extend(syntax::parse_rule(&words, None, cx));
+    }
 
-    let files = section
-        .list("files")
-        .filter_map(|file| file.read_table(read_file_init));
-    statics.files.extend(files);
+    for file in section.list("files") {
+        statics.files.extend(file.read_table(read_file_init));
+    }
 
     statics
 }
 
+/// Reads an entry of `files`: the path of a tracked file, and how to initialize it.
 fn read_file_init(section: &Section<'_>) -> Option<(PathBuf, FileInit)> {
     let initial_value = section
         .integer("initial_value", i32::MIN..=i32::MAX)

@@ -1,7 +1,7 @@
 //! Reads `[vip.NAME]` and `[sync.NAME]`.
 
 use super::notify::read_instance_notify;
-use super::reader::{Section, Value};
+use super::reader::{PerNode, Section, Value};
 use super::track::read_track_list;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{NodeOverrides, RawConfig, RawInstance, RawSyncGroup};
@@ -24,7 +24,7 @@ const MODES: [(&str, VipMode); 3] = [
     ("routed", VipMode::Routed),
     ("anycast", VipMode::Anycast),
 ];
-/// Whether an anycast group is served without a quorum.
+/// The values of `quorum_loss`, and whether each lets an anycast group serve without a quorum.
 const ANYCAST_QUORUM_LOSS: [(&str, bool); 2] = [("release", false), ("serve", true)];
 /// The keys that only `mode = "vrrp"` accepts.
 const VRRP_KEYS: [&str; 21] = [
@@ -52,14 +52,17 @@ const VRRP_KEYS: [&str; 21] = [
 ];
 /// The keys that choose between directors, which anycast does not do.
 const ELECTION_KEYS: [&str; 3] = ["nopreempt", "preempt_delay", "rack_weight"];
-/// About the time that a change takes through the director's routing daemon and two FRR routers.
+/// The default `withdrawal_delay` of a routed group. A route change takes about this long to pass
+/// through the director's routing daemon and two FRR routers.
 const ROUTED_WITHDRAWAL_DELAY: Duration = Duration::from_millis(125);
-/// No other director waits for an anycast withdrawal, so it can allow for slower networks.
+/// The default `withdrawal_delay` of an anycast group. No other director waits for the withdrawal,
+/// so the delay can allow for slower networks.
 const ANYCAST_WITHDRAWAL_DELAY: Duration = Duration::from_secs(1);
-/// A stopping director gives up its handover after 3 s.
+/// The longest `withdrawal_delay`. It must end before a stopping director gives up its handover,
+/// which happens after 3 s.
 const MAX_WITHDRAWAL_DELAY: Duration = Duration::from_secs(2);
 
-/// `globals` provides the lease duration, scripts and BFD sessions.
+/// Reads `[vip.NAME]`. `globals` provides the scripts and BFD sessions that it can track.
 pub fn read_instance(
     name: Spanned<String>,
     section: &Section<'_>,
@@ -69,19 +72,10 @@ pub fn read_instance(
     let mode = section.choice("mode", &MODES).unwrap_or_default();
     reject_other_modes_keys(section, mode);
 
-    let version = if section.integer("version", 2..=3) == Some(2) {
-        Version::V2
-    } else {
-        Version::V3
-    };
-    let interval = section
-        .get("advertisement_interval")
-        .and_then(Value::duration);
-    let interval = interval.unwrap_or_else(|| Spanned {
-        value: DEFAULT_ADVERT_INTERVAL,
-        span: name.span.clone(),
-    });
-    let (interface, vrid) = read_interface_and_vrid(section, &name, mode);
+    let version = read_version(section);
+    let interval = read_advert_interval(section, &name);
+    let interface = read_interface(section, &name, mode);
+    let vrid = read_vrid(section, &name, mode);
 
     let mut address_options = BTreeMap::new();
     let addresses = read_addresses(section.required("addresses"), &mut address_options, cx);
@@ -90,22 +84,18 @@ pub fn read_instance(
         .first()
         .map(|first| Family::of(first.value.addr()));
 
-    let (auth, hmac) = section
-        .read_table("authentication", |table| match table.get("hmac_files") {
-            Some(files) => Some((Auth::None, read_hmac(table, files, interval.value))),
-            None => Some((read_password(table, version)?, None)),
+    let authentication = section
+        .read_table("authentication", |table| {
+            read_authentication(table, version, interval.value)
         })
         .unwrap_or_default();
 
-    let (priority, node_priorities) = match section.get("priority") {
-        Some(value) => value.per_node(|priority| Some(priority.integer(1..=255)?.value)),
-        None => (Some(DEFAULT_PRIORITY), BTreeMap::new()),
-    };
+    let priority = read_priority(section);
     let rack_weight = section
         .get("rack_weight")
         .map(|racks| racks.read_map(|weight| weight.integer(-254..=254)))
         .unwrap_or_default();
-    let (source, node_sources) = read_source(section);
+    let source = read_source(section);
     let vmac_xmit_base = section.get("vmac_xmit_base").and_then(Value::boolean);
 
     RawInstance {
@@ -124,16 +114,16 @@ pub fn read_instance(
         excluded,
         advertised_only: Vec::new(),
         address_options,
-        priority,
+        priority: priority.shared,
         accept: section.boolean("accept").unwrap_or(true),
         nopreempt: section.flag("nopreempt"),
-        auth,
-        hmac,
+        auth: authentication.auth,
+        hmac: authentication.hmac,
         checksum: read_checksum(section, version, family).unwrap_or_default(),
         legacy_peers: read_legacy_peers(section, family)
             .map_or(LegacyPeers::Any, LegacyPeers::Only),
         localnode: section.flag("localnode"),
-        source,
+        source: source.shared,
         track_src_ip: section.boolean("track_src_ip").unwrap_or(true),
         unicast: section.read_table("unicast", read_unicast),
         multicast: section
@@ -148,13 +138,14 @@ pub fn read_instance(
         serves_without_quorum: mode == VipMode::Anycast
             && section.choice("quorum_loss", &ANYCAST_QUORUM_LOSS) == Some(true),
         overrides: NodeOverrides {
-            priority: node_priorities,
-            source: node_sources,
+            priority: priority.by_node,
+            source: source.by_node,
             rack_weight,
         },
     }
 }
 
+/// Reads `[sync.NAME]`. `globals` provides the scripts and BFD sessions that it can track.
 pub fn read_sync_group(
     name: Spanned<String>,
     section: &Section<'_>,
@@ -173,6 +164,7 @@ pub fn read_sync_group(
     }
 }
 
+/// Reports an error for each key that does not apply in `mode`.
 fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
     let keys = match mode {
         VipMode::Vrrp => vec!["quorum_loss", "withdrawal_delay"],
@@ -193,35 +185,64 @@ fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
     }
 }
 
-/// Only VRRP requires the two keys. The other modes default to the loopback interface, and use
-/// VRID 0.
-fn read_interface_and_vrid(
+/// Reads the VRRP version, which defaults to 3.
+fn read_version(section: &Section<'_>) -> Version {
+    match section.integer("version", 2..=3) {
+        Some(2) => Version::V2,
+        _ => Version::V3,
+    }
+}
+
+/// Reads `advertisement_interval`, or returns its default.
+fn read_advert_interval(section: &Section<'_>, name: &Spanned<String>) -> Spanned<Duration> {
+    let interval = section
+        .get("advertisement_interval")
+        .and_then(Value::duration);
+    interval.unwrap_or_else(|| implied(DEFAULT_ADVERT_INTERVAL, name))
+}
+
+/// Reads `interface`, which VRRP requires. The other modes default to the loopback interface.
+fn read_interface(
     section: &Section<'_>,
     name: &Spanned<String>,
     mode: VipMode,
-) -> (Option<Spanned<String>>, Option<Spanned<u8>>) {
+) -> Option<Spanned<String>> {
     if mode == VipMode::Vrrp {
-        let interface = section.required("interface").and_then(Value::string);
-        let vrid = section
-            .required("vrid")
-            .and_then(|value| value.integer(1..=255));
-        return (interface, vrid);
+        return section.required("interface")?.string();
     }
 
-    let interface = match section.get("interface") {
+    match section.get("interface") {
         Some(value) => value.string(),
-        None => Some(Spanned {
-            value: LOOPBACK.to_owned(),
-            span: name.span.clone(),
-        }),
-    };
-    let vrid = Spanned {
-        value: 0,
-        span: name.span.clone(),
-    };
-    (interface, Some(vrid))
+        None => Some(implied(LOOPBACK.to_owned(), name)),
+    }
 }
 
+/// Reads `vrid`, which VRRP requires. The other modes always use VRID 0.
+fn read_vrid(section: &Section<'_>, name: &Spanned<String>, mode: VipMode) -> Option<Spanned<u8>> {
+    if mode != VipMode::Vrrp {
+        return Some(implied(0, name));
+    }
+
+    section.required("vrid")?.integer(1..=255)
+}
+
+/// Wraps a value that is not written in the file. Errors about it point at the section's `name`.
+fn implied<T>(value: T, name: &Spanned<String>) -> Spanned<T> {
+    Spanned {
+        value,
+        span: name.span.clone(),
+    }
+}
+
+/// Reads `priority`: one number for all nodes, or a table by node name.
+fn read_priority(section: &Section<'_>) -> PerNode<u8> {
+    match section.get("priority") {
+        Some(value) => value.per_node(|priority| Some(priority.integer(1..=255)?.value)),
+        None => PerNode::shared(Some(DEFAULT_PRIORITY)),
+    }
+}
+
+/// Reads the `routes` and `rules` that are installed together with the VIPs.
 fn read_routing(section: &Section<'_>) -> Routing {
     let cx = section.cx;
     Routing {
@@ -248,15 +269,14 @@ fn read_withdrawal_delay(section: &Section<'_>, mode: VipMode) -> Duration {
 }
 
 /// Reads `source`: one address for all nodes, or a table by node name.
-pub fn read_source(
-    section: &Section<'_>,
-) -> (Option<Spanned<IpAddr>>, BTreeMap<String, Spanned<IpAddr>>) {
-    section
-        .get("source")
-        .map(|value| value.per_node(|ip| ip.parse("an address", "10.0.0.11")))
-        .unwrap_or_default()
+pub fn read_source(section: &Section<'_>) -> PerNode<Spanned<IpAddr>> {
+    match section.get("source") {
+        Some(value) => value.per_node(|ip| ip.parse("an address", "10.0.0.11")),
+        None => PerNode::shared(None),
+    }
 }
 
+/// Reads a list of addresses, and adds the options of each to `address_options`.
 fn read_addresses(
     list: Option<Value<'_>>,
     address_options: &mut BTreeMap<IpAddr, AddressOptions>,
@@ -282,8 +302,9 @@ fn read_addresses(
     addresses
 }
 
-/// Reads an interface name or a boolean. `true` becomes an empty string, which selects the default
-/// name.
+/// Reads `virtual_mac`, which is an interface name or a boolean.
+///
+/// `true` becomes an empty string, which selects the default name.
 fn read_virtual_mac(value: Value<'_>) -> Option<Spanned<String>> {
     if !value.is_boolean() {
         return value.string();
@@ -293,6 +314,7 @@ fn read_virtual_mac(value: Value<'_>) -> Option<Spanned<String>> {
     enabled.value.then(|| enabled.map(|_| String::new()))
 }
 
+/// Reads `checksum`, which only VRRP version 3 over IPv4 accepts.
 fn read_checksum(
     section: &Section<'_>,
     version: Version,
@@ -313,11 +335,11 @@ fn read_checksum(
     Some(mode.value)
 }
 
+/// Reads `legacy_peers`, and rejects addresses from which no multicast advertisement can come.
 fn read_legacy_peers(section: &Section<'_>, family: Option<Family>) -> Option<Vec<IpAddr>> {
-    let multicast_family = match family {
-        Some(_) if section.get("unicast").is_some() => None,
-        family => family,
-    };
+    let is_unicast = family.is_some() && section.get("unicast").is_some();
+    let multicast_family = if is_unicast { None } else { family };
+
     let read_peer = |item: Value<'_>| {
         let Spanned { value: peer, span } = item.parse::<IpAddr>("an address", "10.0.0.12")?;
         let expected = match multicast_family {
@@ -371,6 +393,32 @@ fn read_unicast_peer(value: Value<'_>) -> Option<Peer> {
             min_ttl,
             max_ttl,
         })
+    })
+}
+
+/// The contents of the `authentication` table, which sets at most one of the two methods.
+#[derive(Default)]
+struct Authentication {
+    /// The password authentication of VRRP version 2.
+    auth: Auth,
+    hmac: Option<hmac::Settings>,
+}
+
+/// Reads the `authentication` table. The presence of `hmac_files` selects HMAC.
+fn read_authentication(
+    section: &Section<'_>,
+    version: Version,
+    advert_interval: Duration,
+) -> Option<Authentication> {
+    Some(match section.get("hmac_files") {
+        Some(files) => Authentication {
+            auth: Auth::None,
+            hmac: read_hmac(section, files, advert_interval),
+        },
+        None => Authentication {
+            auth: read_password(section, version)?,
+            hmac: None,
+        },
     })
 }
 
@@ -440,7 +488,7 @@ fn read_hmac(
     syntax::hmac_settings(keys.collect(), active_key?, mode, window, cx)
 }
 
-/// Returns `None` if the clock check is disabled.
+/// Reads `window`, the replay window. Returns `None` for `0s`, which disables the clock check.
 fn read_hmac_window(section: &Section<'_>, advert_interval: Duration) -> Option<Duration> {
     let Some(window) = section.get("window").and_then(Value::duration) else {
         return Some(syntax::default_hmac_window(advert_interval));
@@ -458,6 +506,7 @@ fn read_hmac_window(section: &Section<'_>, advert_interval: Duration) -> Option<
     Some(window.value)
 }
 
+/// Reads the keys that control an instance's timers, preemption and gratuitous ARP.
 fn read_timing(section: &Section<'_>) -> Timing {
     if let Some(delay) = section.get("preempt_delay")
         && section.flag("nopreempt")
@@ -491,6 +540,7 @@ fn read_timing(section: &Section<'_>) -> Timing {
     }
 }
 
+/// Reads the `garp` table. The `lower_prio_*` keys default to `repeat` and `delay`.
 fn read_garp(section: &Section<'_>) -> Garp {
     let default = Garp::default();
     let repeat = section.integer("repeat", 1..=255).unwrap_or(default.repeat);

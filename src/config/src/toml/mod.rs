@@ -1,4 +1,8 @@
 //! The parser for `hamesh.toml` and `cluster.toml`.
+//!
+//! `reader` provides typed access to TOML tables, and each other module reads some sections with
+//! it. [`parse_node`] and [`parse_cluster`] return raw values, which `validate` checks against each
+//! other. The `load_*` functions then read the secrets that `hamesh.toml` refers to.
 
 mod admin;
 mod check;

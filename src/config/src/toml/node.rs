@@ -12,11 +12,11 @@ use hamesh_state::command::Role;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The maximum length of a DNS label (RFC 1035 section 2.3.4).
+/// The longest node name, which is that of a DNS label (RFC 1035 section 2.3.4).
 const MAX_NAME_LEN: usize = 63;
 const ROLES: [(&str, Role); 2] = [("director", Role::Director), ("witness", Role::Witness)];
 
-/// Returns `None` if the file has syntax errors or no `[node]` section.
+/// Parses `hamesh.toml`. Returns `None` if the file has syntax errors or no `[node]` section.
 pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> {
     read_document(file, cx, |root| {
         let admin = root.read_section("admin", read_admin).unwrap_or_default();
@@ -29,6 +29,7 @@ pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> 
     })?
 }
 
+/// Reads `[node]`, and combines it with the other two sections of the file.
 fn read_node(
     node: &Section<'_>,
     admin: RawAdmin,
@@ -75,6 +76,7 @@ fn read_node(
     }
 }
 
+/// Reads the node name, and reports an error unless it is a lower-case DNS label.
 fn read_name(section: &Section<'_>) -> Option<String> {
     let Spanned { value: name, span } = section.required("name")?.string()?;
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
@@ -94,6 +96,7 @@ fn read_name(section: &Section<'_>) -> Option<String> {
     Some(name)
 }
 
+/// Reads `listen`: the local addresses of the mesh, one for each redundant link.
 fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
     let values = section
         .required("listen")
@@ -108,10 +111,10 @@ fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
         let span = &entry.span;
         check_reachable("listen", &DialAddress::Ip(address), span, section.cx);
 
-        if listen[..index]
+        let is_duplicate = listen[..index]
             .iter()
-            .any(|earlier| earlier.value.ip() == address.ip())
-        {
+            .any(|earlier| earlier.value.ip() == address.ip());
+        if is_duplicate {
             let error =
                 Diagnostic::error(span, format!("`node.listen` has `{}` twice", address.ip()));
             section
@@ -170,6 +173,7 @@ fn read_mesh_address(section: &Section<'_>, listen: &[Spanned<SocketAddr>]) -> O
     links.try_into().ok()
 }
 
+/// Reports an error if other nodes could not connect to `address`, the value of `node.KEY`.
 fn check_reachable(key: &str, address: &DialAddress, span: &Span, cx: &ParseContext) {
     let ip = address.socket_address().map(|address| address.ip());
     if let Some(ip) = ip

@@ -1,7 +1,7 @@
 //! Reads `[notify]`, the `notify` key of instances and sync groups, and script commands.
 
 use super::reader::{Section, Value};
-use crate::diagnostic::{Diagnostic, Spanned};
+use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::schema::{
     FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, MailLogin,
     NotifyConfig, ScriptCommand,
@@ -9,8 +9,10 @@ use crate::schema::{
 use crate::syntax::{self, FIFO_TOPICS, NOTIFY_TRIGGERS};
 use std::time::Duration;
 
+/// The shortest timeout or interval of a script.
 const MIN_SCRIPT_DURATION: Duration = Duration::from_millis(10);
 
+/// Reads `[notify]`.
 pub fn read_global_notify(section: &Section<'_>) -> NotifyConfig {
     NotifyConfig {
         fifos: section
@@ -26,16 +28,16 @@ pub fn read_global_notify(section: &Section<'_>) -> NotifyConfig {
     }
 }
 
+/// Reads the `notify` key of an instance or sync group.
 pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
     let notify = parent.read_table("notify", |section| {
-        let read_script = |(key, trigger)| Some((trigger, section.read_table(key, read_command)?));
-        let scripts = NOTIFY_TRIGGERS
-            .into_iter()
-            .filter_map(read_script)
-            .collect();
+        let scripts = NOTIFY_TRIGGERS.into_iter().filter_map(|(key, trigger)| {
+            let command = section.read_table(key, read_command)?;
+            Some((trigger, command))
+        });
 
         Some(InstanceNotify {
-            scripts,
+            scripts: scripts.collect(),
             priority_changes: section.flag("priority_changes"),
             mail: section.flag("mail"),
         })
@@ -89,6 +91,7 @@ pub fn read_script_duration(section: &Section<'_>, key: &'static str) -> Option<
     Some(duration.value)
 }
 
+/// Reads the table of the `startup` or `shutdown` script.
 fn read_lifecycle_script(section: &Section<'_>) -> Option<LifecycleScript> {
     let timeout = read_script_duration(section, "timeout").unwrap_or(LIFECYCLE_SCRIPT_TIMEOUT);
     Some(LifecycleScript {
@@ -106,18 +109,10 @@ fn read_fifo(section: &Section<'_>) -> Option<FifoConfig> {
     })
 }
 
+/// Reads `notify.mail`.
 fn read_mail(section: &Section<'_>) -> MailConfig {
     let cx = section.cx;
-    let read_word = |value: Value<'_>| {
-        let Spanned { value, span } = value.string()?;
-        if !syntax::is_smtp_word(&value) {
-            cx.error(
-                &span,
-                format!("invalid mail address or host name `{value}`"),
-            );
-        }
-        Some(value)
-    };
+    let read_word = |value| read_smtp_word(value, cx);
 
     let recipients = section
         .required("to")
@@ -158,6 +153,20 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
     }
 }
 
+/// Reads a mail address or host name, which must be safe to insert into an SMTP command.
+fn read_smtp_word(value: Value<'_>, cx: &ParseContext) -> Option<String> {
+    let Spanned { value, span } = value.string()?;
+    if !syntax::is_smtp_word(&value) {
+        cx.error(
+            &span,
+            format!("invalid mail address or host name `{value}`"),
+        );
+    }
+
+    Some(value)
+}
+
+/// Reads the SMTP credentials. They need `starttls`, so that the password is never sent in clear.
 fn read_mail_login(section: &Section<'_>, starttls: bool) -> Option<MailLogin> {
     let username = section.get("username").and_then(Value::string);
     let password_file = section.get("password_file").and_then(Value::string);

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
-/// Reads the root table of a TOML document with [`Section::read`]. Returns `None` if it has syntax
-/// errors.
+/// Parses a TOML document, and passes its root table to `read`, as [`Section::read`] does.
+///
+/// Returns `None` if the document has syntax errors.
 pub fn read_document<T>(
     file: &Arc<SourceFile>,
     cx: &ParseContext,
@@ -32,6 +33,10 @@ pub fn read_document<T>(
         cx.error(&span, error.message());
     }
 
+    if !errors.is_empty() {
+        return None;
+    }
+
     let table = table.into_inner();
     let root = Section {
         table: &table,
@@ -40,7 +45,7 @@ pub fn read_document<T>(
         span: Span::whole_file(file),
         cx,
     };
-    errors.is_empty().then(|| root.read(read))
+    Some(root.read(read))
 }
 
 /// A TOML table.
@@ -48,17 +53,20 @@ pub struct Section<'a> {
     table: &'a DeTable<'a>,
     /// The dotted key, such as `vip.web`. Empty for the root.
     name: String,
+    /// The keys that were looked up so far, whether or not the table has them.
     known_keys: RefCell<Vec<&'static str>>,
     pub span: Span,
     pub cx: &'a ParseContext,
 }
 
 impl<'a> Section<'a> {
+    /// Returns the value of an optional key, and records the key as known.
     pub fn get(&self, key: &'static str) -> Option<Value<'a>> {
         self.known_keys.borrow_mut().push(key);
         Some(self.child(key, self.table.get(key)?))
     }
 
+    /// Like [`Self::get`], but reports an error if the key is missing.
     pub fn required(&self, key: &'static str) -> Option<Value<'a>> {
         self.get(key).or_else(|| match self.name.as_str() {
             "" => self
@@ -97,6 +105,7 @@ impl<'a> Section<'a> {
         Some(self.get(key)?.duration()?.value)
     }
 
+    /// Reads a duration, and rejects one that exceeds `max`.
     pub fn duration_up_to(&self, key: &'static str, max: Duration) -> Option<Duration> {
         limit_duration(max, self.get(key)?.duration()?, key, self.cx)
     }
@@ -164,9 +173,10 @@ impl<'a> Section<'a> {
             .collect()
     }
 
-    /// Calls `read`, then reports every key that it did not look up as unknown. `read` must
-    /// therefore look up all its keys before it returns early, which is why required fields come
-    /// last in struct literals.
+    /// Calls `read`, then reports every key that it did not look up as unknown.
+    ///
+    /// `read` must therefore look up all its keys before it returns early. That is why required
+    /// fields come last in struct literals.
     pub fn read<T>(self, read: impl FnOnce(&Self) -> T) -> T {
         let result = read(&self);
 
@@ -194,6 +204,7 @@ impl<'a> Section<'a> {
         self.cx.error(&self.span, message);
     }
 
+    /// Returns all keys with their values, in file order.
     fn entries(&self) -> Vec<(Spanned<String>, Value<'a>)> {
         let mut entries = Vec::new();
         for (key, value) in self.table {
@@ -208,6 +219,7 @@ impl<'a> Section<'a> {
         entries
     }
 
+    /// Wraps the value of `key`, and derives its dotted name.
     fn child(&self, key: &str, value: &'a toml::Spanned<DeValue<'a>>) -> Value<'a> {
         let name = if self.name.is_empty() {
             key.to_owned()
@@ -220,6 +232,24 @@ impl<'a> Section<'a> {
             name,
             span: Span::at(&self.span.file, value.span()),
             cx: self.cx,
+        }
+    }
+}
+
+/// A setting that has either one value for all nodes, or a value for each node.
+pub struct PerNode<T> {
+    /// The value for all nodes. `None` if it is missing or invalid, or if `by_node` is used.
+    pub shared: Option<T>,
+    /// The values by node name.
+    pub by_node: BTreeMap<String, T>,
+}
+
+impl<T> PerNode<T> {
+    /// Creates a setting that is the same on all nodes.
+    pub fn shared(value: Option<T>) -> Self {
+        Self {
+            shared: value,
+            by_node: BTreeMap::new(),
         }
     }
 }
@@ -246,6 +276,7 @@ impl<'a> Value<'a> {
         self.value.is_array()
     }
 
+    /// Interprets the value as a table. Errors about the whole table will point at `span`.
     fn section(&self, span: Span) -> Option<Section<'a>> {
         let table = self.value.as_table().or_else(|| self.expected("a table"))?;
         Some(Section {
@@ -277,14 +308,18 @@ impl<'a> Value<'a> {
     }
 
     /// Reads either one value for all nodes, or a table of values by node name.
-    pub fn per_node<T>(self, read: impl Fn(Self) -> Option<T>) -> (Option<T>, BTreeMap<String, T>) {
+    pub fn per_node<T>(self, read: impl Fn(Self) -> Option<T>) -> PerNode<T> {
         if self.is_table() {
-            (None, self.read_map(read))
+            PerNode {
+                shared: None,
+                by_node: self.read_map(read),
+            }
         } else {
-            (read(self), BTreeMap::new())
+            PerNode::shared(read(self))
         }
     }
 
+    /// Returns the items of a list.
     pub fn list(self) -> Option<Vec<Self>> {
         let array = self.value.as_array().or_else(|| self.expected("a list"))?;
         let item = |(i, value): (usize, &'a toml::Spanned<DeValue<'a>>)| Value {
@@ -435,6 +470,7 @@ impl<'a> Value<'a> {
         Diagnostic::error(&self.span, format!("`{}` {problem}", self.name))
     }
 
+    /// Returns `value` as the result of an accessor, with this value's location.
     fn accept<T>(self, value: T) -> Option<Spanned<T>> {
         Some(Spanned {
             value,

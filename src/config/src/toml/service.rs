@@ -21,30 +21,26 @@ use std::time::Duration;
 
 /// The maximum of quorums and connection thresholds.
 const MAX_COUNT: u32 = 1_000_000_000;
+/// The largest UDP payload over IPv4, which limits the messages of IPVS connection sync.
+const MAX_SYNC_MESSAGE_LEN: u16 = 65_507;
 const PROTOCOLS: [(&str, Protocol); 3] = [
     ("tcp", Protocol::Tcp),
     ("udp", Protocol::Udp),
     ("sctp", Protocol::Sctp),
 ];
 
+/// Reads `[service.NAME]`. `sessions` are the BFD sessions that its checks can refer to.
 pub fn read_service(
     name: Spanned<String>,
     section: &Section<'_>,
     sessions: &[RawBfd],
 ) -> RawService {
-    let cx = section.cx;
+    // `forwarding` is optional for a server, but the service must provide its default.
     section.required("forwarding");
     let defaults = read_inherited(section, RealServerConfig::default(), sessions);
     let flags = read_scheduler_flags(section);
 
-    // The iterator is lazy: `dedup_servers` reads the servers, after the keys of the service.
-    let servers = section
-        .required("server")
-        .and_then(Value::list)
-        .unwrap_or_default()
-        .into_iter();
-    let servers = servers
-        .filter_map(|server| server.read_table(|table| read_server(table, &defaults, sessions)));
+    let server_tables = section.required("server").and_then(Value::list);
     let sorry_server = section
         .get("sorry_server")
         .and_then(|value| value.parse("an address and port", "10.0.5.99:80"));
@@ -53,17 +49,45 @@ pub fn read_service(
 
     let vip = section.get("vip").and_then(Value::string);
     let listen = read_listen(section);
-    let mark = section
-        .get("mark")
+    let mark_values = section.get("mark").map(Value::one_or_more);
+    let mark = mark_values
         .into_iter()
-        .flat_map(Value::one_or_more)
+        .flatten()
         .flat_map(read_marks)
         .collect();
+    let config = read_service_options(section, flags, &defaults);
 
+    let servers = server_tables
+        .into_iter()
+        .flatten()
+        .filter_map(|server| server.read_table(|table| read_server(table, &defaults, sessions)));
+    let servers = dedup_servers(servers, Diagnostic::error, section.cx);
+    let default_scheduler = section.get("scheduler").is_none();
+
+    RawService {
+        name,
+        vip,
+        listen,
+        mark,
+        servers,
+        sorry_server,
+        default_scheduler,
+        config,
+    }
+}
+
+/// Reads the options that apply to a service as a whole. Its addresses and servers stay empty.
+fn read_service_options(
+    section: &Section<'_>,
+    flags: SchedulerFlags,
+    defaults: &RealServerConfig,
+) -> ServiceConfig {
+    let cx = section.cx;
     let granularity = section
         .get("persistence_granularity")
         .and_then(Value::string);
-    let config = ServiceConfig {
+
+    ServiceConfig {
         protocol: section
             .choice("protocol", &PROTOCOLS)
             .unwrap_or(Protocol::Tcp),
@@ -87,20 +111,6 @@ pub fn read_service(
         hysteresis: section.integer("hysteresis", 0..=MAX_COUNT).unwrap_or(0),
         min_up: section.integer("min_up", 0..=65_535).unwrap_or(0),
         ..ServiceConfig::default()
-    };
-
-    let servers = dedup_servers(servers, Diagnostic::error, cx);
-    let default_scheduler = section.get("scheduler").is_none();
-
-    RawService {
-        name,
-        vip,
-        listen,
-        mark,
-        servers,
-        sorry_server,
-        default_scheduler,
-        config,
     }
 }
 
@@ -115,6 +125,7 @@ fn read_scheduler_flags(section: &Section<'_>) -> SchedulerFlags {
     flags
 }
 
+/// Reads `listen`, which is required unless the service matches a firewall mark.
 fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
     let listen = if section.get("mark").is_some() {
         section.get("listen")
@@ -128,12 +139,15 @@ fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
         .collect()
 }
 
-/// Reads `7` or `{ inet = 7, inet6 = 8 }`.
+/// Reads a firewall mark such as `7`, or one for each family: `{ inet = 7, inet6 = 8 }`.
 fn read_marks(value: Value<'_>) -> Vec<Spanned<Mark>> {
     let read_mark = |value: Value<'_>, family| {
         let mark = value.integer(1..=u32::MAX)?;
         Some(Spanned {
-            value: (NonZeroU32::new(mark.value)?, family),
+            value: Mark {
+                number: NonZeroU32::new(mark.value)?,
+                family,
+            },
             span: mark.span,
         })
     };
@@ -151,6 +165,7 @@ fn read_marks(value: Value<'_>) -> Vec<Spanned<Mark>> {
     marks.unwrap_or_default()
 }
 
+/// Reads an entry of `server`. `defaults` holds the values that it inherits from the service.
 fn read_server(
     section: &Section<'_>,
     defaults: &RealServerConfig,
@@ -215,8 +230,7 @@ fn read_inherited(
     }
 }
 
-/// Reads `"nat"`, `"direct"`, `"tunnel"`, `{ gue = { port = 6080, checksum = "full" } }` or
-/// `{ gre = {} }`.
+/// Reads a forwarding method: `"nat"`, `"direct"`, `"tunnel"`, or a table for [`read_tunnel`].
 fn read_forwarding(value: Value<'_>) -> Option<Forwarding> {
     if !value.is_table() {
         return Some(value.choice(&FORWARDING_METHODS)?.value);
@@ -225,6 +239,7 @@ fn read_forwarding(value: Value<'_>) -> Option<Forwarding> {
     value.read_table(read_tunnel).map(Forwarding::Tunnel)
 }
 
+/// Reads `{ gue = { port = 6080, checksum = "full" } }` or `{ gre = {} }`.
 fn read_tunnel(section: &Section<'_>) -> Option<Tunnel> {
     match (section.get("gue"), section.get("gre")) {
         (Some(gue), None) => gue.read_table(|gue| {
@@ -249,6 +264,7 @@ fn read_tunnel(section: &Section<'_>) -> Option<Tunnel> {
     }
 }
 
+/// Reads the persistence timeout, which IPVS stores in whole seconds.
 fn read_persistence(section: &Section<'_>) -> Option<Duration> {
     let timeout = section.get("persistence")?.duration()?;
     if timeout.value.subsec_nanos() != 0 || timeout.value.is_zero() {
@@ -261,6 +277,7 @@ fn read_persistence(section: &Section<'_>) -> Option<Duration> {
     Some(timeout.value)
 }
 
+/// Reads `[health]`.
 pub fn read_health(section: &Section<'_>) -> HealthConfig {
     let default = HealthConfig::default();
     let observers = section
@@ -281,6 +298,7 @@ pub fn read_health(section: &Section<'_>) -> HealthConfig {
     }
 }
 
+/// Reads `[ipvs]`.
 pub fn read_ipvs(section: &Section<'_>) -> IpvsConfig {
     IpvsConfig {
         sync: section.read_table("sync", read_ipvs_sync),
@@ -291,6 +309,7 @@ pub fn read_ipvs(section: &Section<'_>) -> IpvsConfig {
     }
 }
 
+/// Reads `ipvs.sync`, the settings of connection synchronisation between directors.
 fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
     let check_name =
         |name: &Spanned<String>| syntax::check_interface_name(&name.value, &name.span, section.cx);
@@ -298,7 +317,7 @@ fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
     Some(IpvsSyncConfig {
         vip: section.string("vip"),
         id: section.integer("id", 0..=255).unwrap_or(0),
-        maxlen: section.integer("maxlen", 1..=65_507),
+        maxlen: section.integer("maxlen", 1..=MAX_SYNC_MESSAGE_LEN),
         group: section
             .get("group")
             .and_then(|group| Some(group.parse("a multicast address", "224.0.0.81")?.value)),

@@ -13,12 +13,17 @@ use crate::syntax::ARGUMENT_MATCHES;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+/// The largest absolute weight of a `track` entry, as in keepalived.
+const MAX_WEIGHT: i16 = 253;
+/// The largest absolute weight of a tracked file. With -254, the value 1 in the file causes FAULT.
+const MAX_FILE_WEIGHT: i16 = 254;
+
+/// Reads `[interface.NAME]`. `down_delay` is required, and is the default of `up_delay`.
 pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
     let read_delay = |key| section.duration_up_to(key, MAX_INTERFACE_DELAY);
     let up = read_delay("up_delay");
-    let down = section
-        .required("down_delay")
-        .and(read_delay("down_delay"))?;
+    section.required("down_delay")?;
+    let down = read_delay("down_delay")?;
 
     Some(UpDownDelays {
         down,
@@ -26,6 +31,7 @@ pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
     })
 }
 
+/// Reads `[track_script.NAME]`.
 pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
     let interval = read_script_duration(section, "interval").unwrap_or(Duration::from_secs(1));
     let timeout = read_script_duration(section, "timeout").unwrap_or(interval);
@@ -61,11 +67,15 @@ pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> 
     tracks
 }
 
+/// Reads one entry of a `track` list, which must name exactly one target.
 fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
     let file = section.path("file");
-    // These are keepalived's values. A file's weight can be -254, so that the value 1 can cause
-    // FAULT.
-    let (default_weight, max_weight) = if file.is_some() { (1, 254) } else { (0, 253) };
+    let default_weight = if file.is_some() { 1 } else { 0 };
+    let max_weight = if file.is_some() {
+        MAX_FILE_WEIGHT
+    } else {
+        MAX_WEIGHT
+    };
     let weight = section
         .integer("weight", -max_weight..=max_weight)
         .unwrap_or(default_weight);
@@ -90,6 +100,7 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
 
     let mut targets = targets.into_iter().flatten();
     let (Some(target), None) = (targets.next(), targets.next()) else {
+        // An invalid check has already been reported.
         if !has_invalid_check {
             section.error(
                 "a `track` entry needs exactly one of `check`, `interface`, `script`, `file`, \
@@ -119,9 +130,12 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
 
     let check = read_check(section, &globals.bfd)?;
     let port = if check.probe.uses_port() {
-        section.required("port").and(check.connect.port)?
+        section.required("port")?;
+        check.connect.port?
     } else if check.probe == Probe::Ping {
-        section.required("address").map(|_| 0)?
+        section.required("address")?;
+        // ICMP has no ports.
+        0
     } else {
         let error = Diagnostic::error(
             &section.span,
@@ -137,25 +151,9 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
     Some(Box::new(TrackCheck { address, check }))
 }
 
-/// Reads `process = "NAME"` or `process = ["NAME", "ARGUMENT"]`, and the keys that are only valid
-/// with it.
+/// Reads a tracked process, and the keys that are only valid with `process`.
 fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
-    let process = section.get("process")?;
-    let span = process.span.clone();
-    let words = if process.is_list() {
-        process.list()?
-    } else {
-        vec![process]
-    };
-
-    let command: Vec<String> = words
-        .into_iter()
-        .filter_map(Value::string)
-        .map(|word| word.value)
-        .collect();
-    if command.first().is_none_or(String::is_empty) {
-        section.cx.error(&span, "`process` needs a process name");
-    }
+    let command = read_process_command(section)?;
 
     let min_count = section.integer("min_count", 0..=u32::MAX).unwrap_or(1);
     let max_count = section
@@ -189,4 +187,26 @@ fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
         max_count,
         delays: UpDownDelays { down, up },
     })
+}
+
+/// Reads `process = "NAME"` or `process = ["NAME", "ARGUMENT"]`.
+fn read_process_command(section: &Section<'_>) -> Option<Vec<String>> {
+    let process = section.get("process")?;
+    let span = process.span.clone();
+    let words = if process.is_list() {
+        process.list()?
+    } else {
+        vec![process]
+    };
+
+    let command: Vec<String> = words
+        .into_iter()
+        .filter_map(Value::string)
+        .map(|word| word.value)
+        .collect();
+    if command.first().is_none_or(String::is_empty) {
+        section.cx.error(&span, "`process` needs a process name");
+    }
+
+    Some(command)
 }

@@ -15,20 +15,9 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
         service.config.scheduler = MAGLEV;
     }
 
-    let reject = |span: &Span, option: &str, cause: &str, help: &str| {
-        let error = Diagnostic::error(
-            span,
-            format!("an anycast service cannot use {option}: {cause}"),
-        );
-        cx.report(
-            error
-                .related(&instance.name.span, "the anycast VIP group")
-                .help(help),
-        );
-    };
-
-    check_options(service, reject);
-    check_servers(service, reject);
+    let reporter = Reporter { instance, cx };
+    check_options(service, &reporter);
+    check_servers(service, &reporter);
 
     // A failed server stays in the lookup table at weight 0, so that the clients of the other
     // servers do not move.
@@ -37,11 +26,30 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
     }
 
     service.config.anycast = true;
-    service.config.flags.first = true;
     service.config.sorry_server_inhibit = true;
+    // This is `mh-fallback`: select another server if the first choice has weight 0.
+    service.config.flags.first = true;
 }
 
-fn check_options(service: &RawService, reject: impl Fn(&Span, &str, &str, &str)) {
+/// Reports the unsupported options of a service of the anycast group `instance`.
+struct Reporter<'a> {
+    instance: &'a RawInstance,
+    cx: &'a ParseContext,
+}
+
+impl Reporter<'_> {
+    /// Reports that `option` cannot be used because of `cause`.
+    fn reject(&self, span: &Span, option: &str, cause: &str, help: &str) {
+        let message = format!("an anycast service cannot use {option}: {cause}");
+        let error = Diagnostic::error(span, message)
+            .related(&self.instance.name.span, "the anycast VIP group")
+            .help(help);
+        self.cx.report(error);
+    }
+}
+
+/// Rejects the service options under which directors could select different servers.
+fn check_options(service: &RawService, reporter: &Reporter<'_>) {
     let config = &service.config;
     let span = &service.name.span;
 
@@ -49,50 +57,51 @@ fn check_options(service: &RawService, reject: impl Fn(&Span, &str, &str, &str))
         let cause = "only `mh` selects the same server on every director";
         let help = "remove `scheduler`, or set it to \"mh\"";
         let option = format!("the scheduler `{}`", config.scheduler);
-        reject(span, &option, cause, help);
+        reporter.reject(span, &option, cause, help);
     }
 
     if config.persistence.is_some() {
         let cause = "each director would record its own server for a client";
         let help = "remove it; without the flag `mh-port`, all connections of a client \
                     reach the same server";
-        reject(span, "`persistence`", cause, help);
+        reporter.reject(span, "`persistence`", cause, help);
     }
 
     if !config.slow_start.is_zero() {
         let cause = "each director would raise the weight at its own time";
         let help = "remove it, or delay the recovery with the check's `rise`";
-        reject(span, "`slow_start`", cause, help);
+        reporter.reject(span, "`slow_start`", cause, help);
     }
 
     if config.drain.is_some() {
         let cause = "each director would remove the server at its own time";
         let help = "remove it, and end a drain with `hamesh service disable`";
-        reject(span, "`drain_timeout`", cause, help);
+        reporter.reject(span, "`drain_timeout`", cause, help);
     }
 
     if config.hysteresis > 0 {
         let cause = "a director that starts later could disagree about the quorum";
         let help = "remove it, and damp changes with the check's `rise` and `fall`";
-        reject(span, "`hysteresis`", cause, help);
+        reporter.reject(span, "`hysteresis`", cause, help);
     }
 
     if config.ha_suspend {
         let cause = "a director needs check results before it announces the VIP";
-        reject(span, "`ha_suspend`", cause, "remove it");
+        reporter.reject(span, "`ha_suspend`", cause, "remove it");
     }
 }
 
-fn check_servers(service: &RawService, reject: impl Fn(&Span, &str, &str, &str)) {
+/// Rejects the server options that depend on the state of a single director.
+fn check_servers(service: &RawService, reporter: &Reporter<'_>) {
     // The servers usually inherit these options, so one error for each option is enough.
-    if let Some((.., span)) = service
+    if let Some(server) = service
         .destinations()
-        .find(|(_, forwarding, _)| *forwarding == Forwarding::Nat)
+        .find(|server| server.forwarding == Forwarding::Nat)
     {
         let cause = "replies must return through the director that translated the request, \
                      and routers may choose another";
         let help = "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"";
-        reject(span, "NAT", cause, help);
+        reporter.reject(server.span, "NAT", cause, help);
     }
 
     if let Some(Spanned { span, .. }) = service
@@ -102,7 +111,7 @@ fn check_servers(service: &RawService, reject: impl Fn(&Span, &str, &str, &str))
     {
         let cause = "each director counts only its own connections";
         let help = "remove it, and limit the connections on the server";
-        reject(span, "`upper_threshold`", cause, help);
+        reporter.reject(span, "`upper_threshold`", cause, help);
     }
 
     let is_local = |probe: &Probe| matches!(probe, Probe::File { .. } | Probe::Process(_));
@@ -114,6 +123,6 @@ fn check_servers(service: &RawService, reject: impl Fn(&Span, &str, &str, &str))
         let cause = "the result applies to one director only";
         let help =
             "use `hamesh service drain` for a server, or the VIP group's `track` for a director";
-        reject(&server.span, "a file or process check", cause, help);
+        reporter.reject(&server.span, "a file or process check", cause, help);
     }
 }

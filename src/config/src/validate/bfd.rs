@@ -16,6 +16,7 @@ struct Endpoints<'a> {
     multihop: bool,
 }
 
+/// Checks each session, rejects sessions with the same endpoints, and returns them by name.
 pub fn validate(sessions: Vec<RawBfd>, cx: &ParseContext) -> BTreeMap<String, BfdConfig> {
     let mut names_by_endpoints = BTreeMap::new();
     for session in &sessions {
@@ -24,8 +25,8 @@ pub fn validate(sessions: Vec<RawBfd>, cx: &ParseContext) -> BTreeMap<String, Bf
         let error = |problem: &str| cx.error(span, format!("BFD session `{name}`: {problem}"));
         check_session(config, error);
 
-        // Per-node sources remain if no director was selected. Such sessions cannot be compared
-        // yet.
+        // If the file is not read for a particular director, a source that differs by node is still
+        // unresolved. The session's endpoints are then unknown.
         if !session.node_sources.is_empty() {
             continue;
         }
@@ -50,6 +51,7 @@ pub fn validate(sessions: Vec<RawBfd>, cx: &ParseContext) -> BTreeMap<String, Bf
         .collect()
 }
 
+/// Calls `error` with a description of each conflict between a session's settings.
 fn check_session(config: &BfdConfig, error: impl Fn(&str)) {
     let BfdConfig {
         neighbour,
@@ -65,20 +67,21 @@ fn check_session(config: &BfdConfig, error: impl Fn(&str)) {
         error("the source and the neighbour have different address families");
     }
 
-    match (interface, is_ipv6_link_local(neighbour)) {
-        (None, true) => error(&format!(
-            "a link-local neighbour needs an interface, as in `{neighbour}%eth0`"
-        )),
-        (Some(interface), false) => error(&format!(
+    if is_ipv6_link_local(neighbour) {
+        match interface {
+            None => error(&format!(
+                "a link-local neighbour needs an interface, as in `{neighbour}%eth0`"
+            )),
+            Some(interface) if !is_interface_name(interface) => {
+                error(&format!("invalid interface name `{interface}`"));
+            }
+            Some(_) if multihop => error("`multihop` cannot be used with a link-local neighbour"),
+            Some(_) => {}
+        }
+    } else if let Some(interface) = interface {
+        error(&format!(
             "the neighbour is not link-local; remove `%{interface}`"
-        )),
-        (Some(interface), true) if !is_interface_name(interface) => {
-            error(&format!("invalid interface name `{interface}`"));
-        }
-        (Some(_), true) if multihop => {
-            error("`multihop` cannot be used with a link-local neighbour");
-        }
-        (Some(_), true) | (None, false) => {}
+        ));
     }
 
     if interface.is_none() && source.is_some_and(is_ipv6_link_local) {

@@ -13,10 +13,14 @@ use hamesh_vrrp::advert::MAX_ADDRESSES;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
-/// The lease thread uses at most half a CPU, and 10,000 advertisements per second take about a
-/// third of one.
+/// The total advertisement rate above which validation warns.
+///
+/// The lease thread sends the advertisements. It may use half a CPU, and 10,000 advertisements per
+/// second take about a third of a CPU.
 const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
+const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
+/// Checks all instances. `listen` holds this node's mesh addresses, which must not be VIPs.
 pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
     for (index, instance) in instances.iter().enumerate() {
         let earlier = &instances[..index];
@@ -78,7 +82,9 @@ pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &Pa
     }
 }
 
-/// An overloaded lease thread delays advertisements, and eventually renewals.
+/// Warns if all instances together send more than [`MAX_ADVERTS_PER_SECOND`].
+///
+/// An overloaded lease thread delays advertisements, and eventually lease renewals.
 fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
     let advertising = instances
         .iter()
@@ -86,7 +92,7 @@ fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
     let intervals = advertising.map(|instance| &instance.interval);
     let rate: u128 = intervals
         .clone()
-        .map(|interval| 1_000_000_000 / interval.value.as_nanos().max(1))
+        .map(|interval| NANOS_PER_SECOND / interval.value.as_nanos().max(1))
         .sum();
 
     if rate > MAX_ADVERTS_PER_SECOND
@@ -122,6 +128,7 @@ fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
     }
 }
 
+/// Checks that `address` can be announced as a host route.
 fn check_host_route(instance: &RawInstance, address: &Spanned<IpNet>, cx: &ParseContext) {
     let mode = instance.mode;
     let span = &address.span;
@@ -145,6 +152,7 @@ fn check_host_route(instance: &RawInstance, address: &Spanned<IpNet>, cx: &Parse
     }
 }
 
+/// Rejects a VRID that an `earlier` instance uses on the same interface and in the same family.
 fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
     let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
     else {
@@ -178,8 +186,8 @@ struct PlannedMacvlan<'a> {
     instance: &'a str,
 }
 
-/// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`. One that several addresses share
-/// is repeated.
+/// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`, each with the place that defines
+/// it. A macvlan that several addresses share is listed once per address.
 fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> {
     let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else {
         return Vec::new();
@@ -206,6 +214,7 @@ fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> 
     primary.chain(secondary).collect()
 }
 
+/// Rejects macvlans whose name or MAC address conflicts with another interface.
 fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
     const RENAME_HELP: &str =
         "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
@@ -259,31 +268,40 @@ fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a S
         return Some(&interface.span);
     }
 
-    instance.all_addresses().find_map(|address| {
+    for address in instance.all_addresses() {
         let ip = address.value.addr();
-        let is_macvlan = instance.address_options.get(&ip)?.parent.is_some();
-        (!is_macvlan && instance.secondary_interface(ip)? == name).then_some(&address.span)
-    })
+        // With a parent, `dev` names a new macvlan instead.
+        if let Some(options) = instance.address_options.get(&ip)
+            && options.parent.is_none()
+            && let Some(interface) = instance.secondary_interface(ip)
+            && interface == name
+        {
+            return Some(&address.span);
+        }
+    }
+
+    None
 }
 
+/// Checks that the advertisement interval fits the packet format of the VRRP version.
 fn check_interval(instance: &RawInstance, cx: &ParseContext) {
     let Spanned {
         value: interval,
         span,
     } = &instance.interval;
-    let (help, is_valid) = match instance.version {
-        Version::V2 => (
-            "VRRP version 2 takes whole seconds from 1s to 255s",
-            interval.subsec_nanos() == 0 && (1..=255).contains(&interval.as_secs()),
-        ),
-        Version::V3 => (
-            "VRRP version 3 takes 10ms to 40.95s in steps of 10ms",
-            interval.as_nanos().is_multiple_of(10_000_000)
-                && (10..=40_950).contains(&interval.as_millis()),
-        ),
+    let is_valid = match instance.version {
+        Version::V2 => interval.subsec_nanos() == 0 && (1..=255).contains(&interval.as_secs()),
+        Version::V3 => {
+            let is_whole_centiseconds = interval.as_nanos().is_multiple_of(NANOS_PER_SECOND / 100);
+            is_whole_centiseconds && (10..=40_950).contains(&interval.as_millis())
+        }
     };
 
     if !is_valid {
+        let help = match instance.version {
+            Version::V2 => "VRRP version 2 takes whole seconds from 1s to 255s",
+            Version::V3 => "VRRP version 3 takes 10ms to 40.95s in steps of 10ms",
+        };
         cx.report(
             Diagnostic::error(span, format!("invalid advertisement interval {interval:?}"))
                 .help(help),
@@ -291,7 +309,8 @@ fn check_interval(instance: &RawInstance, cx: &ParseContext) {
     }
 }
 
-/// A virtual router has a single address family (RFC 9568 section 1.2).
+/// Checks that the addresses are of one family (RFC 9568 section 1.2), and that the VRRP version
+/// supports it. Warns if an IPv6 link-local address is not listed first.
 fn check_family(instance: &RawInstance, cx: &ParseContext) {
     let family = instance.family();
     if family == Family::V6 && instance.version == Version::V2 {
@@ -364,6 +383,7 @@ fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
     }
 }
 
+/// Checks a custom multicast group for advertisements.
 fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
     let Some(Spanned { value: group, span }) = &instance.multicast else {
         return;
@@ -384,6 +404,7 @@ fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
     }
 }
 
+/// Checks that each VIP is unique, and that the VIPs fit into one advertisement.
 fn check_addresses(
     instance: &RawInstance,
     earlier: &[RawInstance],
@@ -421,6 +442,7 @@ fn check_addresses(
     }
 }
 
+/// Warns about `no_track` on an address that has no separate `dev`.
 fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseContext) {
     let untracked = instance
         .address_options
@@ -434,6 +456,7 @@ fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseCon
     }
 }
 
+/// Rejects `ip` if an `earlier` instance has it too.
 fn check_other_groups(earlier: &[RawInstance], ip: IpAddr, span: &Span, cx: &ParseContext) {
     let Some((other, first)) = earlier
         .iter()
@@ -453,7 +476,9 @@ fn check_other_groups(earlier: &[RawInstance], ip: IpAddr, span: &Span, cx: &Par
     cx.report(error.related(&first.span, label).help(help));
 }
 
-/// A closed gate would block the mesh, so the node could never get the lease that opens it.
+/// Rejects a VIP that is also one of this node's mesh addresses.
+///
+/// The closed gate would block the mesh, so the node could never get the lease that opens the gate.
 fn check_mesh_address(listen: &[Spanned<SocketAddr>], ip: IpAddr, span: &Span, cx: &ParseContext) {
     let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) else {
         return;

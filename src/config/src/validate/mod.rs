@@ -17,8 +17,9 @@ use hamesh_state::command::{GroupName, Role};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// The fields of `Config` that do not come from `hamesh.toml`. They are only valid if no error was
-/// reported.
+/// The fields of `Config` that do not come from `hamesh.toml`.
+///
+/// They are only valid if [`validate`] reported no error.
 pub struct Validated {
     pub lease: LeaseProfile,
     pub health: HealthConfig,
@@ -33,12 +34,15 @@ pub struct Validated {
     pub ipvs: IpvsConfig,
 }
 
-/// `listen` is the node's mesh address, if known.
+/// Checks `raw`, reports all problems to `cx`, and converts it to schema types.
+///
+/// `listen` holds this node's mesh addresses. It is empty if they are unknown.
 pub fn validate(
     mut raw: RawConfig,
     listen: &[Spanned<SocketAddr>],
     cx: &ParseContext,
 ) -> Validated {
+    // Sync groups come first, because they change the settings of their member instances.
     let sync_groups =
         sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
 
@@ -113,6 +117,7 @@ pub fn validate_power_fencing(node: &RawNode, cx: &ParseContext) {
     }
 }
 
+/// Reports the instances and services that enable mail although none can be sent.
 fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
     let instances = raw
         .instances
@@ -149,6 +154,7 @@ fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
     }
 }
 
+/// Checks that `ipvs.sync.vip` names an instance, and that the instance is not anycast.
 fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
     let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref()) else {
         return;
@@ -178,6 +184,7 @@ fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
     }
 }
 
+/// Rejects addresses that are both static and a VIP.
 fn check_static_addresses(raw: &RawConfig, cx: &ParseContext) {
     for entry in raw.statics.addresses.values().flatten() {
         let ip = entry.address;

@@ -3,13 +3,14 @@
 use super::anycast_service;
 use super::instance::find_instance;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
-use crate::raw::{RawInstance, RawService, single_port};
+use crate::raw::{Destination, RawInstance, RawService, single_port};
 use crate::schema::{Check, ServiceConfig, VipMode};
 use hamesh_model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_state::command::Family;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+/// Checks all services, and returns them by name. `mesh` holds this node's mesh addresses.
 pub fn validate(
     services: Vec<RawService>,
     instances: &[RawInstance],
@@ -24,6 +25,9 @@ pub fn validate(
         .collect()
 }
 
+/// Checks one service, links it to the instance that has its VIPs, and builds its configuration.
+///
+/// Returns `None` if it has neither an address nor a mark, or refers to an unknown instance.
 fn validate_service(
     mut service: RawService,
     instances: &[RawInstance],
@@ -33,6 +37,7 @@ fn validate_service(
     let keys = service.keys();
     check_options(&service, cx);
     check_servers(&service, cx);
+    check_probe_ports(&service, cx);
     check_families(&service, &keys, cx);
     if keys.is_empty() {
         return None;
@@ -80,13 +85,16 @@ fn instance_with_addresses(
         .map(|instance| instance.name.clone())
 }
 
-/// A standalone service is fenced until the node has a lease, so it must not match the packets that
-/// obtain the lease.
+/// Rejects a standalone service, which belongs to no instance, if it would match mesh traffic.
+///
+/// Such a service is fenced until the node has a lease, so it would block the packets that are
+/// needed to obtain the lease.
 fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &ParseContext) {
     if service.config.protocol != Protocol::Udp {
         return;
     }
 
+    // Port 0 matches all ports, and lease traffic uses the port after that of the mesh.
     let ports = [0, mesh.value.port(), mesh.value.port().wrapping_add(1)];
     let overlaps = |listen: &&Spanned<SocketAddr>| {
         listen.value.ip() == mesh.value.ip() && ports.contains(&listen.value.port())
@@ -105,6 +113,7 @@ fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &Parse
     }
 }
 
+/// Rejects services that share an address or mark, or else a name.
 fn check_duplicates(services: &[RawService], cx: &ParseContext) {
     let mut names = BTreeMap::new();
     let mut first_uses = BTreeMap::new();
@@ -136,6 +145,7 @@ fn check_duplicates(services: &[RawService], cx: &ParseContext) {
     }
 }
 
+/// Checks a service's options against each other and against its servers.
 fn check_options(service: &RawService, cx: &ParseContext) {
     let ServiceConfig {
         quorum,
@@ -192,6 +202,7 @@ fn check_options(service: &RawService, cx: &ParseContext) {
     }
 }
 
+/// Checks that `instance` has the addresses of `service`, and accepts packets for them.
 fn check_instance(service: &RawService, instance: &RawInstance, cx: &ParseContext) {
     let Spanned { value: name, span } = &instance.name;
     if !instance.accept {
@@ -234,7 +245,12 @@ fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &Parse
         );
     }
 
-    for (address, forwarding, span) in service.destinations() {
+    for Destination {
+        address,
+        forwarding,
+        span,
+    } in service.destinations()
+    {
         if !matches!(forwarding, Forwarding::Tunnel(_))
             && let Some(key) = key_of_other_family(Family::of(address.ip()))
         {
@@ -247,9 +263,15 @@ fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &Parse
     }
 }
 
+/// Checks the addresses and ports of the real servers and the sorry server.
 fn check_servers(service: &RawService, cx: &ParseContext) {
     let service_port = single_port(&service.listen, &service.mark);
-    for (address, forwarding, span) in service.destinations() {
+    for Destination {
+        address,
+        forwarding,
+        span,
+    } in service.destinations()
+    {
         let ip = address.ip();
         if ip.is_unspecified() || ip.is_multicast() {
             cx.error(span, format!("invalid server address `{ip}`"));
@@ -269,7 +291,10 @@ fn check_servers(service: &RawService, cx: &ParseContext) {
             cx.report(Diagnostic::error(span, message).help(help));
         }
     }
+}
 
+/// Warns about checks that need a port, if neither the check nor its server has one.
+fn check_probe_ports(service: &RawService, cx: &ParseContext) {
     for Spanned {
         value: server,
         span,

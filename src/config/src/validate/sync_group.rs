@@ -8,6 +8,7 @@ use hamesh_state::command::GroupName;
 use hamesh_vrrp::OWNER_PRIORITY;
 use std::collections::BTreeMap;
 
+/// Checks all sync groups, applies their settings to `instances`, and returns them by name.
 pub fn validate(
     groups: Vec<RawSyncGroup>,
     instances: &mut [RawInstance],
@@ -80,6 +81,8 @@ fn is_member(instance: &RawInstance, group: &RawSyncGroup) -> bool {
         .any(|member| member.value == instance.name.value)
 }
 
+/// Checks that a group's name is valid, and differs from those of `earlier` groups and of the
+/// instances outside the group.
 fn check_name(
     group: &RawSyncGroup,
     instances: &[RawInstance],
@@ -92,7 +95,7 @@ fn check_name(
         cx.error(span, format!("duplicate sync group `{name}`"));
     }
 
-    // The two would have leases with the same name.
+    // The sync group and the instance would have leases with the same name.
     if let Some(other) = instances
         .iter()
         .find(|other| other.name.value == *name && !is_member(other, group))
@@ -109,8 +112,10 @@ fn check_name(
     }
 }
 
-/// Weights cannot change an address owner's priority, so failures cause FAULT instead, as in
-/// keepalived.
+/// Sets the group's tracking weights to 0, with a warning, if a member is an address owner.
+///
+/// Weights cannot change an owner's priority of 255. As in keepalived, failures
+/// cause FAULT instead.
 fn clear_weights_for_owner(group: &mut RawSyncGroup, instances: &[RawInstance], cx: &ParseContext) {
     let owner = instances
         .iter()
@@ -134,11 +139,14 @@ fn clear_weights_for_owner(group: &mut RawSyncGroup, instances: &[RawInstance], 
     }
 }
 
+/// Merges the group's `track` list and `priority_changes` flag into the settings of `member`.
 fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseContext) {
+    // The entries that keepalived keeps for a member of a sync group.
+    let is_owner = false;
     let unweighted: Vec<_> = member
         .track
         .iter()
-        .filter_map(|track| track.clone().unweighted(false))
+        .filter_map(|track| track.clone().unweighted(is_owner))
         .collect();
 
     if !group.keep_instance_weights && member.track != unweighted {
@@ -175,7 +183,9 @@ fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseCo
     member.notify.priority_changes |= group.notify.priority_changes;
 }
 
-/// A node that lacks a priority for one member cannot hold any member.
+/// Removes the priorities of all members, with a warning, if this node has none for one of them.
+///
+/// The members share one lease, so a node holds either all of them or none.
 fn require_all_priorities(group: &RawSyncGroup, instances: &mut [RawInstance], cx: &ParseContext) {
     let members = instances
         .iter_mut()

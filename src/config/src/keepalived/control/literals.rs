@@ -1,11 +1,15 @@
 //! Extracts the strings that a Python or Perl script may run as commands.
+//!
+//! Neither language is really parsed. The script is split into tokens, and the string literals are
+//! grouped by statement. Strings that are only printed or logged are left out.
 
-use regex::Regex;
+use regex::{Captures, Regex};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-/// The first words of the names of functions whose arguments are messages.
+/// Functions that print or log their arguments. Only the part of a name before the first `_` is
+/// compared, so `log` also covers `log_error`.
 const MESSAGE_FUNCTIONS: [&str; 14] = [
     "print", "printf", "say", "warn", "warning", "die", "raise", "write", "log", "logger",
     "logging", "syslog", "debug", "help",
@@ -23,6 +27,9 @@ const COMMAND_FUNCTIONS: [&str; 8] = [
     "Popen",
 ];
 
+/// Matches a comment, a string, a word, or punctuation that delimits statements.
+///
+/// Only a string sets a capture group, which holds the text between its quotes.
 static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
     let documentation = r#"(?s:""".*?"""|'''.*?'''|\n=[a-z].*?\n=cut)|#.*"#;
     let string = concat!(
@@ -46,75 +53,120 @@ pub(super) struct Literal {
     pub contents: Option<Range<usize>>,
 }
 
-/// Returns the literals of each statement, and the values of the variables. Comments and messages
-/// are omitted.
-pub(super) fn parse(script: &str) -> (Vec<Vec<Literal>>, BTreeMap<String, String>) {
-    let mut statements = Vec::new();
-    let mut variables = BTreeMap::<String, String>::new();
+/// The strings of a script.
+#[derive(Default)]
+pub(super) struct Strings {
+    /// The literals of each statement, in the order of the script.
+    pub statements: Vec<Vec<Literal>>,
+    /// The last string that was assigned to each variable.
+    pub variables: BTreeMap<String, String>,
+}
 
-    let mut literals = Vec::<Literal>::new();
-    let mut depth = 0_usize;
-    let mut is_message = false;
-    let mut name = "";
-    let mut assigned = None;
+/// Returns the strings of `script`, except for those in comments and messages.
+pub(super) fn parse(script: &str) -> Strings {
+    let mut parser = Parser {
+        script,
+        strings: Strings::default(),
+        statement: Statement::default(),
+        last_word: "",
+    };
+    for token in TOKEN.captures_iter(script) {
+        parser.push_token(&token);
+    }
 
-    for captures in TOKEN.captures_iter(script) {
+    let mut strings = parser.strings;
+    strings.statements.push(parser.statement.literals);
+    strings
+}
+
+struct Parser<'a> {
+    script: &'a str,
+    strings: Strings,
+    statement: Statement<'a>,
+    /// The most recent word, which is the name of a variable if `=` follows.
+    last_word: &'a str,
+}
+
+/// The statement that is being read.
+#[derive(Default)]
+struct Statement<'a> {
+    literals: Vec<Literal>,
+    /// The number of open parentheses and brackets.
+    depth: usize,
+    /// Whether the following strings are arguments of one of the [`MESSAGE_FUNCTIONS`].
+    is_message: bool,
+    /// The variable that the statement assigns to.
+    target: Option<&'a str>,
+}
+
+impl<'a> Parser<'a> {
+    fn push_token(&mut self, captures: &Captures<'a>) {
         let token = captures.get_match();
-        let range = token.range();
-        let contents = captures.iter().skip(1).flatten().next();
+        let statement = &mut self.statement;
 
-        match (token.as_str(), contents) {
-            (_, Some(_)) if is_message => {}
-            (_, Some(contents)) => {
-                literals.push(Literal {
+        if let Some(contents) = captures.iter().skip(1).flatten().next() {
+            if !statement.is_message {
+                statement.literals.push(Literal {
                     text: contents.as_str().to_owned(),
-                    range,
+                    range: token.range(),
                     contents: Some(contents.range()),
                 });
             }
-            ("(" | "[", _) => depth += 1,
-            (")" | "]", _) => depth = depth.saturating_sub(1),
-            ("=", _) if depth == 0 => assigned = Some(name),
-            ("\n", _) if depth > 0 => {}
-            ("\n" | ";", _) => {
-                if let (Some(name), [value]) = (assigned, literals.as_slice()) {
-                    variables.insert(name.to_owned(), value.text.clone());
-                }
+            return;
+        }
 
-                statements.push(std::mem::take(&mut literals));
-                assigned = None;
-                depth = 0;
-                is_message = false;
-            }
-            (word, _) => {
-                name = word;
-
-                // The name of a variable that receives a result, such as `log`, does not make a
-                // message.
-                let is_target =
-                    script[range.end..].trim_start_matches(' ').starts_with('=') && depth == 0;
-                if COMMAND_FUNCTIONS.contains(&word) {
-                    is_message = false;
-                } else if !is_target && is_message_function(word) {
-                    is_message = true;
-                }
-
-                if !is_message
-                    && !is_target
-                    && let Some(text) = variables.get(word)
-                {
-                    literals.push(Literal {
-                        text: text.clone(),
-                        range,
-                        contents: None,
-                    });
-                }
-            }
+        match token.as_str() {
+            "(" | "[" => statement.depth += 1,
+            ")" | "]" => statement.depth = statement.depth.saturating_sub(1),
+            "=" if statement.depth == 0 => statement.target = Some(self.last_word),
+            // A statement continues on the next line while a bracket is open.
+            "\n" if statement.depth > 0 => {}
+            "\n" | ";" => self.end_statement(),
+            word => self.push_word(word, token.range()),
         }
     }
 
-    statements.push(literals);
-    (statements, variables)
+    /// Handles the name of a function or a variable.
+    fn push_word(&mut self, word: &'a str, range: Range<usize>) {
+        self.last_word = word;
+        let statement = &mut self.statement;
+
+        // In `log = run(...)`, `log` is a variable and does not start a message.
+        let following = self.script[range.end..].trim_start_matches(' ');
+        let is_assigned = statement.depth == 0 && following.starts_with('=');
+        if COMMAND_FUNCTIONS.contains(&word) {
+            statement.is_message = false;
+        } else if !is_assigned && is_message_function(word) {
+            statement.is_message = true;
+        }
+
+        if statement.is_message || is_assigned {
+            return;
+        }
+        if let Some(text) = self.strings.variables.get(word) {
+            statement.literals.push(Literal {
+                text: text.clone(),
+                range,
+                contents: None,
+            });
+        }
+    }
+
+    /// Stores the current statement, and the variable if the statement assigns a single string.
+    fn end_statement(&mut self) {
+        let Statement {
+            literals, target, ..
+        } = std::mem::take(&mut self.statement);
+
+        if let Some(name) = target
+            && let [value] = literals.as_slice()
+        {
+            self.strings
+                .variables
+                .insert(name.to_owned(), value.text.clone());
+        }
+        self.strings.statements.push(literals);
+    }
 }
 
 fn is_message_function(name: &str) -> bool {

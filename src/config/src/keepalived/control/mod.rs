@@ -7,7 +7,12 @@
 //! script, lasts until it is undone, and works under both daemons.
 //!
 //! The scripts are read, never run. The search is a heuristic, so a script can silence it with
-//! [`IGNORE_MARK`].
+//! [`IGNORE_MARK`]. It only gives advice, so the daemon and the supervisor skip it; see
+//! [`crate::load_with_script_scan`].
+//!
+//! `shell` and `literals` split a script into commands, `variables` expands them, and `operation`
+//! recognises those that act on keepalived. `scan` applies these steps to each script that a
+//! command line runs. This module turns the results into warnings.
 
 mod literals;
 mod operation;
@@ -36,63 +41,80 @@ struct ScannedLine<'a> {
     /// The line's arguments, joined.
     command_line: Arc<SourceFile>,
     calls: Vec<Call>,
+    /// Whether the command line, or a script that was read for it, mentions [`FAULT_FILE`].
+    uses_fault_file: bool,
 }
 
-/// Warns about the `scripts` that control keepalived. Each is a line of the configuration with its
-/// arguments.
+impl<'a> ScannedLine<'a> {
+    /// Scans `argv`, the command that `line` configures.
+    fn scan(line: &'a Statement, argv: &[String], scanner: &mut Scanner<'_>) -> Self {
+        let command_line = Arc::new(SourceFile {
+            path: "/".into(),
+            text: join(argv),
+        });
+
+        let mut calls = scanner.scan(&command_line);
+        if runs_at_shutdown(line) {
+            // The VIPs are being released anyway.
+            calls.retain(|call| call.operation != Operation::Stop);
+        }
+
+        let scripts = std::mem::take(&mut scanner.files);
+        let uses_fault_file = scripts
+            .iter()
+            .chain([&command_line])
+            .any(|file| file.text.contains(FAULT_FILE));
+
+        Self {
+            line,
+            command_line,
+            calls,
+            uses_fault_file,
+        }
+    }
+
+    /// Whether the line's scripts use [`FAULT_FILE`], or will once their calls are replaced.
+    fn needs_fault_file(&self) -> bool {
+        let changes_state = |call: &Call| {
+            matches!(
+                call.operation,
+                Operation::Stop | Operation::Start | Operation::Restart | Operation::Computed
+            )
+        };
+        self.uses_fault_file || self.calls.iter().any(changes_state)
+    }
+
+    /// Whether `call` is in the configuration itself, and not in a script file.
+    fn contains_inline(&self, call: &Call) -> bool {
+        Arc::ptr_eq(&call.file, &self.command_line)
+    }
+}
+
+/// Warns about the `scripts` that control keepalived.
+///
+/// Each entry is a line of the configuration, and the program and arguments that it runs.
 pub(super) fn report(
     mut scripts: Vec<(Statement, Vec<String>)>,
     config: &RawConfig,
     cx: &ParseContext,
 ) {
     scripts.retain(|(line, argv)| line.keyword() != "script" || is_tracked(argv, config));
-    // A script file is scanned only once, and that must not be on behalf of a line that may stop
-    // keepalived.
+    // Each file is scanned only for the first line that runs it. Shutdown scripts go last, because
+    // they may stop keepalived without a warning.
     scripts.sort_by_key(|(line, _)| runs_at_shutdown(line));
 
     let mut scanner = Scanner::new(cx);
-    let mut found = Vec::new();
-    let mut fault_file_user = None;
+    let mut lines = Vec::new();
     for (line, argv) in &scripts {
-        let command_line = Arc::new(SourceFile {
-            path: "/".into(),
-            text: join(argv),
-        });
-        let mut calls = scanner.scan(&command_line);
-        calls.retain(|call| !(runs_at_shutdown(line) && call.operation == Operation::Stop));
-
-        let files = std::mem::take(&mut scanner.files);
-        let uses_fault_file = files
-            .iter()
-            .chain([&command_line])
-            .any(|file| file.text.contains(FAULT_FILE));
-        if uses_fault_file && fault_file_user.is_none() {
-            fault_file_user = Some(line);
-        }
-
-        found.push(ScannedLine {
-            line,
-            command_line,
-            calls,
-        });
+        lines.push(ScannedLine::scan(line, argv, &mut scanner));
     }
 
-    let changes_state = |call: &Call| {
-        matches!(
-            call.operation,
-            Operation::Stop | Operation::Start | Operation::Restart | Operation::Computed
-        )
-    };
+    let untracking = untracking_instance(config);
     let advisor = Advisor {
-        uses_fault_file: fault_file_user.is_some()
-            || found
-                .iter()
-                .flat_map(|scanned| &scanned.calls)
-                .any(changes_state),
-        is_fault_file_tracked: untracking_instance(config).is_none(),
+        uses_fault_file: lines.iter().any(ScannedLine::needs_fault_file),
+        is_fault_file_tracked: untracking.is_none(),
     };
-
-    for scanned in &found {
+    for scanned in &lines {
         for call in &scanned.calls {
             if let Some(warning) = advisor.warning(call, scanned) {
                 cx.report(warning.blocking_migration());
@@ -100,20 +122,20 @@ pub(super) fn report(
         }
     }
 
-    if let Some((line, name)) = fault_file_user.zip(untracking_instance(config)) {
+    if let Some(name) = untracking
+        && let Some(scanned) = lines.iter().find(|scanned| scanned.uses_fault_file)
+    {
         let message = format!(
             "the script uses {FAULT_FILE}, but `vrrp_instance {name}` does not track it \
              with weight 0"
         );
-        cx.report(
-            Diagnostic::warning(line.span(), message)
-                .help(tracking_instructions())
-                .blocking_migration(),
-        );
+        let warning = Diagnostic::warning(scanned.line.span(), message);
+        cx.report(warning.help(tracking_instructions()).blocking_migration());
     }
 }
 
-/// keepalived never runs a `vrrp_script` that nothing tracks.
+/// Whether an instance or a sync group tracks the `vrrp_script` with this command. keepalived never
+/// runs the others.
 fn is_tracked(argv: &[String], config: &RawConfig) -> bool {
     let instances = config.instances.iter().flat_map(|instance| &instance.track);
     let groups = config.sync_groups.iter().flat_map(|group| &group.track);
@@ -133,7 +155,8 @@ fn runs_at_shutdown(line: &Statement) -> bool {
     matches!(line.keyword(), "notify_stop" | "shutdown_script")
 }
 
-/// Returns an instance that [`FAULT_FILE`] does not put into FAULT.
+/// Returns the name of an instance that tracks [`FAULT_FILE`] neither itself nor through
+/// its sync group.
 fn untracking_instance(config: &RawConfig) -> Option<&str> {
     let required = Track {
         target: TrackTarget::File(FAULT_FILE.into()),
@@ -157,6 +180,7 @@ fn untracking_instance(config: &RawConfig) -> Option<&str> {
         .find(|name| !is_covered_by_group(name))
 }
 
+/// Explains how to make all instances track [`FAULT_FILE`].
 fn tracking_instructions() -> String {
     format!(
         "add this block to keepalived.conf, above the instances:
@@ -176,13 +200,14 @@ and this one inside each `vrrp_instance`:
 struct Advisor {
     /// Some script stops or starts keepalived, or already uses [`FAULT_FILE`] instead.
     uses_fault_file: bool,
+    /// Whether [`FAULT_FILE`] already puts every instance into FAULT.
     is_fault_file_tracked: bool,
 }
 
 impl Advisor {
     /// Returns the warning about `call`, one of the calls of `scanned`, unless it is silenced.
     fn warning(&self, call: &Call, scanned: &ScannedLine<'_>) -> Option<Diagnostic> {
-        let is_inline = Arc::ptr_eq(&call.file, &scanned.command_line);
+        let is_inline = scanned.contains_inline(call);
         let origin = &scanned.line.arguments.first()?.span;
         let span = if is_inline {
             origin.clone()
@@ -196,7 +221,7 @@ impl Advisor {
         }
 
         let warning = Diagnostic::warning(&span, warning_message(call.operation))
-            .help(self.help(call, scanned, is_inline));
+            .help(self.help(call, scanned));
         Some(if is_inline {
             warning
         } else {
@@ -204,36 +229,15 @@ impl Advisor {
         })
     }
 
-    /// Explains how to replace `call`. `is_inline` is true if it is in the configuration itself.
-    fn help(&self, call: &Call, scanned: &ScannedLine<'_>, is_inline: bool) -> String {
-        let command = self.replacement(call.operation);
-        let mut help = match (&command, call.operation, call.position) {
-            (None, ..) => {
-                "record the state in a notify script, or read it from `hamesh status --json`"
-                    .to_owned()
-            }
-            (Some(command), Operation::Computed, _) => {
-                format!("where the script stops keepalived, run instead:\n    {command}")
-            }
-            (Some(command), Operation::Test, Position::Embedded) => {
-                format!(
-                    "remove the code that depends on the process. \
-                     To test that VRRP is active, use:\n    {command}"
-                )
-            }
-            (Some(command), _, Position::Embedded) => {
-                format!("in place of the part that acts on keepalived, run:\n    {command}")
-            }
-            (Some(_), ..) => {
-                let mut text = self.rewrite(call, &scanned.calls);
-                if is_inline {
-                    text = configuration_line(scanned.line, &text);
-                }
-                format!("replace the line with:\n    {text}")
-            }
+    /// Explains how to replace `call`, and what else the replacement needs.
+    fn help(&self, call: &Call, scanned: &ScannedLine<'_>) -> String {
+        let Some(command) = self.replacement(call.operation) else {
+            return "record the state in a notify script, or read it from `hamesh status --json`"
+                .to_owned();
         };
 
-        if command.is_some_and(|command| command.contains(FAULT_FILE)) {
+        let mut help = self.describe_edit(call, scanned, &command);
+        if command.contains(FAULT_FILE) {
             if !self.is_fault_file_tracked {
                 help += &format!("\nThen {}", tracking_instructions());
             }
@@ -249,7 +253,35 @@ impl Advisor {
         help
     }
 
-    /// A shell command with the effect of `operation` under both daemons. It contains no quotes.
+    /// Explains where `command` goes. If possible, gives the complete new line.
+    fn describe_edit(&self, call: &Call, scanned: &ScannedLine<'_>, command: &str) -> String {
+        match (call.operation, call.position) {
+            (Operation::Computed, _) => {
+                format!("where the script stops keepalived, run instead:\n    {command}")
+            }
+            (Operation::Test, Position::Embedded) => {
+                format!(
+                    "remove the code that depends on the process. \
+                     To test that VRRP is active, use:\n    {command}"
+                )
+            }
+            (_, Position::Embedded) => {
+                format!("in place of the part that acts on keepalived, run:\n    {command}")
+            }
+            _ => {
+                let mut text = self.rewrite(call, &scanned.calls);
+                if scanned.contains_inline(call) {
+                    text = configuration_line(scanned.line, &text);
+                }
+                format!("replace the line with:\n    {text}")
+            }
+        }
+    }
+
+    /// Returns a shell command that has the effect of `operation` under both daemons,
+    /// if one exists.
+    ///
+    /// The command contains no quotes, so that it can be inserted into a quoted string.
     fn replacement(&self, operation: Operation) -> Option<String> {
         Some(match operation {
             Operation::Stop | Operation::Computed => format!("echo 1 > {FAULT_FILE}"),
@@ -278,36 +310,42 @@ impl Advisor {
         let mut output = String::new();
         let mut offset = lines.start;
 
-        for other in calls {
-            let is_within = Arc::ptr_eq(&other.file, &call.file)
-                && other.range.start >= offset
-                && other.range.end <= lines.end;
+        for replaced in calls {
+            let is_within = Arc::ptr_eq(&replaced.file, &call.file)
+                && replaced.range.start >= offset
+                && replaced.range.end <= lines.end;
             if !is_within {
                 continue;
             }
-            let Some(command) = self.replacement(other.operation) else {
-                continue;
-            };
 
-            let is_in_single_quotes = !text[lines.start..other.range.start]
-                .matches('\'')
-                .count()
-                .is_multiple_of(2);
-            let quote = if is_in_single_quotes { '"' } else { '\'' };
-            let command = match other.position {
-                Position::Embedded => continue,
-                Position::Program if command.contains('>') => {
-                    format!("/bin/sh -c {quote}{command}{quote}")
-                }
-                Position::Program | Position::Shell => command,
-                Position::ArgumentList => format!(r#""/bin/sh", "-c", "{command}""#),
-            };
-
-            output += &format!("{}{command}", &text[offset..other.range.start]);
-            offset = other.range.end;
+            let preceding = &text[lines.start..replaced.range.start];
+            if let Some(code) = self.replacement_code(replaced, preceding) {
+                output += &text[offset..replaced.range.start];
+                output += &code;
+                offset = replaced.range.end;
+            }
         }
 
         (output + &text[offset..lines.end]).trim().to_owned()
+    }
+
+    /// Returns the replacement for `call` in the syntax of its position, if there is one.
+    ///
+    /// `preceding` is the text before the call on its line, which determines the usable quotes.
+    fn replacement_code(&self, call: &Call, preceding: &str) -> Option<String> {
+        let command = self.replacement(call.operation)?;
+
+        match call.position {
+            Position::Embedded => None,
+            // A redirection needs a shell.
+            Position::Program if command.contains('>') => {
+                let is_in_single_quotes = !preceding.matches('\'').count().is_multiple_of(2);
+                let quote = if is_in_single_quotes { '"' } else { '\'' };
+                Some(format!("/bin/sh -c {quote}{command}{quote}"))
+            }
+            Position::Program | Position::Shell => Some(command),
+            Position::ArgumentList => Some(format!(r#""/bin/sh", "-c", "{command}""#)),
+        }
     }
 }
 

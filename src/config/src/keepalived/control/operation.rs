@@ -1,4 +1,6 @@
 //! Recognises the commands that act on the keepalived daemon.
+//!
+//! [`classify`] examines one command, whose variables have already been expanded.
 
 use std::path::Path;
 
@@ -17,6 +19,7 @@ const SERVICE_MANAGERS: [&str; 12] = [
     "docker-compose",
     "podman",
 ];
+/// The names of keepalived's PID files.
 const PID_FILES: [&str; 4] = [
     "keepalived.pid",
     "vrrp.pid",
@@ -43,9 +46,9 @@ pub(super) enum Operation {
     Start,
     Restart,
     Reload,
-    /// Makes it write its state to a file.
+    /// Makes keepalived write its state to a file.
     Dump,
-    /// Finds its process, or tests whether it runs.
+    /// Finds keepalived's process, or tests whether it runs.
     Test,
     /// Any of the above, chosen by a variable.
     Computed,
@@ -60,80 +63,94 @@ pub(super) struct Match {
     pub is_replaceable: bool,
 }
 
-/// Classifies a command. `has_pids` is true if its arguments or its input contain keepalived's
-/// process IDs.
+impl Match {
+    /// A command that can be replaced as a whole.
+    pub fn replaceable(operation: Operation) -> Self {
+        Self {
+            operation,
+            is_replaceable: true,
+        }
+    }
+
+    /// A command that does more than `operation`, so that the operator must adapt it.
+    pub fn irreplaceable(operation: Operation) -> Self {
+        Self {
+            operation,
+            is_replaceable: false,
+        }
+    }
+}
+
+/// Returns the effect of a command on keepalived, or `None` if it has none.
+///
+/// `has_pids` is true if the arguments or the input contain keepalived's process IDs.
 pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Option<Match> {
-    let operands: Vec<_> = operands(arguments).collect();
-    // The author has already adapted the command.
-    if operands
-        .iter()
-        .any(|operand| matches!(*operand, "hamesh" | "hamesh.service"))
-    {
+    let operands = operands(arguments);
+
+    // A command that names hamesh has already been adapted.
+    if operands.contains(&"hamesh") || operands.contains(&"hamesh.service") {
         return None;
     }
 
     let names_daemon = operands.iter().any(|operand| matches_daemon(operand));
     let has_pid_file = arguments.iter().any(|argument| is_pid_file(argument));
-    let found = |operation, is_replaceable| {
-        Some(Match {
-            operation,
-            is_replaceable,
-        })
-    };
 
     match file_name(program) {
         name if SERVICE_MANAGERS.contains(&name) => {
             classify_service_command(name, &operands, arguments)
         }
+        // An init script, such as /etc/init.d/keepalived.
         "keepalived" if is_service_manager(program) => {
-            found(parse_verb(operands.first()?, arguments)?, true)
+            parse_verb(operands.first()?, arguments).map(Match::replaceable)
         }
         "keepalived" if program == "keepalived" || program.ends_with("bin/keepalived") => {
-            let is_query = arguments.iter().any(|argument| {
-                QUERY_OPTIONS
-                    .iter()
-                    .any(|option| argument.starts_with(option))
-            });
-            let is_sentence = arguments
-                .first()
-                .is_some_and(|argument| !argument.starts_with('-'));
-            if is_query || is_sentence {
-                return None;
-            }
-
-            found(Operation::Start, true)
+            starts_daemon(arguments).then_some(Match::replaceable(Operation::Start))
         }
-        "kill" if has_pids => found(parse_signal(arguments), true),
-        "killall" | "pkill" | "killproc" if has_pid_file || names_daemon => {
-            found(parse_signal(arguments), operands.len() <= 1)
-        }
-        "start-stop-daemon"
-            if has_pid_file || arguments.iter().any(|argument| is_daemon(argument)) =>
-        {
-            let starts = arguments
-                .iter()
-                .any(|argument| matches!(*argument, "--start" | "-S"));
-            let operation = if starts {
+        "kill" if has_pids => Some(Match::replaceable(parse_signal(arguments))),
+        "killall" | "pkill" | "killproc" if has_pid_file || names_daemon => Some(Match {
+            operation: parse_signal(arguments),
+            is_replaceable: operands.len() <= 1,
+        }),
+        "start-stop-daemon" if has_pid_file || any_is_daemon(arguments) => {
+            let operation = if arguments.contains(&"--start") || arguments.contains(&"-S") {
                 Operation::Start
             } else {
                 parse_signal(arguments)
             };
-            found(operation, true)
+            Some(Match::replaceable(operation))
         }
-        "pidof" | "pgrep" | "ps" if names_daemon => found(Operation::Test, operands.len() == 1),
-        "ps" if has_pids => found(Operation::Test, true),
+        "pidof" | "pgrep" | "ps" if names_daemon => Some(Match {
+            operation: Operation::Test,
+            is_replaceable: operands.len() == 1,
+        }),
+        "ps" if has_pids => Some(Match::replaceable(Operation::Test)),
         "cat" | "head" | "pgrep" | "test" | "[" | "[[" if has_pid_file => {
-            found(Operation::Test, false)
+            Some(Match::irreplaceable(Operation::Test))
         }
         _ => None,
     }
+}
+
+/// Whether the `keepalived` program starts the daemon with these arguments.
+fn starts_daemon(arguments: &[&str]) -> bool {
+    let is_query = |argument: &&str| {
+        QUERY_OPTIONS
+            .iter()
+            .any(|option| argument.starts_with(option))
+    };
+
+    // keepalived takes only options, so "keepalived is down" is a message and not a command.
+    let is_message = arguments
+        .first()
+        .is_some_and(|argument| !argument.starts_with('-'));
+    !is_message && !arguments.iter().any(is_query)
 }
 
 /// Classifies a command of `manager`, one of the [`SERVICE_MANAGERS`].
 fn classify_service_command(manager: &str, operands: &[&str], arguments: &[&str]) -> Option<Match> {
     let is_container = manager.starts_with("docker") || manager == "podman";
     let is_target =
-        |operand: &&str| is_daemon(operand) || is_container && operand.contains("keepalived");
+        |operand: &&str| is_daemon(operand) || (is_container && operand.contains("keepalived"));
     if !operands.iter().any(is_target) {
         return None;
     }
@@ -145,6 +162,7 @@ fn classify_service_command(manager: &str, operands: &[&str], arguments: &[&str]
         .filter_map(|(index, verb)| Some((index, parse_verb(verb, arguments)?)))
         .min_by_key(|(_, operation)| *operation == Operation::Computed)?;
 
+    // `docker exec` and `systemctl -H` act on another system, where the replacement has no effect.
     let runs_inside = is_container
         && operands[..verb_index]
             .iter()
@@ -160,7 +178,7 @@ fn classify_service_command(manager: &str, operands: &[&str], arguments: &[&str]
 /// Guesses the effect of a shell function from its name and arguments, as in
 /// `stop_service keepalived`.
 pub(super) fn classify_function(name: &str, arguments: &[&str]) -> Option<Operation> {
-    if !arguments.iter().any(|argument| is_daemon(argument)) {
+    if !any_is_daemon(arguments) {
         return None;
     }
 
@@ -170,7 +188,7 @@ pub(super) fn classify_function(name: &str, arguments: &[&str]) -> Option<Operat
         .find(|operation| *operation != Operation::Computed)
 }
 
-/// Whether `program` belongs to the init system. Its source is not the operator's to change.
+/// Whether `program` is one of the [`SERVICE_MANAGERS`] or an init script.
 pub(super) fn is_service_manager(program: &str) -> bool {
     SERVICE_MANAGERS.contains(&file_name(program))
         || program.contains("init.d/")
@@ -193,6 +211,7 @@ pub(super) fn selects_daemon(program: &str, arguments: &[&str]) -> bool {
     }
 }
 
+/// Returns the last component of `path`, or all of it if it has none.
 pub(super) fn file_name(path: &str) -> &str {
     Path::new(path)
         .file_name()
@@ -214,6 +233,10 @@ pub(super) fn is_daemon(name: &str) -> bool {
         && matches!(parts.next_back(), None | Some("service" | "daemon"))
 }
 
+fn any_is_daemon(names: &[&str]) -> bool {
+    names.iter().any(|name| is_daemon(name))
+}
+
 /// Whether a pattern of `pkill` or `grep`, such as `[k]eepalived` or `keepalived -D`, selects the
 /// daemon.
 fn matches_daemon(pattern: &str) -> bool {
@@ -221,24 +244,33 @@ fn matches_daemon(pattern: &str) -> bool {
     let mut names = plain
         .split('|')
         .filter_map(|alternative| alternative.split_whitespace().next());
-    names.any(|name| is_daemon(name) || name.starts_with("keep") && "keepalived".starts_with(name))
+
+    let is_abbreviation = |name: &str| name.starts_with("keep") && "keepalived".starts_with(name);
+    names.any(|name| is_daemon(name) || is_abbreviation(name))
 }
 
-/// The arguments that are neither options nor the values of common options.
-fn operands<'a>(arguments: &[&'a str]) -> impl Iterator<Item = &'a str> {
-    let mut is_value = false;
-    arguments.iter().copied().filter(move |argument| {
-        let is_operand = !is_value && !argument.starts_with('-');
-        is_value = matches!(*argument, "-u" | "-U" | "--signal" | "--kill-who");
-        is_operand && !is_signal_name(argument)
-    })
+/// Returns the arguments that are neither options, nor the values of common options, nor signals.
+fn operands<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
+    let mut operands = Vec::new();
+    let mut is_option_value = false;
+
+    for &argument in arguments {
+        if !is_option_value && !argument.starts_with('-') && !is_signal_name(argument) {
+            operands.push(argument);
+        }
+        is_option_value = matches!(argument, "-u" | "-U" | "--signal" | "--kill-who");
+    }
+
+    operands
 }
 
+/// Whether `word` looks like `TERM`, `USR1` or a number.
 fn is_signal_name(word: &str) -> bool {
     word.chars()
         .all(|c| c.is_ascii_uppercase() || c.is_ascii_digit())
 }
 
+/// Returns the effect of a service manager's `verb`, or `None` if the word is not a known verb.
 fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
     let now = arguments.contains(&"--now");
     Some(match verb {
@@ -257,33 +289,39 @@ fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
     })
 }
 
-/// The effect of the signal in the arguments of `kill` or a similar program. The default is
-/// SIGTERM.
+/// Returns the effect of the signal in the arguments of `kill` or a similar program.
+///
+/// The default signal, and any other that is not listed in [`signal_effect`], stops keepalived.
 fn parse_signal(arguments: &[&str]) -> Operation {
-    let parse = |argument: &&str| {
-        let name = argument
-            .trim_start_matches("--signal=")
-            .trim_start_matches('-')
-            .to_uppercase();
-        match name.trim_start_matches("SIG") {
-            "0" => Some(Operation::Test),
-            "1" | "HUP" => Some(Operation::Reload),
-            "10" | "12" | "USR1" | "USR2" => Some(Operation::Dump),
-            _ if name.contains("SIGNUM=RELOAD") => Some(Operation::Reload),
-            _ if name.contains("SIGNUM=") && !name.contains("STOP") || name.contains("RTMIN") => {
-                Some(Operation::Dump)
-            }
-            _ => None,
+    let mut previous = "";
+    for &argument in arguments {
+        // A bare name or number is a signal only after an option that takes one.
+        let may_be_signal =
+            argument.starts_with('-') || matches!(previous, "-s" | "-n" | "--signal");
+        if may_be_signal && let Some(operation) = signal_effect(argument) {
+            return operation;
         }
-    };
+        previous = argument;
+    }
 
-    // A bare number is a signal only after an option that takes one.
-    let previous = std::iter::once(&"").chain(arguments);
-    let candidates = arguments.iter().zip(previous);
-    candidates
-        .filter(|(argument, previous)| {
-            argument.starts_with('-') || matches!(**previous, "-s" | "-n" | "--signal")
-        })
-        .find_map(|(argument, _)| parse(argument))
-        .unwrap_or(Operation::Stop)
+    Operation::Stop
+}
+
+/// Returns the effect of an argument such as `-HUP`, if it is a signal that keepalived survives.
+fn signal_effect(argument: &str) -> Option<Operation> {
+    let name = argument
+        .trim_start_matches("--signal=")
+        .trim_start_matches('-')
+        .to_uppercase();
+
+    match name.trim_start_matches("SIG") {
+        "0" => Some(Operation::Test),
+        "1" | "HUP" => Some(Operation::Reload),
+        "10" | "12" | "USR1" | "USR2" => Some(Operation::Dump),
+        // `$(keepalived --signum=NAME)` prints the number of the signal with that function.
+        _ if name.contains("SIGNUM=RELOAD") => Some(Operation::Reload),
+        _ if name.contains("SIGNUM=") && !name.contains("STOP") => Some(Operation::Dump),
+        _ if name.contains("RTMIN") => Some(Operation::Dump),
+        _ => None,
+    }
 }

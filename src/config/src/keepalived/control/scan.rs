@@ -1,12 +1,12 @@
 //! Follows a command line through the scripts that it runs, and collects the commands that act on
 //! keepalived.
 
-use super::literals::{self, Literal};
+use super::literals::{self, Literal, Strings};
 use super::operation::{
-    Match, Operation, classify_function, file_name, is_daemon, is_pid_file, is_service_manager,
+    Operation, classify_function, file_name, is_daemon, is_pid_file, is_service_manager,
 };
 use super::shell::{self, Command, Pipeline, Word};
-use super::variables::{Invocation, Variables};
+use super::variables::{Invocation, PipelineMatch, Variables};
 use crate::diagnostic::ParseContext;
 use crate::source::SourceFile;
 use std::collections::BTreeMap;
@@ -14,16 +14,18 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The rest of a longer script is not read.
+/// Only this many bytes of a script are read.
 const MAX_SCRIPT_LEN: usize = 256 << 10;
 /// Limits the nesting of scripts and `sh -c`.
 const MAX_DEPTH: usize = 8;
+/// Programs that run a shell script, or the shell command that follows `-c`.
 const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "zsh", "su"];
 
 /// A command that acts on keepalived.
 pub(super) struct Call {
+    /// The script or command line that contains the command.
     pub file: Arc<SourceFile>,
-    /// Byte offsets of the text that a replacement takes the place of.
+    /// The byte offsets in `file` of the text to replace.
     pub range: Range<usize>,
     pub operation: Operation,
     pub position: Position,
@@ -38,7 +40,8 @@ pub(super) enum Position {
     Program,
     /// A list of strings in Python or Perl.
     ArgumentList,
-    /// None, because the surrounding code depends on more than the command's effect.
+    /// No replacement is valid, because the surrounding code depends on more than the command's
+    /// effect on keepalived.
     Embedded,
 }
 
@@ -47,18 +50,31 @@ pub(super) enum Position {
 struct Scope<'a> {
     file: &'a Arc<SourceFile>,
     position: Position,
-    /// The output of the commands is used.
+    /// Whether the script uses the output of the commands, as in `$(...)`.
     is_captured: bool,
+    /// The number of scripts and `sh -c` arguments that enclose this place.
     depth: usize,
 }
 
+/// Identifies a scan of a script. The same file can act on keepalived with some arguments, and not
+/// with others.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ScriptKey {
+    /// The canonical path.
+    path: PathBuf,
+    /// The numbers of the arguments that name keepalived, starting at 1.
+    daemon_arguments: Vec<usize>,
+}
+
+/// Collects the [`Call`]s of command lines. A script that several of them run is scanned once.
 pub(super) struct Scanner<'a> {
     cx: &'a ParseContext,
-    /// The scripts that were scanned, by path and by the positions of the arguments that name
-    /// keepalived. The value holds the variables that the script leaves to a caller that sources
-    /// it.
-    visited: BTreeMap<(PathBuf, Vec<usize>), Variables>,
+    /// The scripts that were scanned, each with the variables that it defines for a caller
+    /// that sources it.
+    visited: BTreeMap<ScriptKey, Variables>,
+    /// The variables of the script that is being scanned.
     variables: Variables,
+    /// The calls that were found through the current command line.
     calls: Vec<Call>,
     /// The script files that were read.
     pub files: Vec<Arc<SourceFile>>,
@@ -75,8 +91,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Returns the calls in `command_line`, a program with quoted arguments, and in the scripts not
-    /// yet scanned.
+    /// Returns the calls in `command_line`, a program with quoted arguments, and in the scripts
+    /// that it runs. Scripts that were scanned before are skipped.
     pub fn scan(&mut self, command_line: &Arc<SourceFile>) -> Vec<Call> {
         self.variables = Variables::default();
         let scope = Scope {
@@ -90,6 +106,7 @@ impl<'a> Scanner<'a> {
         std::mem::take(&mut self.calls)
     }
 
+    /// Scans the shell code in `range` of the current file.
     fn scan_shell(&mut self, range: Range<usize>, scope: Scope<'_>) {
         if scope.depth > MAX_DEPTH {
             return;
@@ -101,73 +118,25 @@ impl<'a> Scanner<'a> {
     }
 
     fn scan_pipeline(&mut self, pipeline: &Pipeline, scope: Scope<'_>) {
-        let invocations: Vec<_> = pipeline
-            .iter()
-            .map(|command| self.variables.expand_command(command))
-            .collect();
+        let invocations = self.variables.expand_pipeline(pipeline);
 
-        if let Some((index, effect)) = self.variables.classify_pipeline(pipeline, &invocations) {
-            if effect.operation == Operation::Test {
+        if let Some(found) = self.variables.classify_pipeline(pipeline, &invocations) {
+            if found.effect.operation == Operation::Test {
                 self.variables.assign_pids(&invocations);
             }
-            self.record_call(pipeline, &invocations, index, effect, scope);
+
+            self.calls.push(Call {
+                file: scope.file.clone(),
+                range: replaced_range(pipeline, &invocations, found.start),
+                operation: found.effect.operation,
+                position: replacement_position(&invocations, found, scope),
+            });
             return;
         }
 
         for (command, invocation) in pipeline.iter().zip(&invocations) {
             self.scan_command(command, invocation, scope);
         }
-    }
-
-    /// Records a pipeline that acts on keepalived from its command at `index` onwards.
-    fn record_call(
-        &mut self,
-        pipeline: &Pipeline,
-        invocations: &[Invocation<'_>],
-        index: usize,
-        effect: Match,
-        scope: Scope<'_>,
-    ) {
-        let Match {
-            operation,
-            is_replaceable,
-        } = effect;
-        let invocation = &invocations[index];
-
-        // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the
-        // privileges.
-        let is_replaceable = is_replaceable
-            && operation != Operation::Computed
-            && !invocations[index + 1..]
-                .iter()
-                .any(|later| later.wrappers.contains(&"sudo"));
-        // The output of a test matters to whatever reads it.
-        let is_read = scope.is_captured && operation == Operation::Test;
-        let position = match (scope.position, invocation.wrappers.as_slice()) {
-            (_, wrappers) if !is_replaceable || is_read || wrappers.contains(&"ssh") => {
-                Position::Embedded
-            }
-            (Position::Shell, [_, ..]) => Position::Program,
-            (position, _) => position,
-        };
-
-        let first = invocation
-            .argv
-            .first()
-            .map(|(_, word)| *word)
-            .or(pipeline[index].inputs.first());
-        let start = first.map_or(pipeline[index].end, |word| word.range.start);
-        let end = pipeline
-            .iter()
-            .map(|command| command.end)
-            .fold(start, usize::max);
-
-        self.calls.push(Call {
-            file: scope.file.clone(),
-            range: start..end,
-            operation,
-            position,
-        });
     }
 
     /// Scans the substitutions, functions and scripts that `command` runs.
@@ -191,7 +160,7 @@ impl<'a> Scanner<'a> {
         if let Some(operation) = classify_function(invocation.program(), &invocation.arguments())
             && defines_function(&scope.file.text, invocation.program())
         {
-            let (_, program) = &invocation.argv[0];
+            let program = invocation.argv[0].word;
             self.calls.push(Call {
                 file: scope.file.clone(),
                 range: program.range.start..command.end,
@@ -201,13 +170,17 @@ impl<'a> Scanner<'a> {
         }
 
         match inline {
-            Some(word) => self.scan_inline(word, invocation.wrappers.contains(&"ssh"), scope),
+            // A replacement would have no effect on a remote host.
+            Some(word) if invocation.wrappers.contains(&"ssh") => {
+                self.scan_inline(word, Position::Embedded, scope);
+            }
+            Some(word) => self.scan_inline(word, Position::Shell, scope),
             None => self.scan_called_script(invocation, scope),
         }
     }
 
     /// Scans the argument of `sh -c` where it stands, so that the offsets refer to the file.
-    fn scan_inline(&mut self, word: &Word, is_remote: bool, scope: Scope<'_>) {
+    fn scan_inline(&mut self, word: &Word, position: Position, scope: Scope<'_>) {
         let text = &scope.file.text[word.range.clone()];
         let is_quoted = text.len() > 1
             && ['"', '\'']
@@ -216,11 +189,6 @@ impl<'a> Scanner<'a> {
         let margin = usize::from(is_quoted);
         let range = word.range.start + margin..word.range.end - margin;
 
-        let position = if is_remote {
-            Position::Embedded
-        } else {
-            Position::Shell
-        };
         let scope = Scope {
             position,
             depth: scope.depth + 1,
@@ -229,40 +197,27 @@ impl<'a> Scanner<'a> {
         self.scan_shell(range, scope);
     }
 
+    /// Scans the script that `invocation` runs or sources, unless it has been scanned before.
     fn scan_called_script(&mut self, invocation: &Invocation<'_>, scope: Scope<'_>) {
-        let name = file_name(invocation.program());
-        let is_sourced = matches!(invocation.program(), "." | "source");
-        let has_interpreter = is_sourced || SHELLS.contains(&name) || is_python_or_perl(name);
-
-        let mut argv = invocation
-            .argv
-            .iter()
-            .map(|(value, _)| value.text.as_str())
-            .skip(has_interpreter.into());
-        let Some(script) = argv.find(|argument| !argument.starts_with('-')) else {
+        let Some(script) = CalledScript::of(invocation) else {
             return;
         };
-        if is_service_manager(script) {
-            return;
-        }
-
-        let Some(path) = self.find_script(script, has_interpreter, scope.file) else {
+        let Some(path) = self.find_script(&script, scope.file) else {
             return;
         };
 
-        let positions: Vec<_> = (1..)
-            .zip(argv)
-            .filter(|(_, argument)| is_daemon(argument))
-            .map(|(n, _)| n)
-            .collect();
-        let key = (self.cx.files.canonical(&path), positions.clone());
+        let key = ScriptKey {
+            path: self.cx.files.canonical(&path),
+            daemon_arguments: script.daemon_arguments.clone(),
+        };
         if let Some(defined) = self.visited.get(&key) {
-            if is_sourced {
+            if script.is_sourced {
                 self.variables.extend(defined);
             }
             return;
         }
 
+        // Marking the script before the scan keeps a script that calls itself from recursing.
         self.visited.insert(key.clone(), Variables::default());
         let Some(file) = self.cx.read_script(&path, MAX_SCRIPT_LEN) else {
             return;
@@ -270,46 +225,43 @@ impl<'a> Scanner<'a> {
         self.files.push(file.clone());
 
         let caller_variables = self.variables.clone();
-        for position in &positions {
-            self.variables
-                .set(position.to_string(), "keepalived".to_owned());
-        }
-
-        let first_line = file
-            .text
-            .lines()
-            .next()
-            .filter(|line| line.starts_with("#!"))
-            .unwrap_or_default();
-        let scope = Scope {
-            file: &file,
-            position: Position::Shell,
-            is_captured: false,
-            depth: scope.depth + 1,
-        };
-        if is_python_or_perl(if has_interpreter { name } else { first_line }) {
-            self.scan_literals(scope);
-        } else {
-            self.scan_shell(0..file.text.len(), scope);
-        }
+        self.scan_file(&file, &script, scope.depth + 1);
 
         self.visited.insert(key, self.variables.clone());
-        if !is_sourced {
+        if !script.is_sourced {
             self.variables = caller_variables;
         }
     }
 
+    /// Scans `file`, the contents of `script`, in the language of its interpreter.
+    fn scan_file(&mut self, file: &Arc<SourceFile>, script: &CalledScript<'_>, depth: usize) {
+        for number in &script.daemon_arguments {
+            self.variables
+                .set(number.to_string(), "keepalived".to_owned());
+        }
+
+        let scope = Scope {
+            file,
+            position: Position::Shell,
+            is_captured: false,
+            depth,
+        };
+        let interpreter = script.interpreter.or_else(|| interpreter_line(&file.text));
+        if interpreter.is_some_and(is_python_or_perl) {
+            self.scan_literals(scope);
+        } else {
+            self.scan_shell(0..file.text.len(), scope);
+        }
+    }
+
+    /// Returns the path of `script`, if it exists.
+    ///
     /// A relative or computed path, such as `$(dirname $0)/lib.sh`, is assumed to be beside the
-    /// calling script.
-    fn find_script(
-        &self,
-        name: &str,
-        has_interpreter: bool,
-        caller: &SourceFile,
-    ) -> Option<PathBuf> {
-        let find_program = |name: &str| self.cx.files.find_program(name, None, false).ok();
-        if !has_interpreter && !name.contains('/') {
-            return find_program(name);
+    /// `caller`. Leading components are dropped from it until a file is found.
+    fn find_script(&self, script: &CalledScript<'_>, caller: &SourceFile) -> Option<PathBuf> {
+        let name = script.name;
+        if script.interpreter.is_none() && !name.contains('/') {
+            return self.find_executable(name);
         }
 
         let is_relative = !name.starts_with('/') || name.contains('$');
@@ -322,17 +274,25 @@ impl<'a> Scanner<'a> {
             .into_iter()
             .map(|tail| caller.resolve(tail.trim_start_matches("./")));
         let path = candidates.find(|path| self.cx.files.kind(path).is_some())?;
-        if has_interpreter {
-            Some(path)
-        } else {
-            find_program(&path.to_string_lossy())
+
+        // Only a script that is started directly must be executable.
+        match script.interpreter {
+            Some(_) => Some(path),
+            None => self.find_executable(&path.to_string_lossy()),
         }
     }
 
-    /// Scans each string of a Python or Perl script as a command, and then the strings of each
-    /// statement together.
+    fn find_executable(&self, name: &str) -> Option<PathBuf> {
+        self.cx.files.find_program(name, None, false).ok()
+    }
+
+    /// Scans a Python or Perl script. Each string is scanned as a command. If that finds nothing in
+    /// a statement, its strings are scanned together.
     fn scan_literals(&mut self, scope: Scope<'_>) {
-        let (statements, variables) = literals::parse(&scope.file.text);
+        let Strings {
+            statements,
+            variables,
+        } = literals::parse(&scope.file.text);
         for (name, text) in variables {
             self.variables.set(name, text);
         }
@@ -349,6 +309,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
+    /// Scans one string as a command, or records it if it is the path of a PID file.
     fn scan_literal(&mut self, literal: &Literal, scope: Scope<'_>) {
         let Some(range) = literal.contents.clone() else {
             return;
@@ -362,7 +323,12 @@ impl<'a> Scanner<'a> {
                 operation: Operation::Test,
                 position: Position::Embedded,
             });
-        } else if !is_daemon(text) || text.contains(' ') {
+            return;
+        }
+
+        // The word `keepalived` alone is more likely an argument than a command to start it.
+        let is_bare_name = is_daemon(text) && !text.contains(' ');
+        if !is_bare_name {
             let scope = Scope {
                 position: Position::Program,
                 is_captured: true,
@@ -372,7 +338,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Scans the strings of a statement as one command, if there are several.
+    /// Scans the strings of a statement as one command, as in `run(["pkill", "keepalived"])`.
     fn scan_joined_literals(&mut self, statement: &[Literal], scope: Scope<'_>) {
         let [first, .., last] = statement else {
             return;
@@ -415,15 +381,116 @@ impl<'a> Scanner<'a> {
     }
 }
 
+/// A program that may be a script, as a command names it.
+struct CalledScript<'a> {
+    /// The name or path, which may contain unknown variables.
+    name: &'a str,
+    /// The program that the script is passed to, such as `bash` or `source`.
+    interpreter: Option<&'a str>,
+    /// Whether the script's variables remain visible to its caller.
+    is_sourced: bool,
+    /// See [`ScriptKey::daemon_arguments`].
+    daemon_arguments: Vec<usize>,
+}
+
+impl<'a> CalledScript<'a> {
+    /// Returns `None` if `invocation` names no script, or one that belongs to the init system.
+    fn of(invocation: &'a Invocation<'_>) -> Option<Self> {
+        let program = file_name(invocation.program());
+        let is_sourced = matches!(invocation.program(), "." | "source");
+        let has_interpreter = is_sourced || SHELLS.contains(&program) || is_python_or_perl(program);
+
+        let mut argv = invocation
+            .argv
+            .iter()
+            .map(|argument| argument.value.text.as_str());
+        if has_interpreter {
+            argv.next();
+        }
+        let name = argv.find(|argument| !argument.starts_with('-'))?;
+        if is_service_manager(name) {
+            return None;
+        }
+
+        let mut daemon_arguments = Vec::new();
+        for (index, argument) in argv.enumerate() {
+            if is_daemon(argument) {
+                daemon_arguments.push(index + 1);
+            }
+        }
+
+        Some(Self {
+            name,
+            interpreter: has_interpreter.then_some(program),
+            is_sourced,
+            daemon_arguments,
+        })
+    }
+}
+
+/// Returns the syntax that is valid in place of the `found` part of a pipeline.
+fn replacement_position(
+    invocations: &[Invocation<'_>],
+    found: PipelineMatch,
+    scope: Scope<'_>,
+) -> Position {
+    let PipelineMatch { start, effect } = found;
+    let wrappers = &invocations[start].wrappers;
+    if !effect.is_replaceable || effect.operation == Operation::Computed {
+        return Position::Embedded;
+    }
+
+    // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the privileges.
+    let has_later_sudo = invocations[start + 1..]
+        .iter()
+        .any(|later| later.wrappers.contains(&"sudo"));
+    // The replacement of a test has the same exit status, but not the same output.
+    let is_output_used = scope.is_captured && effect.operation == Operation::Test;
+    if has_later_sudo || is_output_used || wrappers.contains(&"ssh") {
+        return Position::Embedded;
+    }
+
+    if scope.position == Position::Shell && !wrappers.is_empty() {
+        Position::Program
+    } else {
+        scope.position
+    }
+}
+
+/// Returns the byte offsets from the program of the command at `index` to the end of `pipeline`.
+fn replaced_range(
+    pipeline: &Pipeline,
+    invocations: &[Invocation<'_>],
+    index: usize,
+) -> Range<usize> {
+    let command = &pipeline[index];
+    let program = invocations[index].argv.first().map(|program| program.word);
+
+    // A command such as `$(< file)` has no program.
+    let first_word = program.or(command.inputs.first());
+    let start = first_word.map_or(command.end, |word| word.range.start);
+    let end = pipeline
+        .iter()
+        .map(|command| command.end)
+        .fold(start, usize::max);
+
+    start..end
+}
+
+/// Returns the `#!` line of `script`, if it has one.
+fn interpreter_line(script: &str) -> Option<&str> {
+    script.lines().next().filter(|line| line.starts_with("#!"))
+}
+
 /// The word that holds a script, as in `sh -c SCRIPT`, `eval SCRIPT`, `trap SCRIPT` and
 /// `ssh HOST SCRIPT`.
 fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
-    let mut words = invocation.argv.iter().map(|(_, word)| *word);
+    let mut words = invocation.argv.iter().map(|argument| argument.word);
+
     if SHELLS.contains(&file_name(invocation.program())) {
-        words.find(|word| {
-            word.text.starts_with('-') && !word.text.starts_with("--") && word.text.ends_with('c')
-        })?;
-        return words.next();
+        return words
+            .skip_while(|word| !is_command_option(&word.text))
+            .nth(1);
     }
 
     if invocation.program() == "trap" {
@@ -435,6 +502,12 @@ fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
     (is_evaluated && word.text.contains(' ')).then_some(word)
 }
 
+/// Whether `argument` is a shell's `-c`, possibly at the end of a group such as `-ec`.
+fn is_command_option(argument: &str) -> bool {
+    argument.starts_with('-') && !argument.starts_with("--") && argument.ends_with('c')
+}
+
+/// Whether `script` contains `function NAME` or `NAME()` at the start of a line.
 fn defines_function(script: &str, name: &str) -> bool {
     script
         .lines()

@@ -20,6 +20,7 @@ pub(super) struct Command {
     pub end: usize,
 }
 
+/// A program name or an argument.
 #[derive(Default)]
 pub(super) struct Word {
     /// The text without quotes. Variables and command substitutions are not expanded.
@@ -41,9 +42,52 @@ pub(super) fn parse(script: &str, range: Range<usize>) -> Vec<Pipeline> {
     .parse_list(None)
 }
 
+/// The pipelines that [`Parser::parse_list`] has collected so far.
+#[derive(Default)]
+struct ListBuilder {
+    list: Vec<Pipeline>,
+    pipeline: Pipeline,
+    command: Command,
+    /// The number of subshells whose `)` is still to come.
+    open_subshells: usize,
+}
+
+impl ListBuilder {
+    /// Ends the current command and its pipeline at `separator`, such as `;` or a parenthesis.
+    fn end_pipeline(&mut self, separator: char) {
+        if !self.command.words.is_empty() || !self.command.inputs.is_empty() {
+            self.end_command();
+        }
+
+        match separator {
+            '(' => self.open_subshells += 1,
+            // A `)` without a `(` ends a `case` pattern, which is not a command.
+            ')' if self.open_subshells == 0 => self.pipeline.clear(),
+            ')' => self.open_subshells -= 1,
+            _ => {}
+        }
+
+        if !self.pipeline.is_empty() {
+            self.list.push(std::mem::take(&mut self.pipeline));
+        }
+    }
+
+    fn end_command(&mut self) {
+        self.pipeline.push(std::mem::take(&mut self.command));
+    }
+
+    fn finish(mut self) -> Vec<Pipeline> {
+        self.end_command();
+        self.list.push(self.pipeline);
+        self.list
+    }
+}
+
 struct Parser<'a> {
     text: &'a str,
+    /// The byte offset of the next character in `text`.
     offset: usize,
+    /// The number of command substitutions that enclose `offset`.
     depth: usize,
     /// The delimiters of the here-documents that start after the current line.
     here_documents: Vec<String>,
@@ -84,62 +128,69 @@ impl<'a> Parser<'a> {
         &rest[..length]
     }
 
-    /// Parses up to and including `terminator`, or to the end of the text.
+    /// Parses pipelines up to and including `terminator`, or to the end of the text.
+    ///
+    /// `terminator` is the `)` or the backtick that closes the enclosing command substitution.
     fn parse_list(&mut self, terminator: Option<char>) -> Vec<Pipeline> {
-        let mut list = Vec::new();
-        let mut pipeline = Pipeline::new();
-        let mut command = Command::default();
-        let mut subshells = 0_usize;
+        let mut builder = ListBuilder::default();
 
         while let Some(c) = self.peek() {
-            if self.is_at("\\\n") {
-                self.offset += "\\\n".len();
-            } else if matches!(c, ' ' | '\t' | '\r') {
-                self.advance();
-            } else if c == '#' {
-                self.take_while(|c| c != '\n' && (c != '`' || terminator != Some(c)));
-            } else if self.is_at_redirection() {
-                self.parse_redirection(&mut command, terminator);
-            } else if self.is_at("()") {
-                self.offset += "()".len();
-                command = Command::default();
-            } else if c == '|' && !self.is_at("||") {
-                self.advance();
-                pipeline.push(std::mem::take(&mut command));
-                self.take_while(char::is_whitespace);
-            } else if matches!(c, ';' | '&' | '|' | '\n' | '(' | ')') || Some(c) == terminator {
-                self.advance();
-                self.take_while(|next| next == c && matches!(c, '&' | '|'));
-                if Some(c) == terminator && (c != ')' || subshells == 0) {
-                    break;
+            let is_terminator = Some(c) == terminator;
+            match c {
+                '\\' if self.is_at("\\\n") => self.offset += "\\\n".len(),
+                ' ' | '\t' | '\r' => self.offset += 1,
+                '#' => self.skip_comment(terminator),
+                _ if self.is_at_redirection() => {
+                    self.parse_redirection(&mut builder.command, terminator);
                 }
+                // In `name() { ... }`, the name defines a function and is not a command.
+                '(' if self.is_at("()") => {
+                    self.offset += "()".len();
+                    builder.command = Command::default();
+                }
+                '|' if !self.is_at("||") => {
+                    self.advance();
+                    builder.end_command();
+                    self.take_while(char::is_whitespace);
+                }
+                _ if is_terminator || ";&|\n()".contains(c) => {
+                    self.skip_separator(c);
 
-                if !command.words.is_empty() || !command.inputs.is_empty() {
-                    pipeline.push(std::mem::take(&mut command));
-                }
+                    let closes_subshell = c == ')' && builder.open_subshells > 0;
+                    if is_terminator && !closes_subshell {
+                        break;
+                    }
 
-                match c {
-                    '(' => subshells += 1,
-                    ')' if subshells == 0 => pipeline.clear(),
-                    ')' => subshells -= 1,
-                    '\n' => self.skip_here_documents(),
-                    _ => {}
+                    builder.end_pipeline(c);
+                    if c == '\n' {
+                        self.skip_here_documents();
+                    }
                 }
-
-                if !pipeline.is_empty() {
-                    list.push(std::mem::take(&mut pipeline));
+                _ => {
+                    builder.command.words.push(self.parse_word(terminator));
+                    builder.command.end = self.offset;
                 }
-            } else {
-                command.words.push(self.parse_word(terminator));
-                command.end = self.offset;
             }
         }
 
-        pipeline.push(command);
-        list.push(pipeline);
-        list
+        builder.finish()
     }
 
+    /// Skips to the end of the line, or to the backtick that closes a command substitution.
+    fn skip_comment(&mut self, terminator: Option<char>) {
+        let is_in_backticks = terminator == Some('`');
+        self.take_while(|c| !(c == '\n' || (is_in_backticks && c == '`')));
+    }
+
+    /// Skips `separator`, together with its repetition in `&&` or `||`.
+    fn skip_separator(&mut self, separator: char) {
+        self.advance();
+        if matches!(separator, '&' | '|') {
+            self.take_while(|c| c == separator);
+        }
+    }
+
+    /// Parses a redirection of `command`. Only input files and here-documents are recorded.
     fn parse_redirection(&mut self, command: &mut Command, terminator: Option<char>) {
         self.take_while(|c| c.is_ascii_digit());
         let operator = self.take_while(|c| matches!(c, '<' | '>' | '&' | '-'));
@@ -159,7 +210,9 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Skips nothing if a delimiter is missing, because `<<` is also an arithmetic operator.
+    /// Skips the bodies of the here-documents that the previous line has announced.
+    ///
+    /// Skips nothing if the delimiter never appears, because `<<` is also an arithmetic operator.
     fn skip_here_documents(&mut self) {
         for delimiter in std::mem::take(&mut self.here_documents) {
             let mut length = 0;
@@ -173,6 +226,7 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses one word, and removes its quotes and backslashes.
     fn parse_word(&mut self, terminator: Option<char>) -> Word {
         let start = self.offset;
         let mut word = Word::default();
@@ -180,7 +234,8 @@ impl<'a> Parser<'a> {
 
         while let Some(c) = self.peek() {
             let is_separator = " \t\r\n;&|<>()".contains(c) && !is_quoted;
-            if is_separator || c == '`' && terminator == Some('`') {
+            let closes_substitution = c == '`' && terminator == Some('`');
+            if is_separator || closes_substitution {
                 break;
             }
 
@@ -217,6 +272,7 @@ impl<'a> Parser<'a> {
         word
     }
 
+    /// Parses the commands of a substitution whose opening `$(` or backtick has been consumed.
     fn parse_substitution(&mut self, terminator: char) -> Vec<Pipeline> {
         self.depth += 1;
         let list = self.parse_list(Some(terminator));

@@ -1,5 +1,7 @@
-//! Expands the variables of a script as far as they are known, and traces keepalived's process IDs
-//! through them.
+//! Expands the variables of a script, as far as their values are known from its text.
+//!
+//! A value also records whether it contains keepalived's process IDs. That identifies `kill $pid`
+//! as a command on keepalived after `pid=$(pidof keepalived)`.
 
 use super::operation::{Match, Operation, classify, file_name, is_pid_file, selects_daemon};
 use super::shell::{Command, Pipeline, Word};
@@ -7,13 +9,15 @@ use regex::{Captures, Regex};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// Limits the growth of a variable that is assigned to itself.
+/// A longer value is treated as unknown, which limits the growth of a variable that is
+/// assigned to itself.
 const MAX_VALUE_LEN: usize = 4096;
 
 /// Words that can precede the program of a command.
 const RESERVED_WORDS: [&str; 10] = [
     "if", "then", "elif", "else", "while", "until", "do", "!", "{", "time",
 ];
+/// The known wrappers, each with its options that take a value, and its number of operands.
 const WRAPPERS: [Wrapper; 14] = [
     Wrapper::new("sudo", &["-u", "-g"], 0),
     Wrapper::new("doas", &["-u"], 0),
@@ -64,27 +68,55 @@ static VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
 #[derive(Clone, Default)]
 pub(super) struct Value {
     pub text: String,
-    /// It contains keepalived's process IDs.
+    /// Whether the value contains keepalived's process IDs.
     has_pids: bool,
+}
+
+impl Value {
+    /// A value that contains no process IDs.
+    fn plain(text: String) -> Self {
+        Self {
+            text,
+            has_pids: false,
+        }
+    }
+}
+
+/// One element of a command after the expansion of known variables.
+pub(super) struct Argument<'a> {
+    pub value: Value,
+    /// The word in the script that the value came from. One word can yield several arguments.
+    pub word: &'a Word,
 }
 
 /// A command after the expansion of known variables.
 pub(super) struct Invocation<'a> {
-    /// The program and its arguments, each with the word that it came from.
-    pub argv: Vec<(Value, &'a Word)>,
+    /// The program and its arguments.
+    pub argv: Vec<Argument<'a>>,
+    /// The names of the [`WRAPPERS`] that run the program, outermost first.
     pub wrappers: Vec<&'static str>,
 }
 
+/// The part of a pipeline that acts on keepalived.
+#[derive(Clone, Copy)]
+pub(super) struct PipelineMatch {
+    /// The index of the first command that involves keepalived.
+    pub start: usize,
+    /// The effect of the pipeline from that command onwards.
+    pub effect: Match,
+}
+
 impl Invocation<'_> {
+    /// Returns the program, or an empty string if the command only assigns or redirects.
     pub fn program(&self) -> &str {
-        self.argv.first().map_or("", |(value, _)| &value.text)
+        self.argv.first().map_or("", |program| &program.value.text)
     }
 
     pub fn arguments(&self) -> Vec<&str> {
         self.argv
             .iter()
             .skip(1)
-            .map(|(value, _)| value.text.as_str())
+            .map(|argument| argument.value.text.as_str())
             .collect()
     }
 
@@ -99,7 +131,8 @@ impl Invocation<'_> {
             while let Some(option) = arguments.get(skipped)
                 && (option.starts_with('-') || is_assignment(option))
             {
-                skipped += 1 + usize::from(wrapper.value_options.contains(option));
+                let takes_value = wrapper.value_options.contains(option);
+                skipped += if takes_value { 2 } else { 1 };
             }
 
             let length = self.argv.len().min(1 + skipped + wrapper.operands);
@@ -115,43 +148,44 @@ pub(super) struct Variables(BTreeMap<String, Value>);
 
 impl Variables {
     pub fn set(&mut self, name: String, text: String) {
-        self.0.insert(
-            name,
-            Value {
-                text,
-                has_pids: false,
-            },
-        );
+        self.0.insert(name, Value::plain(text));
     }
 
-    pub fn extend(&mut self, other: &Self) {
-        self.0.extend(other.0.clone());
+    /// Adds the variables of a script that this one sources.
+    pub fn extend(&mut self, sourced: &Self) {
+        self.0.extend(sourced.0.clone());
     }
 
-    /// Records `NAME=VALUE` and `for NAME in VALUE ...`.
+    /// Records the variables that `command` assigns, with `NAME=VALUE` or `for NAME in VALUE ...`.
     pub fn assign(&mut self, command: &Command, invocation: &Invocation<'_>) {
-        if let ("for", [_, (name, _), _, values @ ..]) =
-            (invocation.program(), invocation.argv.as_slice())
-        {
-            let text = values
-                .iter()
-                .map(|(value, _)| value.text.as_str())
-                .collect::<Vec<_>>()
-                .join(" ");
-            let has_pids = values.iter().any(|(value, _)| value.has_pids);
-            self.0.insert(name.text.clone(), Value { text, has_pids });
-        } else if matches!(
-            invocation.program(),
-            "" | "export" | "local" | "readonly" | "declare"
-        ) {
-            for word in &command.words {
-                if is_assignment(&word.text) {
-                    self.assign_word(word);
+        match invocation.program() {
+            "for" => self.assign_loop_variable(invocation),
+            "" | "export" | "local" | "readonly" | "declare" => {
+                for word in &command.words {
+                    if is_assignment(&word.text) {
+                        self.assign_word(word);
+                    }
                 }
             }
+            _ => {}
         }
     }
 
+    /// Gives the variable of a `for` loop all its values at once.
+    fn assign_loop_variable(&mut self, invocation: &Invocation<'_>) {
+        let [_for, name, _in, items @ ..] = invocation.argv.as_slice() else {
+            return;
+        };
+
+        let texts: Vec<_> = items.iter().map(|item| item.value.text.as_str()).collect();
+        let value = Value {
+            text: texts.join(" "),
+            has_pids: items.iter().any(|item| item.value.has_pids),
+        };
+        self.0.insert(name.value.text.clone(), value);
+    }
+
+    /// Records a word of the form `NAME=VALUE`.
     fn assign_word(&mut self, word: &Word) {
         let Value { text, has_pids } = self.expand(word);
         let Some((name, text)) = text.split_once('=') else {
@@ -188,29 +222,19 @@ impl Variables {
 
     /// Expands the words of `command`, and removes those that precede the program.
     pub fn expand_command<'c>(&self, command: &'c Command) -> Invocation<'c> {
-        let is_prefix = |word: &&Word| {
-            RESERVED_WORDS.contains(&word.text.as_str()) || is_assignment(&word.text)
-        };
-        let mut words = command.words.as_slice();
-        if let [first, _, rest @ ..] = words
-            && first.text == "function"
-        {
-            words = rest;
-        }
-
         let mut argv = Vec::new();
-        for word in words.iter().skip_while(is_prefix) {
+        for word in skip_prefix(&command.words) {
             let value = self.expand(word);
-            if word.text.starts_with('$') && !value.text.contains(['$', '`']) && !value.has_pids {
+
+            // As in a shell, a variable such as `$STOP_COMMAND` can hold several arguments.
+            let is_known_variable = word.text.starts_with('$') && !value.text.contains(['$', '`']);
+            if is_known_variable && !value.has_pids {
                 for field in value.text.split_whitespace() {
-                    let field = Value {
-                        text: field.to_owned(),
-                        has_pids: false,
-                    };
-                    argv.push((field, word));
+                    let value = Value::plain(field.to_owned());
+                    argv.push(Argument { value, word });
                 }
             } else {
-                argv.push((value, word));
+                argv.push(Argument { value, word });
             }
         }
 
@@ -222,31 +246,35 @@ impl Variables {
         invocation
     }
 
+    /// Applies [`Self::expand_command`] to each command of `pipeline`.
+    pub fn expand_pipeline<'c>(&self, pipeline: &'c Pipeline) -> Vec<Invocation<'c>> {
+        pipeline
+            .iter()
+            .map(|command| self.expand_command(command))
+            .collect()
+    }
+
+    /// Replaces the variables in `word`. An unknown one gets its default, or stays as it is.
     fn expand(&self, word: &Word) -> Value {
-        let mut has_pids = word.substitutions.iter().any(|pipeline| {
-            let invocations: Vec<_> = pipeline
-                .iter()
-                .map(|command| self.expand_command(command))
-                .collect();
-            self.classify_pipeline(pipeline, &invocations)
-                .is_some_and(|(_, effect)| effect.operation == Operation::Test)
-        });
+        let mut has_pids = word
+            .substitutions
+            .iter()
+            .any(|pipeline| self.yields_pids(pipeline));
 
         let text = VARIABLE.replace_all(&word.text, |captures: &Captures<'_>| {
-            let name = captures
-                .get(1)
-                .or(captures.get(2))
-                .map_or("", |name| name.as_str());
-            let value = self
-                .0
-                .get(name)
-                .filter(|value| value.text.len() <= MAX_VALUE_LEN);
-            has_pids |= value.is_some_and(|value| value.has_pids);
+            let name = captures.get(1).or(captures.get(2));
+            if let Some(name) = name
+                && let Some(value) = self.0.get(name.as_str())
+                && value.text.len() <= MAX_VALUE_LEN
+            {
+                has_pids |= value.has_pids;
+                return value.text.clone();
+            }
 
-            let default = captures
-                .get(3)
-                .map_or(&captures[0], |default| default.as_str());
-            value.map_or(default, |value| &value.text).to_owned()
+            match captures.get(3) {
+                Some(default) => default.as_str().to_owned(),
+                None => captures[0].to_owned(),
+            }
         });
 
         Value {
@@ -255,56 +283,85 @@ impl Variables {
         }
     }
 
-    /// Returns the index of the first command that involves keepalived, and the effect of the
-    /// pipeline from there on.
+    /// Whether `pipeline` looks for keepalived's process, so that its output may be process IDs.
+    fn yields_pids(&self, pipeline: &Pipeline) -> bool {
+        let invocations = self.expand_pipeline(pipeline);
+        self.classify_pipeline(pipeline, &invocations)
+            .is_some_and(|found| found.effect.operation == Operation::Test)
+    }
+
+    /// Returns the part of `pipeline` that acts on keepalived, if there is one.
+    ///
+    /// `invocations` are its expanded commands. A later command overrides the effect of an earlier
+    /// one, so `pidof keepalived | xargs kill` is a stop and not a test.
     pub fn classify_pipeline(
         &self,
         pipeline: &Pipeline,
         invocations: &[Invocation<'_>],
-    ) -> Option<(usize, Match)> {
-        let mut found: Option<(usize, Match)> = None;
+    ) -> Option<PipelineMatch> {
+        let first_program = file_name(invocations.first()?.program());
+        let lists_processes = matches!(first_program, "ps" | "systemctl" | "docker");
+
+        let mut found: Option<PipelineMatch> = None;
         for (index, (command, invocation)) in pipeline.iter().zip(invocations).enumerate() {
             let program = invocation.program();
             let arguments = invocation.arguments();
 
-            let reads_pid_file = command
-                .inputs
-                .iter()
-                .any(|input| is_pid_file(&self.expand(input).text));
-            let is_piped =
-                (found.is_some() || reads_pid_file) && invocation.wrappers.contains(&"xargs");
-            let has_pids = is_piped || invocation.argv.iter().any(|(value, _)| value.has_pids);
-            let lists_processes = matches!(
-                file_name(invocations[0].program()),
-                "ps" | "systemctl" | "docker"
-            );
+            let reads_pid_file = self.reads_pid_file(command);
+            let has_pid_input = found.is_some() || reads_pid_file;
+            let has_pids = (has_pid_input && invocation.wrappers.contains(&"xargs"))
+                || invocation
+                    .argv
+                    .iter()
+                    .any(|argument| argument.value.has_pids);
 
-            let test = |is_replaceable| Match {
-                operation: Operation::Test,
-                is_replaceable,
-            };
-            found = match (found, classify(program, &arguments, has_pids)) {
-                (Some((first, _)), Some(effect)) => Some((first, effect)),
-                (None, Some(effect)) => Some((index, effect)),
-                (None, None) if reads_pid_file => Some((index, test(false))),
-                (None, None) if lists_processes && selects_daemon(program, &arguments) => {
-                    Some((0, test(true)))
+            if let Some(effect) = classify(program, &arguments, has_pids) {
+                let start = found.map_or(index, |earlier| earlier.start);
+                found = Some(PipelineMatch { start, effect });
+            } else if let Some(earlier) = &mut found {
+                // `grep -v grep` only corrects a list of processes. Any other filter changes the
+                // meaning of a test's exit status.
+                if earlier.effect.operation == Operation::Test && arguments != ["-v", "grep"] {
+                    earlier.effect.is_replaceable = false;
                 }
-                // `grep -v grep` only corrects the list. Any other filter changes the meaning of
-                // the exit status.
-                (Some((first, effect)), None)
-                    if effect.operation == Operation::Test && arguments != ["-v", "grep"] =>
-                {
-                    Some((first, test(false)))
-                }
-                (found, None) => found,
-            };
+            } else if reads_pid_file {
+                let effect = Match::irreplaceable(Operation::Test);
+                found = Some(PipelineMatch {
+                    start: index,
+                    effect,
+                });
+            } else if lists_processes && selects_daemon(program, &arguments) {
+                let effect = Match::replaceable(Operation::Test);
+                found = Some(PipelineMatch { start: 0, effect });
+            }
         }
 
         found
     }
+
+    /// Whether the input of `command` is redirected from one of keepalived's PID files.
+    fn reads_pid_file(&self, command: &Command) -> bool {
+        command
+            .inputs
+            .iter()
+            .any(|input| is_pid_file(&self.expand(input).text))
+    }
 }
 
+/// Returns the words from the program onwards. A leading `function NAME`, reserved words and
+/// assignments are skipped.
+fn skip_prefix(words: &[Word]) -> impl Iterator<Item = &Word> {
+    let words = match words {
+        [keyword, _name, body @ ..] if keyword.text == "function" => body,
+        _ => words,
+    };
+
+    words.iter().skip_while(|word| {
+        RESERVED_WORDS.contains(&word.text.as_str()) || is_assignment(&word.text)
+    })
+}
+
+/// Whether `word` has the form `NAME=VALUE`.
 fn is_assignment(word: &str) -> bool {
     let is_name = |name: &str| {
         !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')

@@ -12,6 +12,8 @@ use std::time::Duration;
 pub(super) const KEYWORDS: KeywordSet =
     KeywordSet("lvs_sync_daemon lvs_timeouts lvs_flush lvs_flush_on_stop");
 
+/// The IPVS settings that have been read so far. [`Self::build`] completes them once the
+/// instances are known.
 #[derive(Default)]
 pub struct IpvsOptions {
     config: IpvsConfig,
@@ -34,29 +36,33 @@ impl IpvsOptions {
                 value::warn_duplicate(line, line.keyword(), cx);
             }
             "lvs_sync_daemon" => self.parse_sync_daemon(line, cx),
-            // `lvs_flush_on_stop`: hamesh always removes its own services when it stops, and never
-            // any others.
+            // Only `lvs_flush_on_stop` remains. When hamesh stops, it always removes its own
+            // services, and never those of other programs.
             _ => {}
         }
     }
 
-    /// Applies the deprecated `lvs_sync_daemon_interface` of an instance, unless a sync daemon is
-    /// already configured.
+    /// Applies the deprecated `lvs_sync_daemon_interface` of an instance.
+    ///
+    /// The keyword has no effect if a sync daemon is already configured.
     pub(super) fn parse_instance(&mut self, instance: &Statement, cx: &ParseContext) {
         for line in with_keyword(instance.children(), "lvs_sync_daemon_interface") {
-            if let (Some(interface), Some(name)) =
-                (value::string(line, cx), instance.arguments.first())
-            {
-                let vip = Some(name.value.clone());
-                self.config.sync.get_or_insert(IpvsSyncConfig {
-                    interface,
-                    vip,
-                    ..IpvsSyncConfig::default()
-                });
-            }
+            let Some(interface) = value::string(line, cx) else {
+                continue;
+            };
+            let Some(name) = instance.arguments.first() else {
+                continue;
+            };
+
+            self.config.sync.get_or_insert(IpvsSyncConfig {
+                interface,
+                vip: Some(name.value.clone()),
+                ..IpvsSyncConfig::default()
+            });
         }
     }
 
+    /// Returns the final settings. Reports an error if the sync daemon names none of `instances`.
     pub fn build(&self, instances: &[RawInstance], cx: &ParseContext) -> IpvsConfig {
         IpvsConfig {
             sync: self.build_sync(instances, cx),
@@ -64,13 +70,15 @@ impl IpvsOptions {
         }
     }
 
-    /// The sync ID defaults to the VRID of the sync daemon's instance.
+    /// Completes the settings of the sync daemon. Its ID defaults to the VRID of its instance.
     fn build_sync(&self, instances: &[RawInstance], cx: &ParseContext) -> Option<IpvsSyncConfig> {
         let sync = self.config.sync.clone()?;
         let instance = instances
             .iter()
             .find(|instance| sync.vip.as_ref() == Some(&instance.name.value));
-        if let (Some(name), None) = (&sync.vip, instance) {
+        if let Some(name) = &sync.vip
+            && instance.is_none()
+        {
             let message = format!("`vrrp_instance {name}` is not defined");
             return cx.fail(self.sync_span.as_ref()?, message);
         }
@@ -101,10 +109,11 @@ impl IpvsOptions {
                     (option, words.next().map_or("", |word| word.value.as_str()))
                 }
                 // The older syntax gives the instance and the ID by position.
-                value => (if sync.vip.is_none() { "inst" } else { "id" }, value),
+                value if sync.vip.is_none() => ("inst", value),
+                value => ("id", value),
             };
 
-            let valid = match option {
+            let is_valid = match option {
                 "inst" => {
                     sync.vip = (!value.is_empty()).then(|| value.to_owned());
                     sync.vip.is_some()
@@ -115,7 +124,7 @@ impl IpvsOptions {
                 "ttl" => store_parsed(value, &mut sync.ttl),
                 _ => store_parsed(value, &mut sync.group),
             };
-            if !valid {
+            if !is_valid {
                 cx.warn(
                     &word.span,
                     format!("missing or invalid value for `{option}`; the option is ignored"),
@@ -125,7 +134,7 @@ impl IpvsOptions {
     }
 }
 
-/// Returns false, and leaves `setting` unchanged, if `text` is invalid.
+/// Parses `text` into `setting`. Returns false, and changes nothing, if `text` is invalid.
 fn store_parsed<T: FromStr>(text: &str, setting: &mut Option<T>) -> bool {
     let Ok(value) = text.parse() else {
         return false;

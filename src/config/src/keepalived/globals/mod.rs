@@ -1,5 +1,7 @@
-//! The `global_defs` block: node-wide settings, and defaults for instances, scripts and virtual
-//! servers.
+//! The `global_defs` block.
+//!
+//! It has the node-wide settings, and the defaults for instances, scripts and virtual servers.
+//! [`ipvs`] and [`notify`] each parse one group of its keywords.
 
 mod ipvs;
 mod notify;
@@ -15,6 +17,7 @@ use hamesh_vrrp::Version;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+/// The keywords that this module handles itself, for spelling suggestions.
 const KEYWORDS: KeywordSet = KeywordSet(
     "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 \
      vmac_prefix vmac_addr_prefix
@@ -41,6 +44,8 @@ pub(super) struct Globals {
 }
 
 impl Globals {
+    /// Reads all `global_defs` blocks among the top-level `statements`, and the deprecated sync
+    /// daemon setting of the instances.
     pub fn parse(statements: &[Statement], cx: &ParseContext) -> Self {
         let mut globals = Self {
             scripts: Scripts::new(statements, cx),
@@ -92,6 +97,7 @@ impl Globals {
         }
     }
 
+    /// Parses `vrrp_mcast_group4` or `vrrp_mcast_group6`, whose address must be of `family`.
     fn parse_mcast_group(&mut self, line: &Statement, family: Family, cx: &ParseContext) {
         let Some(group) = value::multicast_group(line, cx) else {
             return;

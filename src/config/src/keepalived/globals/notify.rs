@@ -13,6 +13,8 @@ use crate::syntax::{is_smtp_word, smtp_server_address};
 use std::path::PathBuf;
 use std::time::Duration;
 
+const MAX_LIFECYCLE_TIMEOUT_SECS: u64 = 1000;
+
 pub(super) const KEYWORDS: KeywordSet = KeywordSet(
     "router_id startup_script startup_script_timeout shutdown_script \
      shutdown_script_timeout notify_fifo
@@ -25,9 +27,9 @@ pub(super) const KEYWORDS: KeywordSet = KeywordSet(
      no_checker_emails",
 );
 
+/// The notification settings that have been read so far. [`Self::build`] checks and completes them.
 #[derive(Default)]
 pub struct NotifyOptions {
-    router_id: Option<String>,
     fifo: FifoOptions,
     vrrp_fifo: FifoOptions,
     lvs_fifo: FifoOptions,
@@ -35,23 +37,13 @@ pub struct NotifyOptions {
     priority_changes: bool,
     startup: LifecycleOptions,
     shutdown: LifecycleOptions,
-    recipients: Option<Spanned<Vec<String>>>,
-    sender: Option<String>,
-    smtp_server: Option<String>,
-    smtp_helo_name: Option<String>,
-    smtp_timeout: Option<Duration>,
-    smtp_alert: Option<bool>,
-    smtp_alert_vrrp: Option<bool>,
-    smtp_alert_checker: Option<bool>,
-    no_email_faults: bool,
+    mail: MailOptions,
 }
 
 impl NotifyOptions {
     /// Parses a line with one of [`KEYWORDS`].
     pub(super) fn parse_line(&mut self, line: &Statement, scripts: &Scripts, cx: &ParseContext) {
-        let first = line.arguments.first();
         match line.keyword() {
-            "router_id" => self.router_id = first.map(|word| word.value.clone()),
             "notify_fifo" | "notify_fifo_script" => self.fifo.parse_line(line, scripts, cx),
             "vrrp_notify_fifo" | "vrrp_notify_fifo_script" => {
                 self.vrrp_fifo.parse_line(line, scripts, cx);
@@ -67,6 +59,73 @@ impl NotifyOptions {
             }
             "fifo_write_vrrp_states_on_reload" => self.fifo_on_reload = value::flag(line, cx),
             "vrrp_notify_priority_changes" => self.priority_changes = value::flag(line, cx),
+            _ => self.mail.parse_line(line, cx),
+        }
+    }
+
+    /// The default notification settings of instances and sync groups.
+    pub fn instance_defaults(&self) -> InstanceNotify {
+        InstanceNotify {
+            priority_changes: self.priority_changes,
+            mail: self.mail.alert(self.mail.smtp_alert_vrrp).unwrap_or(false),
+            ..InstanceNotify::default()
+        }
+    }
+
+    /// The default of `smtp_alert` in a `virtual_server`.
+    pub fn virtual_server_alert(&self) -> bool {
+        self.mail
+            .alert(self.mail.smtp_alert_checker)
+            .unwrap_or(false)
+    }
+
+    /// The default of `smtp_alert` in a `real_server`.
+    pub fn real_server_alert(&self) -> bool {
+        self.mail
+            .alert(self.mail.smtp_alert_checker)
+            .unwrap_or(true)
+    }
+
+    /// Returns the final settings, and reports those that lack a setting which they depend on.
+    pub fn build(self, cx: &ParseContext) -> NotifyConfig {
+        let mail = self.mail.build(cx);
+        let fifos = [
+            self.fifo.build(None, cx),
+            self.vrrp_fifo.build(Some(FifoTopic::Vips), cx),
+            self.lvs_fifo.build(Some(FifoTopic::Services), cx),
+        ];
+
+        NotifyConfig {
+            fifos: fifos.into_iter().flatten().collect(),
+            fifo_on_reload: self.fifo_on_reload,
+            startup: self.startup.build("startup_script", cx),
+            shutdown: self.shutdown.build("shutdown_script", cx),
+            mail,
+            ..NotifyConfig::default()
+        }
+    }
+}
+
+/// The mail settings. Most fields are named after their keywords.
+#[derive(Default)]
+struct MailOptions {
+    router_id: Option<String>,
+    recipients: Option<Spanned<Vec<String>>>,
+    sender: Option<String>,
+    smtp_server: Option<String>,
+    smtp_helo_name: Option<String>,
+    smtp_timeout: Option<Duration>,
+    smtp_alert: Option<bool>,
+    smtp_alert_vrrp: Option<bool>,
+    smtp_alert_checker: Option<bool>,
+    no_email_faults: bool,
+}
+
+impl MailOptions {
+    fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
+        let first = line.arguments.first();
+        match line.keyword() {
+            "router_id" => self.router_id = first.map(|word| word.value.clone()),
             "notification_email" => {
                 let to: Vec<_> = value::names(line)
                     .iter()
@@ -87,70 +146,37 @@ impl NotifyOptions {
         }
     }
 
-    /// The default notification settings of instances and sync groups.
-    pub fn instance_defaults(&self) -> InstanceNotify {
-        let mail = self.sends_mail(self.smtp_alert_vrrp, false);
-        InstanceNotify {
-            priority_changes: self.priority_changes,
-            mail,
-            ..InstanceNotify::default()
+    /// Whether mail is sent for a subsystem whose own `smtp_alert_*` setting is `subsystem`.
+    /// Returns `None` if mail can be delivered, but no setting enables or disables it.
+    fn alert(&self, subsystem: Option<bool>) -> Option<bool> {
+        if self.recipients.is_none() || self.smtp_server.is_none() {
+            return Some(false);
         }
+
+        subsystem.or(self.smtp_alert)
     }
 
-    /// The default of `smtp_alert` in a `virtual_server`.
-    pub fn virtual_server_alert(&self) -> bool {
-        self.sends_mail(self.smtp_alert_checker, false)
-    }
-
-    /// The default of `smtp_alert` in a `real_server`.
-    pub fn real_server_alert(&self) -> bool {
-        self.sends_mail(self.smtp_alert_checker, true)
-    }
-
-    fn sends_mail(&self, specific: Option<bool>, default: bool) -> bool {
-        self.recipients.is_some()
-            && self.smtp_server.is_some()
-            && specific.or(self.smtp_alert).unwrap_or(default)
-    }
-
-    pub fn build(self, cx: &ParseContext) -> NotifyConfig {
-        if let (Some(recipients), None) = (&self.recipients, &self.smtp_server) {
+    /// Returns `None` unless both the recipients and the server are set.
+    fn build(self, cx: &ParseContext) -> Option<MailConfig> {
+        let recipients = self.recipients?;
+        let Some(server) = self.smtp_server else {
             cx.warn(
                 &recipients.span,
                 "no mail is sent without `smtp_server`, as in keepalived",
             );
-        }
+            return None;
+        };
 
-        let mail = self
-            .recipients
-            .zip(self.smtp_server)
-            .map(|(recipients, server)| {
-                let defaults = MailConfig::new(recipients.value);
-                MailConfig {
-                    server,
-                    name: self.router_id,
-                    helo: self.smtp_helo_name,
-                    from: self.sender,
-                    timeout: self.smtp_timeout.unwrap_or(defaults.timeout),
-                    faults: !self.no_email_faults,
-                    ..defaults
-                }
-            });
-
-        let fifos = [
-            self.fifo.build(None, cx),
-            self.vrrp_fifo.build(Some(FifoTopic::Vips), cx),
-            self.lvs_fifo.build(Some(FifoTopic::Services), cx),
-        ];
-
-        NotifyConfig {
-            fifos: fifos.into_iter().flatten().collect(),
-            fifo_on_reload: self.fifo_on_reload,
-            startup: self.startup.build("startup_script", cx),
-            shutdown: self.shutdown.build("shutdown_script", cx),
-            mail,
-            ..NotifyConfig::default()
-        }
+        let defaults = MailConfig::new(recipients.value);
+        Some(MailConfig {
+            server,
+            name: self.router_id,
+            helo: self.smtp_helo_name,
+            from: self.sender,
+            timeout: self.smtp_timeout.unwrap_or(defaults.timeout),
+            faults: !self.no_email_faults,
+            ..defaults
+        })
     }
 }
 
@@ -177,7 +203,9 @@ impl FifoOptions {
     }
 
     fn build(self, topic: Option<FifoTopic>, cx: &ParseContext) -> Option<FifoConfig> {
-        if let (None, Some(script)) = (&self.path, &self.script) {
+        if self.path.is_none()
+            && let Some(script) = &self.script
+        {
             cx.error(&script.span, "no FIFO is configured for this script");
         }
 
@@ -200,7 +228,7 @@ struct LifecycleOptions {
 impl LifecycleOptions {
     fn parse_line(&mut self, line: &Statement, scripts: &Scripts, cx: &ParseContext) {
         if line.keyword().ends_with("_timeout") {
-            self.timeout = value::number(line, 1..=1000, cx)
+            self.timeout = value::number(line, 1..=MAX_LIFECYCLE_TIMEOUT_SECS, cx)
                 .map(|seconds| line.spanned(Duration::from_secs(seconds)));
         } else {
             self.command = scripts.parse_notify(line, cx);
@@ -208,7 +236,9 @@ impl LifecycleOptions {
     }
 
     fn build(self, keyword: &str, cx: &ParseContext) -> Option<LifecycleScript> {
-        if let (None, Some(timeout)) = (&self.command, &self.timeout) {
+        if self.command.is_none()
+            && let Some(timeout) = &self.timeout
+        {
             cx.error(
                 &timeout.span,
                 format!("`{keyword}_timeout` needs `{keyword}`"),
@@ -240,6 +270,7 @@ fn parse_smtp_server(line: &Statement, cx: &ParseContext) -> Option<String> {
     Some(smtp_server_address(&smtp_word(host, cx)?, port))
 }
 
+/// Returns the text of `word` if it is a valid mail address or host name.
 fn smtp_word(word: &Word, cx: &ParseContext) -> Option<String> {
     if !is_smtp_word(&word.value) {
         return cx.fail(

@@ -1,10 +1,11 @@
-//! Shell patterns for `include`. The `glob` crate lacks the braces and POSIX classes that
-//! keepalived accepts.
+//! Shell patterns for `include`.
+//!
+//! The `glob` crate is not used, because it lacks the braces and POSIX classes of keepalived.
 
 use crate::source::FileSource;
 use std::path::{Path, PathBuf};
 
-/// Limits both the paths and the brace alternatives of one pattern.
+/// The maximum number of paths, and of brace alternatives, that one pattern expands to.
 const MAX_MATCHES: usize = 10_000;
 
 pub(super) fn has_wildcard(pattern: &str) -> bool {
@@ -31,9 +32,12 @@ pub(super) fn expand_braces(pattern: &str) -> Vec<String> {
     done
 }
 
+/// Expands only the first pair of braces: `a{b,c{d,e}}` becomes `ab` and `ac{d,e}`. Returns `None`
+/// if there is no complete pair.
 fn expand_first_braces(text: &str) -> Option<Vec<String>> {
     let begin = text.find('{')?;
     let mut depth = 0;
+    // The offsets of the outer braces, and of the commas directly between them.
     let mut separators = vec![begin];
     for (at, c) in text.char_indices().skip_while(|(at, _)| *at < begin) {
         match c {
@@ -99,44 +103,57 @@ fn find_entries(directories: &[PathBuf], pattern: &str, files: &dyn FileSource) 
     entries
 }
 
+/// The latest `*` in a pattern. After a mismatch, it takes one more character and matching resumes.
+#[derive(Clone, Copy)]
+struct Backtrack {
+    /// The index in the pattern after the `*`.
+    pattern_at: usize,
+    /// The index in the text after the characters that the `*` has matched so far.
+    text_at: usize,
+}
+
+/// Whether `pattern` matches the whole of `text`.
 fn matches(pattern: &[char], text: &[char]) -> bool {
-    let mut p = 0;
-    let mut t = 0;
-    // The pattern and text positions after the latest `*`, for backtracking.
-    let mut star = None;
+    let mut pattern_at = 0;
+    let mut text_at = 0;
+    let mut backtrack = None;
 
     loop {
-        let step = match pattern.get(p) {
+        // The length of the next element of the pattern, if it matches the next character.
+        let matched_length = match pattern.get(pattern_at) {
             Some('*') => {
-                star = Some((p + 1, t));
-                p += 1;
+                pattern_at += 1;
+                backtrack = Some(Backtrack {
+                    pattern_at,
+                    text_at,
+                });
                 continue;
             }
-            None if t == text.len() => return true,
+            None if text_at == text.len() => return true,
             None => None,
-            Some(_) if t == text.len() => None,
+            Some(_) if text_at == text.len() => None,
             Some('?') => Some(1),
-            Some('[') => match_bracket(&pattern[p..], text[t]),
-            Some(c) => (*c == text[t]).then_some(1),
+            Some('[') => match_bracket(&pattern[pattern_at..], text[text_at]),
+            Some(c) => (*c == text[text_at]).then_some(1),
         };
 
-        match (step, star) {
-            (Some(length), _) => {
-                p += length;
-                t += 1;
-            }
-            (None, Some((after, taken))) if taken < text.len() => {
-                star = Some((after, taken + 1));
-                p = after;
-                t = taken + 1;
-            }
-            (None, _) => return false,
+        if let Some(length) = matched_length {
+            pattern_at += length;
+            text_at += 1;
+        } else if let Some(star) = &mut backtrack
+            && star.text_at < text.len()
+        {
+            star.text_at += 1;
+            pattern_at = star.pattern_at;
+            text_at = star.text_at;
+        } else {
+            return false;
         }
     }
 }
 
-/// Returns the length of the bracket expression at the start of `pattern` if it matches `c`
-/// (glob(7)).
+/// Matches `c` against the bracket expression at the start of `pattern`, such as `[!a-z]`
+/// (glob(7)). Returns the length of the expression if it matches.
 fn match_bracket(pattern: &[char], c: char) -> Option<usize> {
     let negated = matches!(pattern.get(1)?, '!' | '^');
     let begin = if negated { 2 } else { 1 };
@@ -150,7 +167,7 @@ fn match_bracket(pattern: &[char], c: char) -> Option<usize> {
             ['[', ':', named @ ..] => {
                 let end = named.windows(2).position(|end| end == [':', ']'])?;
                 let class: String = named[..end].iter().collect();
-                (in_named_class(&class, c)?, end + 4)
+                (in_named_class(&class, c)?, end + "[::]".len())
             }
             [first, '-', last, ..] if *last != ']' => ((*first..=*last).contains(&c), 3),
             [literal, ..] => (*literal == c, 1),

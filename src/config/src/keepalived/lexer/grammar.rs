@@ -12,8 +12,10 @@ pub(super) enum Block {
     List,
 }
 
-/// keepalived's processes. Each reads the whole file, and skips the top-level blocks of the others
-/// by counting braces.
+/// One of keepalived's processes.
+///
+/// Each process reads the whole file, and skips the top-level blocks of the others by counting
+/// braces. With misplaced braces, they can therefore disagree about where a block ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Process {
     Parent,

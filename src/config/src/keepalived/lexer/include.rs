@@ -6,8 +6,9 @@ use crate::source::{FileKind, SourceFile};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The requirements set by `include_check`. There are none by default, so a missing file is not an
-/// error.
+/// The requirements on included files, which `include_check` sets.
+///
+/// There are none by default, so a missing file is not an error.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct IncludeChecks {
     /// Every match must be a regular, non-executable file.
@@ -100,8 +101,8 @@ pub(super) fn read_matching(
                 cx.record_include(&path, !file.text.trim().is_empty());
                 files.push(file);
             }
-            // keepalived skips the file, but a node with a partial configuration would appear
-            // healthy.
+            // keepalived skips an unreadable file. Here it is an error, because a node with a
+            // partial configuration would appear healthy.
             Err(error) => cx.error(span, format!("cannot read {}: {error}", path.display())),
         }
     }
@@ -109,18 +110,14 @@ pub(super) fn read_matching(
     files
 }
 
+/// Returns the regular files that match `pattern`, and reports missing or skipped files
+/// as `checks` requires.
 fn find_matching(
     pattern: &str,
     checks: IncludeChecks,
     span: &Span,
     cx: &ParseContext,
 ) -> Vec<PathBuf> {
-    let is_kind = |path: &Path, kind| cx.files.kind(path) == Some(kind);
-    let is_searchable = |directory: &Path| {
-        let name = directory.to_string_lossy();
-        name.is_empty() || has_wildcard(&name) || is_kind(directory, FileKind::Directory)
-    };
-
     let alternatives = expand_braces(pattern);
     let mut paths = Vec::new();
     let mut any_missing = false;
@@ -128,14 +125,12 @@ fn find_matching(
         let resolved = span.file.resolve(alternative);
         let matches = find_paths(&resolved, cx.files.as_ref());
 
-        // A wildcard without matches in an existing directory does not count as missing.
-        let missing = matches.is_empty()
-            && !(has_wildcard(alternative) && resolved.parent().is_none_or(is_searchable));
+        let missing = matches.is_empty() && !may_match_nothing(alternative, &resolved, cx);
         any_missing |= missing;
 
         let (regular, skipped): (Vec<_>, Vec<_>) = matches
             .into_iter()
-            .partition(|path| is_kind(path, FileKind::File));
+            .partition(|path| cx.files.kind(path) == Some(FileKind::File));
         for path in skipped {
             report_skipped(&path, checks, span, cx);
             // Lets a reload detect that a previously included file is now skipped.
@@ -150,12 +145,14 @@ fn find_matching(
     }
 
     if paths.is_empty() {
-        let required = if any_missing {
+        // Naming a file that does not exist differs from a wildcard that matches nothing.
+        let is_required = if any_missing {
             checks.exists && alternatives.len() == 1
         } else {
             checks.wildcard_match && has_wildcard(pattern)
         };
-        if required {
+
+        if is_required {
             cx.error(span, format!("no file matches `{pattern}`"));
         } else if any_missing {
             cx.warn(
@@ -166,6 +163,20 @@ fn find_matching(
     }
 
     paths
+}
+
+/// Whether `pattern` is a wildcard in an existing directory, and so does not count as missing if
+/// it has no matches. `resolved` is the pattern joined to the directory of the including file.
+fn may_match_nothing(pattern: &str, resolved: &Path, cx: &ParseContext) -> bool {
+    if !has_wildcard(pattern) {
+        return false;
+    }
+    let Some(directory) = resolved.parent() else {
+        return true;
+    };
+
+    let name = directory.to_string_lossy();
+    name.is_empty() || has_wildcard(&name) || cx.files.kind(directory) == Some(FileKind::Directory)
 }
 
 /// Reports a match that is not a regular, non-executable file.

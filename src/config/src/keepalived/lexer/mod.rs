@@ -1,5 +1,8 @@
-//! Turns the text of `keepalived.conf` into statements, in three stages: [`preprocessor`],
-//! [`token`], [`statement`].
+//! Turns the text of `keepalived.conf` into a tree of statements, in three stages.
+//!
+//! [`preprocessor`] removes comments, and expands parameters, repetitions and includes. [`token`]
+//! splits the resulting lines into words and braces. [`statement`] nests them into blocks, by the
+//! rules in [`grammar`].
 
 mod glob;
 mod grammar;

@@ -1,9 +1,8 @@
-//! The preprocessor: comments, `@id` conditions, `$NAME` parameters, `~SEQ` and `~LST` repetitions,
-//! and includes.
+//! Handles comments, `@id` conditions, `$NAME` parameters, repetitions and includes.
 //!
 //! As in keepalived, substitution is textual, and a parameter is expanded where it is used. Each
-//! output character keeps its source position for diagnostics. Substituted text has the position of
-//! the reference.
+//! output character keeps its source position for diagnostics. Substituted text takes the position
+//! of the reference that it replaces.
 
 use super::include::{self, IncludeChecks};
 use super::repetition::{Repetition, is_parameter_name, parse_repetition};
@@ -14,15 +13,16 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Total lines from repetitions, parameters and included files. keepalived's largest example
-/// generates 400,000.
+/// The maximum number of lines from repetitions, parameters and included files together.
+/// keepalived's largest example generates 400,000.
 const MAX_GENERATED_LINES: usize = 500_000;
-/// A file counts each time that it is included.
+/// The maximum number of included files. A file counts each time that it is included.
 const MAX_INCLUDED_FILES: usize = 10_000;
-/// Substitutions per line. This limit and the next stop recursive parameters.
+/// The maximum number of substitutions in one line, which stops recursive parameters.
 const MAX_SUBSTITUTIONS: usize = 1_000;
+/// The maximum length of a line after a substitution.
 const MAX_LINE_CHARS: usize = 65_536;
-/// The nesting depth of includes and multi-line parameters.
+/// The maximum nesting depth of includes and multi-line parameters.
 const MAX_NESTING: usize = 32;
 
 /// A character and its byte range in the source file.
@@ -49,6 +49,17 @@ impl Line {
         let to = chars.iter().map(|ch| ch.to).max().unwrap_or(0);
         Span::at(&self.file, from as usize..to as usize)
     }
+
+    /// Replaces the characters in `range` with `value`, which takes over their source position.
+    fn replace(&mut self, range: Range<usize>, value: &str) {
+        let first = self.text[range.start];
+        let last = self.text[range.end - 1];
+        let from = first.from.min(last.from);
+        let to = first.to.max(last.to);
+
+        self.text
+            .splice(range, value.chars().map(|c| SourceChar { c, from, to }));
+    }
 }
 
 /// An entry in the stack of unread input.
@@ -59,19 +70,32 @@ enum Input {
         offset: usize,
         depth: usize,
     },
+    /// One line of a multi-line parameter.
     Line(Line),
     /// A line that is emitted once per iteration.
-    Repeat {
-        repetition: Repetition,
-        rest: Line,
-    },
+    Repeat { repetition: Repetition, rest: Line },
+}
+
+/// The outcome of substituting the parameters of a line.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Substitution {
+    /// The line has no defined parameters.
+    Unchanged,
+    /// The line was changed in place.
+    Changed,
+    /// The line must be dropped. Either it caused an error, or it expanded to several lines, which
+    /// were pushed as new input.
+    Consumed,
 }
 
 /// An iterator over the expanded lines of a file and its includes.
 pub(super) struct Preprocessor<'a> {
+    /// The ID that `@id` conditions are compared with.
     config_id: &'a str,
     cx: &'a ParseContext,
+    /// The unread input, as a stack: the last entry is read next.
     inputs: Vec<Input>,
+    /// The current value of each parameter, by name.
     definitions: BTreeMap<String, String>,
     include_checks: IncludeChecks,
     generated_lines: usize,
@@ -99,8 +123,48 @@ impl<'a> Preprocessor<'a> {
         }
     }
 
-    /// Counts a generated line. Above the limit, discards all input and returns false.
-    fn count_line(&mut self, span: &Span) -> bool {
+    /// Takes the next line from `input`, and pushes the remainder back onto the stack. Returns
+    /// `None` if `input` is exhausted, or if too many lines have been generated.
+    fn take_line(&mut self, input: Input) -> Option<Line> {
+        match input {
+            Input::Line(line) => Some(line),
+            Input::File {
+                file,
+                mut offset,
+                depth,
+            } => {
+                let text = read_logical_line(&file, &mut offset)?;
+                self.inputs.push(Input::File {
+                    file: file.clone(),
+                    offset,
+                    depth,
+                });
+
+                let line = Line { text, file, depth };
+                // Included lines count, because a file can be included many times.
+                if depth > 0 {
+                    self.count_line(&line.span(&line.text))?;
+                }
+                Some(line)
+            }
+            Input::Repeat {
+                mut repetition,
+                rest,
+            } => {
+                self.definitions.extend(repetition.next()?);
+                self.count_line(&rest.span(&rest.text))?;
+
+                self.inputs.push(Input::Repeat {
+                    repetition,
+                    rest: rest.clone(),
+                });
+                Some(rest)
+            }
+        }
+    }
+
+    /// Counts a generated line. Above the limit, discards all input and returns `None`.
+    fn count_line(&mut self, span: &Span) -> Option<()> {
         self.generated_lines += 1;
         if self.generated_lines > MAX_GENERATED_LINES {
             self.cx.error(
@@ -108,18 +172,23 @@ impl<'a> Preprocessor<'a> {
                 format!("the configuration expands to more than {MAX_GENERATED_LINES} lines"),
             );
             self.inputs.clear();
+            return None;
         }
 
-        self.generated_lines <= MAX_GENERATED_LINES
+        Some(())
     }
 
-    /// Expands a line. Returns `None` if it produces no output, or if its expansion was pushed as
-    /// new input.
+    /// Applies the conditions, definitions, repetitions and parameters in a line.
+    ///
+    /// Returns `None` if the line produces no output, or if its expansion was pushed as new input.
     fn expand(&mut self, mut line: Line) -> Option<Line> {
         loop {
             trim(&mut line.text);
             if line.text.first()?.c == '@' {
-                self.apply_condition(&mut line)?;
+                let applies = self.strip_condition(&mut line);
+                if !applies {
+                    return None;
+                }
             } else if starts_with(&line.text, "~SEQ") || starts_with(&line.text, "~LST") {
                 self.push_repetition(line);
                 return None;
@@ -127,31 +196,31 @@ impl<'a> Preprocessor<'a> {
                 self.definitions.insert(name, value);
                 return None;
             } else {
-                let is_changed = self.substitute(&mut line)?;
-                if !is_changed {
-                    return Some(line);
+                match self.substitute(&mut line) {
+                    Substitution::Unchanged => return Some(line),
+                    // The new text may start with a condition, a repetition or a definition.
+                    Substitution::Changed => {}
+                    Substitution::Consumed => return None,
                 }
             }
         }
     }
 
-    /// Strips a leading `@id` or `@^id`. Returns `None` if the condition excludes this node.
-    fn apply_condition(&self, line: &mut Line) -> Option<()> {
+    /// Strips a leading `@id` or `@^id`. Returns whether the line applies to this node.
+    fn strip_condition(&self, line: &mut Line) -> bool {
         let end = first_word_len(&line.text);
         let word: String = line.text.drain(..end).skip(1).map(|ch| ch.c).collect();
-        let matches = match word.strip_prefix('^') {
+        match word.strip_prefix('^') {
             Some(excluded) => excluded != self.config_id,
             None => word == self.config_id,
-        };
-        matches.then_some(())
+        }
     }
 
-    /// Substitutes all parameters, and returns whether there were any. Returns `None` after an
-    /// error, or if the result has several lines, which are then pushed as new input.
-    fn substitute(&mut self, line: &mut Line) -> Option<bool> {
+    /// Replaces each reference to a defined parameter with its value.
+    fn substitute(&mut self, line: &mut Line) -> Substitution {
         let mut offset = 0;
         let mut replaced = 0;
-        while let Some((range, name)) = find_reference(&line.text, offset) {
+        while let Some(Reference { range, name }) = find_reference(&line.text, offset) {
             let span = line.span(&line.text[range.clone()]);
             let Some(value) = self.value(&name, &line.file, &span) else {
                 offset = range.end;
@@ -164,12 +233,7 @@ impl<'a> Preprocessor<'a> {
                 offset += value.chars().count();
             }
 
-            let first = line.text[range.start];
-            let last = line.text[range.end - 1];
-            let from = first.from.min(last.from);
-            let to = first.to.max(last.to);
-            line.text
-                .splice(range, value.chars().map(|c| SourceChar { c, from, to }));
+            line.replace(range, &value);
             replaced += 1;
 
             if replaced > MAX_SUBSTITUTIONS
@@ -182,16 +246,20 @@ impl<'a> Preprocessor<'a> {
                 );
                 // Avoid repeating the costly expansion in every iteration of a sequence.
                 self.definitions.insert(name, String::new());
-                return None;
+                return Substitution::Consumed;
             }
 
             if value.contains('\n') {
                 self.push_lines(line, &span);
-                return None;
+                return Substitution::Consumed;
             }
         }
 
-        Some(replaced > 0)
+        if replaced > 0 {
+            Substitution::Changed
+        } else {
+            Substitution::Unchanged
+        }
     }
 
     /// Pushes the non-empty lines of a multi-line expansion as new input.
@@ -201,7 +269,7 @@ impl<'a> Preprocessor<'a> {
             if text.is_empty() {
                 continue;
             }
-            if !self.count_line(span) {
+            if self.count_line(span).is_none() {
                 break;
             }
 
@@ -269,7 +337,8 @@ impl<'a> Preprocessor<'a> {
         line.text.pop();
         let span = line.span(&line.text);
 
-        if self.substitute(&mut line).is_none() {
+        let substitution = self.substitute(&mut line);
+        if substitution == Substitution::Consumed {
             return self.cx.error(
                 &span,
                 "the arguments of a sequence or list must expand to a single line",
@@ -345,6 +414,7 @@ impl<'a> Preprocessor<'a> {
         true
     }
 
+    /// Pushes included files as new input, so that the first of them is read next.
     fn push_files(&mut self, files: Vec<Arc<SourceFile>>, depth: usize, span: &Span) {
         for file in files.into_iter().rev() {
             if self.is_open(&file.path) {
@@ -379,50 +449,10 @@ impl Iterator for Preprocessor<'_> {
 
     fn next(&mut self) -> Option<Line> {
         loop {
-            let line = match self.inputs.pop()? {
-                Input::Line(line) => line,
-                Input::File {
-                    file,
-                    mut offset,
-                    depth,
-                } => {
-                    let Some(text) = read_logical_line(&file, &mut offset) else {
-                        continue;
-                    };
-                    self.inputs.push(Input::File {
-                        file: file.clone(),
-                        offset,
-                        depth,
-                    });
-
-                    let line = Line { text, file, depth };
-                    // Included lines count, because a file can be included many times.
-                    if depth > 0 && !self.count_line(&line.span(&line.text)) {
-                        continue;
-                    }
-                    line
-                }
-                Input::Repeat {
-                    mut repetition,
-                    rest,
-                } => {
-                    let Some(values) = repetition.next() else {
-                        continue;
-                    };
-
-                    self.definitions.extend(values);
-                    if !self.count_line(&rest.span(&rest.text)) {
-                        continue;
-                    }
-
-                    self.inputs.push(Input::Repeat {
-                        repetition,
-                        rest: rest.clone(),
-                    });
-                    rest
-                }
+            let input = self.inputs.pop()?;
+            let Some(line) = self.take_line(input) else {
+                continue;
             };
-
             let Some(line) = self.expand(line) else {
                 continue;
             };
@@ -504,6 +534,7 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
         match c {
             '#' | '!' if !quoted && !escaped => break,
             '#' | '!' if !quoted => {
+                // Remove the backslash.
                 text.pop();
             }
             '"' if !escaped => quoted = !quoted,
@@ -521,7 +552,8 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
     Some(text)
 }
 
-/// keepalived treats other white space, such as a no-break space, as part of a word.
+/// Whether `c` separates words. keepalived treats non-ASCII white space, such as a no-break
+/// space, as part of a word.
 pub(super) fn is_space(c: char) -> bool {
     c.is_ascii() && c.is_whitespace()
 }
@@ -559,16 +591,23 @@ fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
     Some((name, value.strip_prefix('\n').unwrap_or(value).to_owned()))
 }
 
-/// Finds the next `${NAME}`, `${_ENV NAME}` or `$NAME`. The last form ends at white space, `,` or
-/// `)`.
-fn find_reference(text: &[SourceChar], from: usize) -> Option<(Range<usize>, String)> {
+/// A use of a parameter in a line.
+struct Reference {
+    /// The indices of its characters, including the `$` and any braces.
+    range: Range<usize>,
+    name: String,
+}
+
+/// Finds the first `${NAME}`, `${_ENV NAME}` or `$NAME` at or after the index `from`. A name
+/// without braces ends at white space, `,` or `)`.
+fn find_reference(text: &[SourceChar], from: usize) -> Option<Reference> {
     (from..text.len())
         .filter(|offset| text[*offset].c == '$')
         .find_map(|offset| parse_reference(text, offset))
 }
 
-/// Returns the range and the name of the reference whose `$` is at `offset`.
-fn parse_reference(text: &[SourceChar], offset: usize) -> Option<(Range<usize>, String)> {
+/// Parses the reference whose `$` is at `offset`.
+fn parse_reference(text: &[SourceChar], offset: usize) -> Option<Reference> {
     let braced = text.get(offset + 1)?.c == '{';
     let begin = offset + if braced { 2 } else { 1 };
     let ends = |ch: &SourceChar| {
@@ -589,7 +628,8 @@ fn parse_reference(text: &[SourceChar], offset: usize) -> Option<(Range<usize>, 
         return None;
     }
 
-    Some((offset..end + usize::from(braced), name))
+    let range = offset..end + usize::from(braced);
+    Some(Reference { range, name })
 }
 
 /// Returns the index of the parenthesis that closes the first opening one.

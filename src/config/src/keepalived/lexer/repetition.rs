@@ -2,11 +2,12 @@
 
 use std::iter;
 
-/// Yields the parameter names and values of each iteration.
+/// An iterator with one item per iteration: the parameters to define, as pairs of name and value.
 pub(super) type Repetition = Box<dyn Iterator<Item = Vec<(String, String)>>>;
 
-/// Parses a directive without its closing parenthesis. Returns `None` if it is malformed or would
-/// not terminate.
+/// Parses a directive without its closing parenthesis, such as `~SEQ(N, 1, 4`.
+///
+/// Returns `None` if the directive is malformed or would not terminate.
 pub(super) fn parse_repetition(text: &str) -> Option<Repetition> {
     let (kind, arguments) = text.split_once('(')?;
     match kind.trim_end() {
@@ -17,54 +18,72 @@ pub(super) fn parse_repetition(text: &str) -> Option<Repetition> {
     }
 }
 
+/// The numbers of a `~SEQ`, from `start` up to and including `end`.
+#[derive(Clone, Copy)]
 struct Sequence {
     start: i64,
     step: i64,
     end: i64,
 }
 
-/// Parses `NAME, [START, [STEP,]] END`.
+impl Sequence {
+    /// Interprets `[START, [STEP,]] END`. The step defaults to 1 or -1, and so does the start.
+    ///
+    /// Returns `None` if the step does not lead from the start to the end.
+    fn new(numbers: &[i64]) -> Option<Self> {
+        let direction = |start: i64, end: i64| if end < start { -1 } else { 1 };
+        let sequence = match *numbers {
+            [end] => Self {
+                start: direction(0, end),
+                step: direction(0, end),
+                end,
+            },
+            [start, end] => Self {
+                start,
+                step: direction(start, end),
+                end,
+            },
+            [start, step, end] => Self { start, step, end },
+            _ => return None,
+        };
+
+        if sequence.step == 0 || sequence.is_past_end(sequence.start) {
+            return None;
+        }
+
+        Some(sequence)
+    }
+
+    fn values(self) -> impl Iterator<Item = i64> {
+        iter::successors(Some(self.start), move |value| value.checked_add(self.step))
+            .take_while(move |value| !self.is_past_end(*value))
+    }
+
+    fn is_past_end(self, value: i64) -> bool {
+        if self.step > 0 {
+            value > self.end
+        } else {
+            value < self.end
+        }
+    }
+}
+
+/// Parses `NAME, [START, [STEP,]] END`. `format` turns each number into the parameter's value.
 fn parse_sequence(arguments: &str, format: fn(i64) -> String) -> Option<Repetition> {
     let mut parts = arguments.split(',').map(str::trim);
-    let name = parts
-        .next()
-        .filter(|name| is_parameter_name(name))?
-        .to_owned();
-    let numbers: Vec<i64> = parts.map(parse_integer).collect::<Option<_>>()?;
-
-    let direction = |start: i64, end: i64| if end < start { -1 } else { 1 };
-    let Sequence { start, step, end } = match *numbers.as_slice() {
-        [end] => Sequence {
-            start: direction(0, end),
-            step: direction(0, end),
-            end,
-        },
-        [start, end] => Sequence {
-            start,
-            step: direction(start, end),
-            end,
-        },
-        [start, step, end] => Sequence { start, step, end },
-        _ => return None,
-    };
-    let in_range = move |value: &i64| {
-        if step > 0 {
-            *value <= end
-        } else {
-            *value >= end
-        }
-    };
-    if step == 0 || !in_range(&start) {
+    let name = parts.next()?.to_owned();
+    if !is_parameter_name(&name) {
         return None;
     }
 
-    let iterations = iter::successors(Some(start), move |value| value.checked_add(step))
-        .take_while(in_range)
+    let numbers: Vec<i64> = parts.map(parse_integer).collect::<Option<_>>()?;
+    let iterations = Sequence::new(&numbers)?
+        .values()
         .map(move |value| vec![(name.clone(), format(value))]);
     Some(Box::new(iterations))
 }
 
-/// As in strtol(3), the prefix `0x` means hexadecimal and `0` means octal.
+/// Parses an integer as strtol(3) does: the prefix `0x` means hexadecimal, and `0` means octal.
 fn parse_integer(text: &str) -> Option<i64> {
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => (-1, digits),
@@ -83,7 +102,8 @@ fn parse_integer(text: &str) -> Option<i64> {
     Some(sign * value.ok()?)
 }
 
-/// Parses `NAME, VALUE, ...` or `{NAME, ...}, {VALUE, ...}, ...`.
+/// Parses `NAME, VALUE, ...` or `{NAME, ...}, {VALUE, ...}, ...`. If a row has too few values, the
+/// remaining parameters are empty.
 fn parse_list(arguments: &str) -> Option<Repetition> {
     let mut rows = split_list(arguments)?;
     if rows.len() < 2 {

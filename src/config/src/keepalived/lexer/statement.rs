@@ -1,5 +1,6 @@
-//! Builds the tree of statements from tokens. Misplaced braces have the same effect as in
-//! keepalived.
+//! Builds the tree of statements from tokens.
+//!
+//! Misplaced braces have the same effect as in keepalived.
 
 use super::grammar::{Block, Process, nested_block, top_level_block};
 use super::preprocessor::Preprocessor;
@@ -86,6 +87,7 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
     statements
 }
 
+/// Maintains the stack of open braces, and warns about a `}` that closes none.
 fn track_braces(token: &Token, open_braces: &mut Vec<Span>, cx: &ParseContext) {
     match token {
         Token::Open(span) => open_braces.push(span.clone()),
@@ -102,6 +104,15 @@ fn track_braces(token: &Token, open_braces: &mut Vec<Span>, cx: &ParseContext) {
     }
 }
 
+/// The progress of one of keepalived's processes through the file.
+#[derive(Clone, Copy)]
+struct Reader {
+    process: Process,
+    /// The index in the file of the next token that the process reads.
+    position: usize,
+}
+
+/// Builds statements from a stream of tokens, and can return to a token that it has already read.
 struct Parser<'a, I> {
     tokens: I,
     /// The tokens that some of keepalived's processes have read, and others have not.
@@ -114,21 +125,26 @@ struct Parser<'a, I> {
 }
 
 impl<I: Iterator<Item = Token>> Parser<'_, I> {
-    /// Reads the file once for each of keepalived's processes, which can disagree about the end of
-    /// a block.
+    /// Reads the file once for each of keepalived's [processes](Process).
     ///
     /// The process that is furthest behind reads next. Statements are therefore found in file
     /// order, and only the tokens of about one block are in memory.
     fn parse_file(mut self) -> Vec<Statement> {
         let mut readers =
-            [Process::Parent, Process::Vrrp, Process::Checker].map(|process| (process, 0));
+            [Process::Parent, Process::Vrrp, Process::Checker].map(|process| Reader {
+                process,
+                position: 0,
+            });
         let mut statements = Vec::new();
         // Each token before `parsed_end` has been parsed or skipped.
         let mut parsed_end = 0;
 
         loop {
-            readers.sort_by_key(|(_, position)| *position);
-            let (process, start) = readers[0];
+            readers.sort_by_key(|reader| reader.position);
+            let Reader {
+                process,
+                position: start,
+            } = readers[0];
             self.restart_at(start);
             let Some(token) = self.next_token() else {
                 return statements;
@@ -143,18 +159,20 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                         self.skip_block();
                         None
                     }
+                    // A line outside all blocks is parsed only by the first process to reach it.
                     None if start >= parsed_end => {
                         Some(self.parse_statement(head, arguments, None))
                     }
                     None => None,
                 };
+
                 if let Some(statement) = statement {
                     statements.push(statement);
                     parsed_end = parsed_end.max(self.position);
                 }
             }
 
-            readers[0].1 = self.position;
+            readers[0].position = self.position;
         }
     }
 
@@ -190,6 +208,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         is_brace
     }
 
+    /// Skips a block of another process, up to the matching `}`. Skips nothing if no `{` follows.
     fn skip_block(&mut self) {
         let mut depth = usize::from(self.skip_opening_brace());
         while depth > 0 {
@@ -202,6 +221,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         }
     }
 
+    /// Completes a statement by parsing its block, if `block` says that its keyword takes one.
     fn parse_statement(
         &mut self,
         head: Word,
@@ -216,7 +236,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         }
     }
 
-    /// Parses the block of `keyword`, up to its `}` or the end of the input.
+    /// Parses the block that follows `head`, up to its `}` or the end of the input.
     fn parse_block(&mut self, head: &Word, block: Block) -> Vec<Statement> {
         let Word {
             value: keyword,

@@ -2,10 +2,9 @@
 
 use super::preprocessor::{Line, is_space};
 use crate::diagnostic::{ParseContext, Span, Spanned};
+use std::ops::Range;
 
-/// The arguments of these keywords support backslash escapes and single quotes, and adjacent quoted
-/// and unquoted parts form one word. After other keywords only double quotes are special, and a
-/// quoted part is a separate word.
+/// The keywords whose arguments follow [`Quoting::Shell`].
 const SHELL_QUOTED_KEYWORDS: &[&str] = &[
     "notify",
     "notify_master",
@@ -28,9 +27,24 @@ const SHELL_QUOTED_KEYWORDS: &[&str] = &[
     "regex",
 ];
 
+/// The offsets of the digits in `\xHH`, counted from the character after the backslash.
+const HEX_DIGITS: Range<usize> = 1..3;
+/// The offsets of the digits in the octal escape `\NNN`.
+const OCTAL_DIGITS: Range<usize> = 0..3;
+
 /// A word without its quotes.
 pub type Word = Spanned<String>;
 
+/// The rules for quotes within a word.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Quoting {
+    /// Only double quotes are special, and a quoted part is a separate word.
+    Plain,
+    /// Backslash escapes and single quotes also work, and adjacent parts form one word.
+    Shell,
+}
+
+/// A brace, or the words between braces.
 #[derive(Clone)]
 pub(super) enum Token {
     /// The first word and the others, up to a brace or the end of the line.
@@ -39,6 +53,7 @@ pub(super) enum Token {
     Close(Span),
 }
 
+/// Splits one line into tokens. A brace outside quotes is always a token of its own.
 pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
     let mut tokens = Vec::new();
     let mut index = 0;
@@ -54,10 +69,14 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
             });
             index += 1;
         } else if let Some(Token::Words(head, arguments)) = tokens.last_mut() {
-            let shell_quoting = SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str());
-            arguments.extend(scan_word(line, &mut index, shell_quoting, cx));
+            let quoting = if SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str()) {
+                Quoting::Shell
+            } else {
+                Quoting::Plain
+            };
+            arguments.extend(scan_word(line, &mut index, quoting, cx));
         } else {
-            let head = scan_word(line, &mut index, false, cx);
+            let head = scan_word(line, &mut index, Quoting::Plain, cx);
             tokens.extend(head.map(|head| Token::Words(head, Vec::new())));
         }
     }
@@ -65,33 +84,29 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
     tokens
 }
 
-/// Reads the word at `index`, and advances `index` past it. Returns `None` if a quote is not
-/// closed.
-fn scan_word(
-    line: &Line,
-    index: &mut usize,
-    shell_quoting: bool,
-    cx: &ParseContext,
-) -> Option<Word> {
+/// Reads the word at `index`, and advances `index` past it.
+///
+/// Returns `None`, after a warning, if a quote is not closed.
+fn scan_word(line: &Line, index: &mut usize, quoting: Quoting, cx: &ParseContext) -> Option<Word> {
+    let is_shell = quoting == Quoting::Shell;
     let text = &line.text;
     let start = *index;
     let mut word = String::new();
-    let mut terminator = None;
+    let mut open_quote = None;
 
     while let Some(c) = text.get(*index).map(|ch| ch.c) {
-        match terminator {
-            None | Some('"' | '\'') if shell_quoting && c == '\\' => {
-                let (decoded, length) =
-                    decode_escape(|offset| Some(text.get(*index + 1 + offset)?.c));
-                word.extend(decoded);
-                *index += length;
+        match open_quote {
+            None | Some('"' | '\'') if is_shell && c == '\\' => {
+                let escape = decode_escape(|offset| Some(text.get(*index + 1 + offset)?.c));
+                word.extend(escape.decoded);
+                *index += escape.length;
             }
-            None if c == '"' && !shell_quoting && *index > start => break,
-            None if c == '"' || c == '\'' && shell_quoting => terminator = Some(c),
+            None if c == '"' && !is_shell && *index > start => break,
+            None if c == '"' || (c == '\'' && is_shell) => open_quote = Some(c),
             None if is_space(c) || matches!(c, '{' | '}') => break,
             Some(quote) if c == quote => {
-                terminator = None;
-                if !shell_quoting {
+                open_quote = None;
+                if !is_shell {
                     *index += 1;
                     break;
                 }
@@ -102,7 +117,7 @@ fn scan_word(
     }
 
     let span = line.span(&text[start..text.len().min(*index)]);
-    if terminator.is_some() {
+    if open_quote.is_some() {
         cx.warn(
             &span,
             "unclosed quote; the rest of the line is ignored, as in keepalived",
@@ -113,41 +128,71 @@ fn scan_word(
     Some(Word { value: word, span })
 }
 
-/// Decodes a C-style escape. `peek(0)` is the character after the backslash. Returns the decoded
-/// character, if any, and the number of characters consumed after the backslash.
-pub fn decode_escape(peek: impl Fn(usize) -> Option<char>) -> (Option<char>, usize) {
-    let numeric = |skip: usize, max_digits: usize, radix: u32| {
-        let digits: Vec<u32> = (skip..skip + max_digits)
-            .map_while(|offset| peek(offset)?.to_digit(radix))
-            .collect();
-        if digits.is_empty() {
-            return (None, skip);
-        }
+/// A decoded backslash escape.
+pub struct Escape {
+    /// The character that the escape stands for, or `None` for `\x` without digits.
+    pub decoded: Option<char>,
+    /// The number of characters after the backslash that belong to the escape.
+    pub length: usize,
+}
 
-        let value = digits.iter().fold(0, |value, digit| value * radix + digit);
-        (char::from_u32(value & 0xff), skip + digits.len())
+/// Decodes a C-style escape. `peek(0)` is the character after the backslash.
+pub fn decode_escape(peek: impl Fn(usize) -> Option<char>) -> Escape {
+    let Some(first) = peek(0) else {
+        return Escape {
+            decoded: Some('\\'),
+            length: 0,
+        };
     };
 
-    let Some(c) = peek(0) else {
-        return (Some('\\'), 0);
-    };
-
-    let single = |c| (Some(c), 1);
-    match c {
-        'a' => single('\x07'),
-        'b' => single('\x08'),
-        'E' => single('\x1b'),
-        'f' => single('\x0c'),
-        'n' => single('\n'),
-        'r' => single('\r'),
-        't' => single('\t'),
-        'v' => single('\x0b'),
-        'x' => numeric(1, 2, 16),
-        '0'..='7' => numeric(0, 3, 8),
+    let decoded = match first {
+        'a' => '\x07',
+        'b' => '\x08',
+        'E' => '\x1b',
+        'f' => '\x0c',
+        'n' => '\n',
+        'r' => '\r',
+        't' => '\t',
+        'v' => '\x0b',
+        'x' => return decode_number(peek, HEX_DIGITS, 16),
+        '0'..='7' => return decode_number(peek, OCTAL_DIGITS, 8),
         'c' => match peek(1) {
-            Some(control) => (char::from_u32(u32::from(control) & 0x1f), 2),
-            None => single('c'),
+            // `\cX` is the control character Ctrl-X.
+            Some(letter) => {
+                let decoded = char::from_u32(u32::from(letter) & 0x1f);
+                return Escape { decoded, length: 2 };
+            }
+            None => 'c',
         },
-        c => single(c),
+        literal => literal,
+    };
+
+    Escape {
+        decoded: Some(decoded),
+        length: 1,
+    }
+}
+
+/// Decodes the leading digits at `offsets` as one byte.
+fn decode_number(
+    peek: impl Fn(usize) -> Option<char>,
+    offsets: Range<usize>,
+    radix: u32,
+) -> Escape {
+    let start = offsets.start;
+    let digits: Vec<u32> = offsets
+        .map_while(|offset| peek(offset)?.to_digit(radix))
+        .collect();
+    if digits.is_empty() {
+        return Escape {
+            decoded: None,
+            length: start,
+        };
+    }
+
+    let value = digits.iter().fold(0, |value, digit| value * radix + digit);
+    Escape {
+        decoded: char::from_u32(value & 0xff),
+        length: start + digits.len(),
     }
 }

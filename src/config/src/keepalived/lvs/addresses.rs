@@ -1,5 +1,6 @@
-//! The addresses and firewall marks that a `virtual_server` matches, given directly or in a
-//! `virtual_server_group`.
+//! The addresses and firewall marks that a `virtual_server` matches.
+//!
+//! They are either its arguments, or listed in a `virtual_server_group`.
 
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::keepalived::lexer::{Statement, Word, with_keyword};
@@ -12,8 +13,10 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::{IpAddr, SocketAddr};
 
+/// The maximum number of addresses in one range of a `virtual_server_group`.
 const MAX_RANGE_SIZE: usize = 4096;
 
+/// The traffic that a virtual server matches: destination addresses, firewall marks, or both.
 #[derive(Clone, Debug)]
 pub(super) struct ServiceAddresses {
     /// `IP:PORT`, `fwmark N` or the name of the group.
@@ -36,7 +39,7 @@ impl ServiceAddresses {
             },
             [kind, number, ..] if kind.value == "fwmark" => {
                 let mark = parse_mark(number, None, cx)?;
-                let name = mark.clone().map(|(number, _)| format!("fwmark {number}"));
+                let name = mark.clone().map(|mark| format!("fwmark {}", mark.number));
                 Self {
                     name,
                     listen: Vec::new(),
@@ -55,30 +58,20 @@ impl ServiceAddresses {
         })
     }
 
-    /// Returns the instance of a service that matches only firewall marks. A mark identifies no
-    /// instance, so there is one only if all instances fail over together. Otherwise the service is
-    /// standalone.
+    /// Returns the name of the instance that a service with only firewall marks belongs to.
+    ///
+    /// Unlike a VIP, a mark identifies no instance. The service therefore gets one only if all
+    /// instances fail over together, and is otherwise standalone.
     pub fn instance_for_marks(&self, config: &RawConfig) -> Option<Word> {
         if !self.listen.is_empty() {
             return None;
         }
 
-        let is_member = |members: &[Word], instance: &RawInstance| {
-            members
-                .iter()
-                .any(|member| member.value == instance.name.value)
-        };
-        let has_all_instances = |members: &[Word]| {
-            config
-                .instances
-                .iter()
-                .all(|instance| is_member(members, instance))
-        };
         let fail_over_together = config.instances.len() == 1
             || config
                 .sync_groups
                 .iter()
-                .any(|group| has_all_instances(&group.instances));
+                .any(|group| lists_all(&group.instances, &config.instances));
         if !fail_over_together {
             return None;
         }
@@ -87,10 +80,18 @@ impl ServiceAddresses {
     }
 }
 
+/// Whether `members` has the name of each of `instances`.
+fn lists_all(members: &[Word], instances: &[RawInstance]) -> bool {
+    instances.iter().all(|instance| {
+        let name = &instance.name.value;
+        members.iter().any(|member| member.value == *name)
+    })
+}
+
 fn parse_mark(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option<Spanned<Mark>> {
     let number = value::parse_word(word, "a non-zero firewall mark", cx)?;
     Some(Spanned {
-        value: (number, family),
+        value: Mark { number, family },
         span: word.span.clone(),
     })
 }
@@ -213,8 +214,7 @@ fn expand_range(text: &str) -> Option<Vec<IpAddr>> {
     (!addresses.is_empty()).then_some(addresses)
 }
 
-/// Replaces the last octet of an IPv4 address (decimal), or the last group of an IPv6 address
-/// (hexadecimal).
+/// Replaces the last IPv4 octet with a decimal `segment`, or the last IPv6 group with a hex one.
 fn replace_last_segment(address: IpAddr, segment: &str) -> Option<IpAddr> {
     Some(match address {
         IpAddr::V4(address) => {

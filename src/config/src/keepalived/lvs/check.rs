@@ -1,5 +1,7 @@
-//! The checker blocks of a `real_server`, such as `TCP_CHECK`, each with keepalived's defaults for
-//! its type.
+//! The checker blocks of a `real_server`, such as `TCP_CHECK`.
+//!
+//! Each type of checker has its own keywords and defaults. Any other line is passed on to
+//! [`CheckOptions`], which has the options that all types share.
 
 use super::check_options::CheckOptions;
 use super::http_check;
@@ -19,6 +21,11 @@ pub(super) const KEYWORDS: KeywordSet = KeywordSet(
     "TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK \
      PING_CHECK FILE_CHECK BFD_CHECK",
 );
+
+// keepalived's defaults for `SMTP_CHECK`, `DNS_CHECK` and `UDP_CHECK`.
+const DEFAULT_HELO_NAME: &str = "smtpchecker.keepalived.org";
+const DEFAULT_DNS_RETRIES: u8 = 3;
+const DEFAULT_MAX_REPLY_LENGTH: u16 = 255;
 
 /// The top-level blocks that servers and checkers refer to.
 pub(super) struct Definitions<'a> {
@@ -65,9 +72,9 @@ fn parse_basic(
     options.build(probe)
 }
 
-/// Each deprecated `host` block becomes a separate check.
+/// Parses `SMTP_CHECK`. Each deprecated `host` block in it becomes a separate check.
 fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Vec<Check> {
-    let mut helo = "smtpchecker.keepalived.org".to_owned();
+    let mut helo = DEFAULT_HELO_NAME.to_owned();
     let mut hosts = Vec::new();
     for line in block.children() {
         match line.keyword() {
@@ -99,6 +106,7 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
         .collect()
 }
 
+/// Parses `DNS_CHECK`, which by default queries the SOA record of the root zone.
 fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
     let mut name = ".".to_owned();
     let mut record = DnsRecordType::Soa;
@@ -114,16 +122,17 @@ fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
         }
     }
 
-    options.retry.get_or_insert(3);
+    options.retry.get_or_insert(DEFAULT_DNS_RETRIES);
     options.delay_before_retry.get_or_insert(options.interval());
     options.build(Probe::Dns { name, record })
 }
 
+/// Parses `UDP_CHECK`, which expects a reply only if it has `require_reply`.
 fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
     let mut payload = None;
     let mut prefix = None;
     let mut min_length = 0;
-    let mut max_length = 255;
+    let mut max_length = DEFAULT_MAX_REPLY_LENGTH;
     for line in block.children() {
         match line.keyword() {
             "payload" => payload = join_hex(line, cx).and_then(|hex| parse_payload(&hex, cx)),
@@ -146,8 +155,7 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
     }
 
     let reply = prefix.map(|prefix| {
-        // Contrary to its manual, keepalived checks the length only if `require_reply` has a
-        // pattern.
+        // Despite its manual, keepalived checks the length only if `require_reply` has a pattern.
         let length = if prefix.is_empty() {
             0..=MAX_REPLY_LENGTH
         } else {
@@ -159,8 +167,9 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
     options.build(Probe::Udp { payload, reply })
 }
 
-/// Joins groups of hexadecimal digits. A group's last byte may have a single digit: `123 4` becomes
-/// `120304`.
+/// Joins the arguments, which are groups of hexadecimal digits.
+///
+/// The last byte of a group may have a single digit, so `123 4` becomes `120304`.
 fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
     let Some(first) = line.arguments.first() else {
         return value::optional_argument(line, cx);
@@ -183,6 +192,7 @@ fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
     })
 }
 
+/// Parses `MISC_CHECK`, which runs a script. Returns `None` if keepalived ignores the script.
 fn parse_misc(
     block: &Statement,
     mut options: CheckOptions,
@@ -193,6 +203,7 @@ fn parse_misc(
     let mut dynamic = false;
     for line in block.children() {
         match line.keyword() {
+            // `parse_check` reads these below.
             "misc_path" | "user" => {}
             "misc_timeout" => {
                 timeout = value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).or(timeout);
@@ -216,7 +227,9 @@ fn parse_misc(
     Some(options.build(Probe::Script { command, dynamic }))
 }
 
-/// keepalived watches the file for changes. hamesh reads it once per `delay_loop`.
+/// Parses `FILE_CHECK`, which refers to a `track_file` block.
+///
+/// keepalived watches the file for changes, whereas hamesh reads it once per `delay_loop`.
 fn parse_file(
     block: &Statement,
     mut options: CheckOptions,
@@ -245,6 +258,7 @@ fn parse_file(
     Some(options.build(probe))
 }
 
+/// Parses `BFD_CHECK`, which refers to a `bfd_instance` block.
 fn parse_bfd(
     block: &Statement,
     mut options: CheckOptions,

@@ -14,14 +14,16 @@ use std::time::Duration;
 
 const DEFAULT_DELAY_LOOP: Duration = Duration::from_secs(60);
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Replaces `delay_before_retry 0`.
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(1);
+const DEFAULT_RETRIES: u8 = 1;
+/// The delay that is used for `delay_before_retry 0`.
 const IMMEDIATE_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRIES: u8 = 99;
 
-/// Valid in a virtual server, a real server and a checker.
+/// The keywords that are valid in a virtual server, a real server and a checker.
 pub(super) const TIMING_KEYWORDS: KeywordSet =
     KeywordSet("delay_loop retry delay_before_retry connect_timeout warmup");
-/// Valid only in a checker.
+/// The keywords that are valid only in a checker.
 const CHECKER_KEYWORDS: KeywordSet =
     KeywordSet("alpha connect_ip connect_port bindto bind_if bind_port fwmark log_all_failures");
 
@@ -66,7 +68,8 @@ impl CheckOptions {
         true
     }
 
-    /// Parses a line of a checker that has none of the checker's `specific` keywords.
+    /// Parses a line of a checker as one of the shared options, and reports any other keyword.
+    /// `specific` has the checker's own keywords, for spelling suggestions.
     pub fn parse_line(&mut self, line: &Statement, specific: KeywordSet, cx: &ParseContext) {
         match line.keyword() {
             "connect_ip" => {
@@ -86,12 +89,13 @@ impl CheckOptions {
             "retry" => self.parse_retries(line, cx),
             // `hamesh service show` always has the last failure, and `real_server` parses `alpha`.
             "log_all_failures" | "alpha" => {}
-            _ if self.parse_timing(line, cx) => {}
-            _ => report_unexpected(
-                &line.head,
-                &[specific, TIMING_KEYWORDS, CHECKER_KEYWORDS],
-                cx,
-            ),
+            _ => {
+                let is_known = self.parse_timing(line, cx);
+                if !is_known {
+                    let expected = [specific, TIMING_KEYWORDS, CHECKER_KEYWORDS];
+                    report_unexpected(&line.head, &expected, cx);
+                }
+            }
         }
     }
 
@@ -102,10 +106,12 @@ impl CheckOptions {
             .or(self.retry);
     }
 
+    /// The time between two checks (`delay_loop`).
     pub fn interval(&self) -> Duration {
         self.delay_loop.unwrap_or(DEFAULT_DELAY_LOOP)
     }
 
+    /// Combines `probe` with these options, and applies keepalived's defaults to the unset ones.
     pub fn build(&self, probe: Probe) -> Check {
         let steps_after_connect = if let Probe::Http(http) = &probe {
             1 + u32::from(http.tls.is_some()) // response, TLS handshake
@@ -117,7 +123,7 @@ impl CheckOptions {
 
         let interval = self.interval();
         let step_timeout = self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT);
-        let retry_delay = self.delay_before_retry.unwrap_or(Duration::from_secs(1));
+        let retry_delay = self.delay_before_retry.unwrap_or(DEFAULT_RETRY_DELAY);
         let retry_delay = if retry_delay.is_zero() {
             IMMEDIATE_RETRY_DELAY
         } else {
@@ -134,7 +140,7 @@ impl CheckOptions {
             retry_interval: interval.min(retry_delay),
             timeout: step_timeout * (1 + steps_after_connect),
             warmup: self.warmup.unwrap_or(interval),
-            fall: self.retry.unwrap_or(1) + 1,
+            fall: self.retry.unwrap_or(DEFAULT_RETRIES) + 1,
             rise: 1,
             slow: None,
             loss: None,
@@ -142,6 +148,7 @@ impl CheckOptions {
     }
 }
 
+/// Reduces `count` to [`MAX_RETRIES`], with a warning, if it is larger.
 fn limit_retries(count: u32, line: &Statement, cx: &ParseContext) -> u8 {
     if let Ok(count) = u8::try_from(count)
         && count <= MAX_RETRIES

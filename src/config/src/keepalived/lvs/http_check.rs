@@ -14,8 +14,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The status codes that pass if a `url` has no `status_code`.
+const DEFAULT_STATUS: RangeInclusive<u16> = 200..=299;
 
-/// Returns one check per `url`.
+/// Parses an `HTTP_GET` or `SSL_GET` block into one check per `url`.
 pub(super) fn parse(
     block: &Statement,
     mut options: CheckOptions,
@@ -27,8 +29,8 @@ pub(super) fn parse(
 
     let mut urls = Vec::new();
     let mut version = HttpVersion::Http10;
-    let mut enable_sni = false;
-    let mut sni_name = None;
+    let mut sni = SniOptions::default();
+
     for line in block.children() {
         match line.keyword() {
             "url" if with_keyword(line.children(), "path").next().is_some() => urls.push(line),
@@ -39,8 +41,8 @@ pub(super) fn parse(
             "nb_get_retry" => options.parse_retries(line, cx),
             "http_protocol" => version = value::choice(line, &HTTP_VERSIONS, cx).unwrap_or(version),
             "virtualhost" => options.virtualhost = value::string(line, cx),
-            "enable_sni" => enable_sni = value::flag(line, cx),
-            "sni_name" => sni_name = value::string(line, cx),
+            "enable_sni" => sni.enabled = value::flag(line, cx),
+            "sni_name" => sni.name = value::string(line, cx),
             // hamesh always checks URLs independently, and accepts a TLS connection that ends
             // without close_notify.
             "fast_recovery" | "tls_compliant" => {}
@@ -61,25 +63,54 @@ pub(super) fn parse(
     options
         .delay_before_retry
         .get_or_insert(DEFAULT_RETRY_DELAY);
-    let build_check = |url: &Statement| {
-        let mut http = parse_url(url, options.virtualhost.clone(), version, cx)?;
+
+    let mut checks = Vec::new();
+    for url in urls {
+        let Some(mut http) = parse_url(url, options.virtualhost.clone(), version, cx) else {
+            continue;
+        };
+
         if block.keyword() == "SSL_GET" {
-            let host = match &http.host {
-                Some(host) if enable_sni => host.split(':').next(),
-                Some(_) | None => None,
-            };
-            let server_name = sni_name.as_deref().or(host).map(str::to_owned);
+            let server_name = sni.server_name(http.host.as_deref());
             match TlsConfig::load(server_name, tls_files.clone(), cx.files.as_ref()) {
                 Ok(tls) => http.tls = Some(tls),
-                Err(error) => return cx.refuse(Diagnostic::error(url.span(), error.to_string())),
+                Err(error) => {
+                    cx.refuse::<()>(Diagnostic::error(url.span(), error.to_string()));
+                    continue;
+                }
             }
         }
 
-        Some(options.build(Probe::Http(http)))
-    };
-    urls.into_iter().filter_map(build_check).collect()
+        checks.push(options.build(Probe::Http(http)));
+    }
+
+    checks
 }
 
+/// The settings for TLS server name indication.
+#[derive(Default)]
+struct SniOptions {
+    /// `enable_sni`: send the name from `virtualhost`.
+    enabled: bool,
+    /// `sni_name`: send this name, even without `enable_sni`.
+    name: Option<String>,
+}
+
+impl SniOptions {
+    /// Returns the name to send in a check of `virtualhost`, whose port is left out.
+    fn server_name(&self, virtualhost: Option<&str>) -> Option<String> {
+        if let Some(name) = &self.name {
+            return Some(name.clone());
+        }
+        if !self.enabled {
+            return None;
+        }
+
+        virtualhost?.split(':').next().map(str::to_owned)
+    }
+}
+
+/// Parses a `url` block into a probe without TLS. `host` is the inherited `virtualhost`.
 fn parse_url(
     block: &Statement,
     mut host: Option<String>,
@@ -98,6 +129,7 @@ fn parse_url(
     let mut regex = None;
     let mut no_match = false;
     let mut regex_options = RegexOptions::default();
+
     for line in block.children() {
         match line.keyword() {
             "path" => path = value::argument(line, cx),
@@ -129,7 +161,7 @@ fn parse_url(
     }
 
     if status.is_empty() {
-        status.push(200..=299);
+        status.push(DEFAULT_STATUS);
     }
 
     let path = origin_form(path?, cx);
@@ -154,8 +186,8 @@ fn parse_url(
     })
 }
 
-/// Converts a `path` to the form `/PATH?QUERY` (RFC 9112 section 3.2.1). keepalived sends any text
-/// unchanged.
+/// Converts a `path` to the form `/PATH?QUERY` (RFC 9112 section 3.2.1), with a warning if that
+/// changes it. keepalived sends any text unchanged.
 fn origin_form(path: Word, cx: &ParseContext) -> Word {
     if path.value.starts_with('/') && path.value.parse::<PathAndQuery>().is_ok() {
         return path;
@@ -198,9 +230,12 @@ fn parse_status(word: &Word, cx: &ParseContext) -> Option<RangeInclusive<u16>> {
 /// PCRE2 options and offsets, which are translated into the syntax of the `regex` crate.
 #[derive(Default)]
 struct RegexOptions {
+    /// The letters of the inline flags, as in `(?im)`.
     flags: String,
     unicode: bool,
+    /// The first byte of the body at which a match may start.
     min_offset: u16,
+    /// The last byte of the body at which a match may start.
     max_offset: Option<u16>,
 }
 
@@ -230,6 +265,8 @@ impl RegexOptions {
         }
     }
 
+    /// Compiles `regex` with the options as inline flags, and the offsets as a prefix that
+    /// skips that many bytes.
     fn compile(&self, regex: Word, cx: &ParseContext) -> Option<BodyPattern> {
         let flags = self.flags.clone() + if self.unicode { "" } else { "-u" };
         let flags = if flags.is_empty() {
@@ -242,8 +279,8 @@ impl RegexOptions {
             (0, None) => format!("{flags}{regex}"),
             (min, max) => {
                 let max = max.map(|max| max.to_string()).unwrap_or_default();
-                // The group applies the offset to every alternative. The newline ends a comment in
-                // extended mode.
+                // The group makes the offset apply to every alternative. In extended mode, a
+                // newline ends any trailing comment.
                 let newline = if self.flags.contains('x') { "\n" } else { "" };
                 format!(r"\A(?s-u:.{{{min},{max}}}){flags}(?:{regex}{newline})")
             }

@@ -1,4 +1,8 @@
 //! The blocks of keepalived's LVS subsystem: virtual servers, their real servers and health checks.
+//!
+//! [`virtual_server`] parses each service, with the help of [`addresses`] for the traffic that it
+//! matches and [`real_server`] for its servers. [`check`] parses the health checks of a server,
+//! which inherit their [`check_options`] from both enclosing blocks.
 
 mod addresses;
 mod check;
@@ -13,9 +17,11 @@ use super::trackers::Trackers;
 use super::value::BLOCK_IGNORED;
 use crate::diagnostic::ParseContext;
 use crate::raw::{RawConfig, RawService};
+use addresses::ServiceAddresses;
 
-/// Returns one service per `virtual_server`. `config` must already contain the instances and sync
-/// groups.
+/// Returns one service per `virtual_server`.
+///
+/// `config` must already contain the instances and sync groups.
 pub(super) fn parse(
     statements: &[Statement],
     globals: &Globals,
@@ -30,19 +36,18 @@ pub(super) fn parse(
     };
     let groups = addresses::parse_groups(statements, cx);
 
-    let parse_service = |block| {
+    let mut services = Vec::new();
+    for block in with_keyword(statements, "virtual_server") {
         let addresses = cx.recover(BLOCK_IGNORED, || {
-            addresses::ServiceAddresses::parse(block, &groups, cx)
-        })?;
-        Some(virtual_server::parse(
-            block,
-            addresses,
-            &definitions,
-            config,
-            cx,
-        ))
-    };
-    with_keyword(statements, "virtual_server")
-        .filter_map(parse_service)
-        .collect()
+            ServiceAddresses::parse(block, &groups, cx)
+        });
+        let Some(addresses) = addresses else {
+            continue;
+        };
+
+        let service = virtual_server::parse(block, addresses, &definitions, config, cx);
+        services.push(service);
+    }
+
+    services
 }

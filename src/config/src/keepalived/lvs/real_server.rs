@@ -12,6 +12,7 @@ use hamesh_model::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Tunnel};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+/// The largest connection count that `uthreshold` and `lthreshold` accept.
 const MAX_THRESHOLD: u32 = 1_000_000_000;
 
 const KEYWORDS: KeywordSet = KeywordSet(
@@ -28,8 +29,8 @@ pub(super) struct ServerDefaults {
 }
 
 impl ServerDefaults {
-    /// Parses a keyword that has the same syntax in both blocks. Returns false for any other
-    /// keyword.
+    /// Parses a keyword that has the same syntax in `virtual_server` and `real_server`. Returns
+    /// false for any other keyword.
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) -> bool {
         let server = &mut self.server;
         match line.keyword() {
@@ -42,7 +43,7 @@ impl ServerDefaults {
         true
     }
 
-    /// Parses `lvs_method` or `lb_kind`.
+    /// Parses `lvs_method` or `lb_kind`. An invalid value leaves the previous method in effect.
     pub fn parse_method(&mut self, line: &Statement, cx: &ParseContext) {
         let previous = match self.server.forwarding {
             Forwarding::Nat | Forwarding::Other(_) => "NAT",
@@ -80,11 +81,14 @@ pub(super) fn parse(
     }
 
     // Each checker may override `alpha`. The server starts as down if any checker has it.
-    let alpha = checkers.iter().any(|checker| {
-        with_keyword(checker.children(), "alpha")
-            .last()
-            .map_or(settings.server.alpha, |line| value::flag(line, cx))
-    });
+    let alpha =
+        checkers.iter().any(
+            |checker| match with_keyword(checker.children(), "alpha").last() {
+                Some(line) => value::flag(line, cx),
+                None => settings.server.alpha,
+            },
+        );
+
     let parse_checker = |checker| check::parse(checker, settings.check.clone(), definitions, cx);
     let mut checks: Vec<_> = checkers.into_iter().flat_map(parse_checker).collect();
 
@@ -99,6 +103,7 @@ pub(super) fn parse(
 
     let alpha = alpha && !checks.is_empty();
     let checks = if checks.is_empty() {
+        // Servers without checks share one allocation.
         Arc::default()
     } else {
         checks.into()
@@ -142,17 +147,20 @@ fn parse_setting(
         "lthreshold" => {
             server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0);
         }
-        _ if settings.parse_line(line, cx) => {}
-        _ => report_unexpected(
-            &line.head,
-            &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS],
-            cx,
-        ),
+        _ => {
+            let is_known = settings.parse_line(line, cx);
+            if !is_known {
+                let expected = [KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS];
+                report_unexpected(&line.head, &expected, cx);
+            }
+        }
     }
 }
 
-/// Substitutes the service's port if the server has none, or if the forwarding method cannot
-/// translate ports.
+/// Returns the address that traffic for `server` is forwarded to.
+///
+/// The port becomes that of the service if the server has none, or if the forwarding method
+/// cannot translate ports.
 pub(super) fn resolve_port(
     mut server: Spanned<SocketAddr>,
     forwarding: Forwarding,
@@ -208,6 +216,8 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
     Some(forwarding)
 }
 
+/// Parses `[type ipip|gue port N|gre] [nocsum|csum|remcsum]`. Returns `None` for an unknown word or
+/// an invalid combination.
 fn parse_tunnel(options: &[Word]) -> Option<Tunnel> {
     let mut kind = "ipip";
     let mut port = None;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 const DEFAULT_PERSISTENCE: Duration = Duration::from_secs(360);
 const DEFAULT_SCHEDULER: &str = "wlc";
-/// 31 days.
+/// The largest `persistence_timeout`, 31 days.
 const MAX_PERSISTENCE_SECS: u64 = 2_678_400;
 const MAX_QUORUM: u32 = 1_000_000_000;
 const PROTOCOLS: [(&str, Protocol); 3] = [
@@ -36,8 +36,9 @@ const KEYWORDS: KeywordSet = KeywordSet(
      weight inhibit_on_failure virtualhost real_server",
 );
 
-/// Parses the body of a `virtual_server`. The service gets a name such as `10.0.0.1:80/tcp` or
-/// `fwmark 7`.
+/// Parses the body of a `virtual_server`.
+///
+/// The service gets a name such as `10.0.0.1:80/tcp` or `fwmark 7`.
 pub(super) fn parse(
     block: &Statement,
     mut addresses: ServiceAddresses,
@@ -57,10 +58,11 @@ pub(super) fn parse(
     let protocol = options.resolve_protocol(block, marks_only, cx);
     if marks_only && options.ip_family.is_some() {
         for mark in &mut addresses.marks {
-            mark.value.1 = options.ip_family;
+            mark.value.family = options.ip_family;
         }
     }
 
+    // If this leaves the family unknown, the first server without a tunnel determines it.
     let mut family = addresses
         .listen
         .first()
@@ -72,22 +74,14 @@ pub(super) fn parse(
     let servers = parse_servers(block, &options.defaults, port, &mut family, definitions, cx);
     let quorum = options
         .quorum
-        .map_or(1, |quorum| limit_quorum(&quorum, &servers, cx));
+        .as_ref()
+        .map_or(1, |quorum| limit_quorum(quorum, &servers, cx));
     let hysteresis = options
         .hysteresis
-        .map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx));
+        .as_ref()
+        .map_or(0, |hysteresis| limit_hysteresis(hysteresis, quorum, cx));
 
-    let sorry_method = options
-        .sorry_server_method
-        .unwrap_or(options.defaults.server.forwarding);
-    let mut sorry_server = None;
-    if let Some(address) = options.sorry_server {
-        let is_usable = is_reachable(address.value, sorry_method, &address.span, &mut family, cx);
-        if is_usable {
-            let address = resolve_port(address, sorry_method, port, cx);
-            sorry_server = Some(address.map(|address| (address, sorry_method)));
-        }
-    }
+    let sorry_server = options.resolve_sorry_server(port, &mut family, cx);
 
     if addresses.marks.is_empty() {
         addresses.name.value += &format!("/{protocol}").to_lowercase();
@@ -126,12 +120,10 @@ fn parse_servers(
 ) -> Vec<Spanned<RealServerConfig>> {
     let servers = with_keyword(block.children(), "real_server")
         .filter_map(|server| real_server::parse(server, defaults.clone(), port, definitions, cx))
-        .filter(
-            |Spanned {
-                 value: server,
-                 span,
-             }| is_reachable(server.address, server.forwarding, span, family, cx),
-        );
+        .filter(|server| {
+            let Spanned { value, span } = server;
+            admit_server(value.address, value.forwarding, span, family, cx)
+        });
 
     let duplicate = |span: &Span, message: String| {
         Diagnostic::warning(span, message + "; the first is used, as in keepalived")
@@ -198,11 +190,23 @@ impl ServiceOptions {
                     value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(server.weight);
             }
             "inhibit_on_failure" => server.inhibit_on_failure = true,
-            _ if self.defaults.parse_line(line, cx) => {}
-            keyword => match SCHEDULER_FLAGS.iter().find(|(name, _)| *name == keyword) {
-                Some((_, set_flag)) => set_flag(&mut config.flags),
-                None => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS], cx),
-            },
+            _ => self.parse_other_line(line, cx),
+        }
+    }
+
+    /// Parses a default for the real servers or a scheduler flag, and reports any other keyword.
+    fn parse_other_line(&mut self, line: &Statement, cx: &ParseContext) {
+        let is_server_default = self.defaults.parse_line(line, cx);
+        if is_server_default {
+            return;
+        }
+
+        match SCHEDULER_FLAGS
+            .iter()
+            .find(|(name, _)| *name == line.keyword())
+        {
+            Some((_, set_flag)) => set_flag(&mut self.config.flags),
+            None => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS], cx),
         }
     }
 
@@ -240,6 +244,27 @@ impl ServiceOptions {
         protocol
     }
 
+    /// Returns the address and the forwarding method of the sorry server, if IPVS can reach it.
+    fn resolve_sorry_server(
+        &self,
+        service_port: Option<u16>,
+        family: &mut Option<Family>,
+        cx: &ParseContext,
+    ) -> Option<Spanned<(SocketAddr, Forwarding)>> {
+        let address = self.sorry_server.clone()?;
+        let method = self
+            .sorry_server_method
+            .unwrap_or(self.defaults.server.forwarding);
+
+        let is_usable = admit_server(address.value, method, &address.span, family, cx);
+        if !is_usable {
+            return None;
+        }
+
+        let address = resolve_port(address, method, service_port, cx);
+        Some(address.map(|address| (address, method)))
+    }
+
     /// Parses the granularity, and enables persistence if other settings need it.
     fn resolve_persistence(
         &mut self,
@@ -263,6 +288,7 @@ impl ServiceOptions {
     }
 }
 
+/// Parses `persistence_timeout [SECONDS]`. Returns `None` for 0 or an invalid value.
 fn parse_persistence(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     if line.arguments.is_empty() {
         return Some(DEFAULT_PERSISTENCE);
@@ -289,9 +315,11 @@ fn granularity(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option
     }
 }
 
-/// Warns and returns false if IPVS cannot forward to a server. Without a tunnel, the server must
-/// have the service's `family`, or else sets it.
-fn is_reachable(
+/// Returns whether IPVS can forward to `server`, and warns if it cannot.
+///
+/// A server without a tunnel must have the service's `family`. If the family is still unknown, it
+/// is set to that of the server.
+fn admit_server(
     server: SocketAddr,
     method: Forwarding,
     span: &Span,

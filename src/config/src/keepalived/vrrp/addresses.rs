@@ -17,12 +17,16 @@ use std::net::{IpAddr, Ipv4Addr};
 /// The number of IPv6 addresses that keepalived advertises with an MTU of 1500.
 const MAX_IPV6_ADDRESSES: usize = 89;
 
+/// The options of an address that take a value.
 const VALUE_OPTIONS: KeywordSet = KeywordSet("dev peer scope label brd broadcast preferred_lft");
+/// The options of an address that take no value.
 const FLAG_OPTIONS: KeywordSet =
     KeywordSet("use_vmac no_track home mngtmpaddr noprefixroute autojoin");
 
-/// Reduces the words of a virtual or static address to those that keepalived uses. Returns `None`
-/// if it skips the line.
+/// Returns the words of a virtual or static address without those that keepalived ignores. The
+/// first word is always `IP/LENGTH`.
+///
+/// Returns `None` if keepalived skips the whole line.
 pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Word>> {
     let (first, options) = words.split_first()?;
     let address = parse_prefix(first, cx)?;
@@ -95,9 +99,21 @@ fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
     IpNet::new(host.addr(), length.unwrap_or(max)).ok()
 }
 
+/// The virtual MAC keywords that an instance has.
+#[derive(Clone, Copy)]
+pub(super) struct VmacSettings {
+    /// The instance has a virtual MAC interface on its primary interface.
+    pub use_vmac: bool,
+    /// Addresses on another interface, or of the other family, get a virtual MAC interface too.
+    pub use_vmac_addr: bool,
+}
+
+/// The VIPs of one instance.
 #[derive(Default)]
 pub(super) struct VirtualAddresses {
+    /// The addresses from `virtual_ipaddress`.
     pub advertised: Vec<Spanned<IpNet>>,
+    /// The addresses that are assigned without being advertised.
     pub excluded: Vec<Spanned<IpNet>>,
     /// The lines of `virtual_ipaddress` that keepalived advertises and hamesh does not assign.
     pub advertised_only: Vec<IpAddr>,
@@ -107,6 +123,7 @@ pub(super) struct VirtualAddresses {
 }
 
 impl VirtualAddresses {
+    /// Adds the addresses of a `virtual_ipaddress` or `virtual_ipaddress_excluded` block.
     pub fn parse_list(&mut self, list: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
         let is_advertised = list.keyword() == "virtual_ipaddress";
         for line in list.children() {
@@ -116,8 +133,13 @@ impl VirtualAddresses {
             let Ok(ip) = words[0].value.parse().map(|address: IpNet| address.addr()) else {
                 continue;
             };
-            if is_advertised && !family.admit(ip, line.span(), cx) {
-                continue;
+
+            // Only excluded addresses may be of the other family.
+            if is_advertised {
+                let has_right_family = family.admit(ip, line.span(), cx);
+                if !has_right_family {
+                    continue;
+                }
             }
 
             match self.parse_new_address(ip, &words, cx) {
@@ -192,8 +214,7 @@ impl VirtualAddresses {
         self.advertised.is_empty() && self.advertised_only.is_empty()
     }
 
-    /// Whether any address is on an interface other than `primary`, or has its own virtual MAC
-    /// interface.
+    /// Whether any address is on an interface other than `primary`, or has its own virtual MAC.
     pub fn uses_other_interface(&self, primary: &str) -> bool {
         let mut options = self.options.values();
         options.any(|options| {
@@ -201,26 +222,17 @@ impl VirtualAddresses {
         })
     }
 
-    /// Sets `parent` for each address that needs a separate virtual MAC interface. The interfaces
-    /// are named later.
-    ///
-    /// `use_vmac_addr` selects all addresses whose interface or family differs from that of the
-    /// instance.
-    pub fn assign_vmacs(
-        &mut self,
-        primary: &str,
-        family: Family,
-        instance_has_vmac: bool,
-        use_vmac_addr: bool,
-    ) {
+    /// Sets `parent` for each address that needs a separate virtual MAC interface. The
+    /// interfaces are named later.
+    pub fn assign_vmacs(&mut self, primary: &str, family: Family, vmac: VmacSettings) {
         for (address, options) in &mut self.options {
             let interface = options.device.as_deref().unwrap_or(primary);
             let requested = self.use_vmac.contains(address);
             let matches_instance = interface == primary && Family::of(*address) == family;
             let separate = if matches_instance {
-                requested && !instance_has_vmac
+                requested && !vmac.use_vmac
             } else {
-                requested || use_vmac_addr
+                requested || vmac.use_vmac_addr
             };
 
             if separate {

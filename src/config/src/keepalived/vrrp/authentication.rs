@@ -12,16 +12,32 @@ use hamesh_vrrp::{Auth, Password};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The value of `auth_type`.
+#[derive(Clone, Copy)]
+enum AuthType {
+    Pass,
+    Ah,
+}
+
+/// The value of `anti_replay`.
+#[derive(Clone, Copy)]
+enum AntiReplay {
+    /// The time window applies.
+    Time,
+    /// There is no time window.
+    Monotonic,
+}
+
 /// Parses the `authentication` blocks of `instance`. A later line overrides an earlier one.
 pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<Auth>> {
-    const TYPES: [(&str, bool); 2] = [("PASS", false), ("AH", true)];
+    const TYPES: [(&str, AuthType); 2] = [("PASS", AuthType::Pass), ("AH", AuthType::Ah)];
     let blocks = || with_keyword(instance.children(), "authentication");
 
-    let mut is_ah = None;
+    let mut auth_type = None;
     let mut password = None;
     for line in blocks().flat_map(Statement::children) {
         match line.keyword() {
-            "auth_type" => is_ah = value::exact_choice(line, &TYPES, cx).or(is_ah),
+            "auth_type" => auth_type = value::exact_choice(line, &TYPES, cx).or(auth_type),
             "auth_pass" => {
                 password = value::argument(line, cx).filter(|password| !password.value.is_empty());
             }
@@ -30,7 +46,7 @@ pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<A
     }
 
     let block = blocks().last()?;
-    let (Some(is_ah), Some(password)) = (is_ah, password) else {
+    let (Some(auth_type), Some(password)) = (auth_type, password) else {
         let message = "`authentication` needs `auth_type` and `auth_pass`";
         return cx.recover(
             "advertisements are not authenticated, as in keepalived",
@@ -47,10 +63,9 @@ pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<A
     }
 
     let password = Password::truncated(&password.value);
-    let auth = if is_ah {
-        Auth::Ah(password)
-    } else {
-        Auth::Pass(password)
+    let auth = match auth_type {
+        AuthType::Pass => Auth::Pass(password),
+        AuthType::Ah => Auth::Ah(password),
     };
     Some(block.spanned(auth))
 }
@@ -62,26 +77,30 @@ pub(super) struct HmacOptions {
     active_key: Option<Spanned<u8>>,
     mode: Mode,
     time_window: Option<Duration>,
-    /// Set by `anti_replay monotonic`, which disables the time window.
-    monotonic: bool,
+    anti_replay: AntiReplay,
 }
 
 impl HmacOptions {
     pub fn parse(block: &Statement, cx: &ParseContext) -> Self {
         const KEYWORDS: KeywordSet = KeywordSet("key active_key anti_replay time_window mode");
-        const ANTI_REPLAY: [(&str, bool); 2] = [("time", false), ("monotonic", true)];
+        const ANTI_REPLAY: [(&str, AntiReplay); 2] = [
+            ("time", AntiReplay::Time),
+            ("monotonic", AntiReplay::Monotonic),
+        ];
 
         let mut keys = BTreeMap::new();
         let mut active_key = None;
         let mut mode = Mode::Enforce;
         let mut time_window = None;
-        let mut monotonic = false;
+        let mut anti_replay = AntiReplay::Time;
+
         for line in block.children() {
             match line.keyword() {
                 "key" => parse_key(line, &mut keys, cx),
                 "active_key" => active_key = value::spanned_number(line, 1..=255, cx),
                 "anti_replay" => {
-                    monotonic = value::exact_choice(line, &ANTI_REPLAY, cx).unwrap_or(monotonic);
+                    anti_replay =
+                        value::exact_choice(line, &ANTI_REPLAY, cx).unwrap_or(anti_replay);
                 }
                 "time_window" => {
                     time_window =
@@ -98,11 +117,11 @@ impl HmacOptions {
             active_key,
             mode,
             time_window,
-            monotonic,
+            anti_replay,
         }
     }
 
-    /// Strict mode never accepts unsigned advertisements.
+    /// Switches to `mode enforce`, because strict mode never accepts unsigned advertisements.
     pub fn enforce_strict(&mut self, cx: &ParseContext) {
         if self.mode != Mode::Enforce {
             self.mode = Mode::Enforce;
@@ -113,6 +132,7 @@ impl HmacOptions {
         }
     }
 
+    /// Applies the defaults. Returns `None`, after an error, if the settings are incomplete.
     pub fn build(self, advert_interval: Duration, cx: &ParseContext) -> Option<Settings> {
         let active_key = self
             .active_key
@@ -120,7 +140,10 @@ impl HmacOptions {
         let window = self
             .time_window
             .unwrap_or_else(|| default_hmac_window(advert_interval));
-        let window = if self.monotonic { None } else { Some(window) };
+        let window = match self.anti_replay {
+            AntiReplay::Time => Some(window),
+            AntiReplay::Monotonic => None,
+        };
 
         hmac_settings(self.keys, active_key, self.mode, window, cx)
     }

@@ -4,13 +4,16 @@ use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use hamesh_state::command::Family;
 use std::net::IpAddr;
 
-/// The family of the first VIP, source, peer or multicast group in the block.
+/// The address family of a `vrrp_instance`, while the block is being parsed.
+///
+/// There is no keyword for the family. The first VIP, source, peer or multicast group in the block
+/// sets it, and later addresses must match.
 #[derive(Default)]
 pub(super) struct InstanceFamily(Option<Spanned<Family>>);
 
 impl InstanceFamily {
-    /// Returns true if `ip` has the instance's family or is the first address. Otherwise reports
-    /// it.
+    /// Returns whether `ip` has the family of the instance, and reports an error if it does not.
+    /// The first call sets the family.
     pub fn admit(&mut self, ip: IpAddr, span: &Span, cx: &ParseContext) -> bool {
         let first = self.0.get_or_insert_with(|| Spanned {
             value: Family::of(ip),
@@ -29,7 +32,7 @@ impl InstanceFamily {
         false
     }
 
-    /// The default is IPv4.
+    /// Returns the family, which is IPv4 if no address has set it.
     pub fn get(&self) -> Family {
         self.0.as_ref().map_or(Family::V4, |first| first.value)
     }

@@ -14,13 +14,16 @@ const KEYWORDS: KeywordSet = KeywordSet("garp_interval gna_interval interface in
 
 #[derive(Default)]
 struct GarpGroup {
+    /// The minimum time between two gratuitous ARP messages (IPv4).
     garp_interval: Option<Duration>,
+    /// The minimum time between two unsolicited neighbour advertisements (IPv6).
     gna_interval: Option<Duration>,
     interfaces: Vec<Word>,
 }
 
-/// Parses the `garp_group` blocks. For instances on their interfaces, their intervals replace those
-/// of `global_defs`.
+/// Parses the `garp_group` blocks, and applies each to the instances on its interfaces.
+///
+/// The intervals of a group replace those of `global_defs`.
 pub(super) fn apply(statements: &[Statement], instances: &mut [RawInstance], cx: &ParseContext) {
     let mut groups: Vec<_> = with_keyword(statements, "garp_group")
         .filter_map(|block| parse(block, cx))
@@ -59,6 +62,10 @@ fn remove_repeated_interfaces(
     }
 }
 
+/// Sets the interval of each instance that runs on an interface of `group`.
+///
+/// If the limit spans several interfaces, the instances also get a common group name, such as
+/// `eth0+eth1`, so that they share it.
 fn apply_interval(group: &GarpGroup, instances: &mut [RawInstance]) {
     let names: Vec<_> = group
         .interfaces
@@ -82,6 +89,7 @@ fn apply_interval(group: &GarpGroup, instances: &mut [RawInstance]) {
     }
 }
 
+/// Parses one block. Returns `None`, after a warning, if it has no interval or no interface.
 fn parse(block: &Statement, cx: &ParseContext) -> Option<GarpGroup> {
     let mut group = GarpGroup::default();
     for line in block.children() {
@@ -103,6 +111,7 @@ fn parse(block: &Statement, cx: &ParseContext) -> Option<GarpGroup> {
     Some(group)
 }
 
+/// Whether `name` is the primary interface of `instance`.
 fn runs_on(instance: &RawInstance, name: &str) -> bool {
     instance
         .interface

@@ -1,6 +1,9 @@
 //! The `vrrp_instance` block, with keepalived's defaults and its rules for contradictory settings.
+//!
+//! [`parse`] first collects the lines in [`InstanceOptions`], because their order mostly does not
+//! matter. [`InstanceOptions::build`] then resolves the settings that depend on each other.
 
-use super::addresses::VirtualAddresses;
+use super::addresses::{VirtualAddresses, VmacSettings};
 use super::authentication::{self, HmacOptions};
 use super::family::InstanceFamily;
 use super::routing::{self, RuleParser};
@@ -14,9 +17,8 @@ use crate::keepalived::timing::{self, TimingOptions};
 use crate::keepalived::trackers::Trackers;
 use crate::keepalived::value;
 use crate::raw::{NodeOverrides, RawInstance};
-use crate::schema::VipMode;
 use crate::schema::{
-    DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, InstanceNotify, Track, TrackTarget,
+    DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, InstanceNotify, Track, TrackTarget, VipMode,
 };
 use hamesh_model::route::Routing;
 use hamesh_state::command::Family;
@@ -123,7 +125,8 @@ fn overrides_previous(keyword: &str) -> bool {
         && !is_in(&[CUMULATIVE_KEYWORDS, track::KEYWORDS, notify::KEYWORDS])
 }
 
-/// Reports that `block` has no valid line with `keyword`.
+/// Reports that `block` has no valid line with `keyword`. `seen` has the position of each keyword
+/// in the block, whether or not its line was valid.
 fn refuse_missing(
     keyword: &str,
     block: &Statement,
@@ -138,31 +141,48 @@ fn refuse_missing(
     cx.refuse::<()>(error);
 }
 
+/// The value of `state`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InitialState {
+    Master,
+    Backup,
+}
+
 /// The settings of one instance, before defaults are applied.
+///
+/// Most fields are named after their keywords. An `Option<Span>` stands for a keyword without a
+/// value, and holds its position for warnings.
 #[derive(Default)]
 struct InstanceOptions {
-    /// Whether `state` is MASTER. This only affects other settings: every instance starts as
-    /// BACKUP.
-    state_master: Option<bool>,
+    /// Affects only other settings, because under hamesh every instance starts as BACKUP.
+    state: Option<InitialState>,
     family: InstanceFamily,
     interface: Option<Word>,
     vrid: Option<Spanned<u8>>,
     priority: Option<u8>,
+
+    // Advertisements
     advert_int: Option<Spanned<Duration>>,
     version: Option<Version>,
     auth: Option<Spanned<Auth>>,
     hmac: Option<HmacOptions>,
     v3_checksum_as_v2: Option<bool>,
+
+    // Election
     nopreempt: Option<Span>,
     strict_mode: Option<bool>,
     accept: Option<bool>,
     owner_ignore_adverts: Option<Spanned<bool>>,
+
+    // Addresses and interfaces
     addresses: VirtualAddresses,
     no_virtual_ipaddress: bool,
     use_vmac: Option<Word>,
     use_vmac_addr: bool,
     vmac_xmit_base: Option<Span>,
     dont_track_primary: bool,
+
+    // Groups of keywords that other modules parse
     transport: TransportOptions,
     timing: TimingOptions,
     track: Vec<Track>,
@@ -185,7 +205,7 @@ impl InstanceOptions {
             }
             "advert_int" => self.parse_interval(line, cx),
             "version" => self.parse_version(line, cx),
-            // Any fallback would accept forged advertisements.
+            // An error here is fatal, because ignoring the block would admit forged advertisements.
             "auth_hmac" => self.hmac = Some(cx.without_recovery(|| HmacOptions::parse(line, cx))),
             "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
                 self.addresses.parse_list(line, &mut self.family, cx);
@@ -204,7 +224,7 @@ impl InstanceOptions {
             "dont_track_primary" => self.dont_track_primary = true,
             "use_vmac" => self.use_vmac = Some(vmac::parse(line, cx)),
             "use_vmac_addr" => self.use_vmac_addr = true,
-            // The first is always in effect. The others are parsed separately.
+            // hamesh always skips the address check. Other modules read the remaining two keywords.
             "skip_check_adv_addr" | "lvs_sync_daemon_interface" | "authentication" => {}
             keyword if transport::KEYWORDS.contains(keyword) => {
                 self.transport.parse_line(line, &mut self.family, cx);
@@ -216,6 +236,7 @@ impl InstanceOptions {
         }
     }
 
+    /// Parses `advert_int`. An invalid value leaves the previous interval in effect.
     fn parse_interval(&mut self, line: &Statement, cx: &ParseContext) {
         let previous = self
             .advert_int
@@ -231,6 +252,7 @@ impl InstanceOptions {
             .or(self.advert_int.take());
     }
 
+    /// Parses `version`. Unlike with other keywords, the first valid line wins.
     fn parse_version(&mut self, line: &Statement, cx: &ParseContext) {
         match value::vrrp_version(line, cx) {
             Some(_) if self.version.is_some() => value::warn_duplicate(line, "version", cx),
@@ -247,7 +269,7 @@ impl InstanceOptions {
         };
 
         match state.as_str() {
-            "BACKUP" if self.state_master == Some(true) => {
+            "BACKUP" if self.state == Some(InitialState::Master) => {
                 return cx.warn(
                     &span,
                     "`state BACKUP` is ignored after `state MASTER`, as in keepalived",
@@ -260,36 +282,22 @@ impl InstanceOptions {
             ),
         }
 
-        self.state_master = Some(state == "MASTER");
+        self.state = Some(if state == "MASTER" {
+            InitialState::Master
+        } else {
+            InitialState::Backup
+        });
     }
 
+    /// Applies the defaults, and resolves contradictory settings as keepalived does.
     fn build(mut self, name: Word, globals: &Globals, cx: &ParseContext) -> RawInstance {
         let family = self.family.get();
         let ipv4 = family == Family::V4;
-
-        let default_priority = if self.state_master == Some(true) {
-            OWNER_PRIORITY
-        } else {
-            DEFAULT_PRIORITY
-        };
-        let priority = self.priority.unwrap_or(default_priority);
+        let priority = self.priority_or_default();
         let is_owner = priority == OWNER_PRIORITY;
+        let mut version = self.version_or_default(globals);
 
-        // The global version applies only to IPv4.
-        let default_version = if ipv4 {
-            globals.vrrp_version.unwrap_or(Version::V2)
-        } else {
-            Version::V3
-        };
-        let mut version = self.version.unwrap_or(default_version);
-
-        if self.use_vmac.is_some() && self.transport.is_unicast() && self.vmac_xmit_base.is_none() {
-            let message = "`use_vmac` with `unicast_peer` needs `vmac_xmit_base`; \
-                it is set, as in keepalived";
-            cx.warn(&name.span, message);
-            self.vmac_xmit_base = Some(name.span.clone());
-        }
-
+        self.imply_vmac_xmit_base(&name, cx);
         let strict = self.strict_mode.unwrap_or(globals.strict);
         if strict {
             self.enforce_strict(&name, &mut version, family, is_owner, cx);
@@ -298,10 +306,9 @@ impl InstanceOptions {
         let ignores_adverts =
             self.ignores_adverts(is_owner, strict || globals.owner_ignore_adverts, cx);
         let auth = self.take_auth(version, cx);
-        // With AH, keepalived discards `state MASTER` so that it first learns its peers' sequence
-        // numbers.
+        // With AH, keepalived discards `state MASTER`, to learn its peers' sequence numbers first.
         if matches!(auth, Auth::Ah(_)) && ipv4 && !is_owner {
-            self.state_master = Some(false);
+            self.state = Some(InitialState::Backup);
         }
         self.resolve_preemption(is_owner, cx);
         self.drop_ineffective_tracks(&name, is_owner, cx);
@@ -310,14 +317,14 @@ impl InstanceOptions {
             .interface
             .as_ref()
             .map_or("", |interface| &interface.value);
-        self.addresses.assign_vmacs(
-            interface,
-            family,
-            self.use_vmac.is_some(),
-            self.use_vmac_addr,
-        );
+        let vmac = VmacSettings {
+            use_vmac: self.use_vmac.is_some(),
+            use_vmac_addr: self.use_vmac_addr,
+        };
+        self.addresses.assign_vmacs(interface, family, vmac);
         self.addresses.limit_advertised(family, cx);
 
+        let checksum = self.checksum_mode(version, globals);
         let timing = self.timing.build(
             &globals.timing,
             family,
@@ -326,11 +333,6 @@ impl InstanceOptions {
         let interval = self
             .advert_int
             .unwrap_or_else(|| name.clone().map(|_| DEFAULT_ADVERT_INTERVAL));
-
-        // Only VRRPv3 over IPv4 has two checksum variants.
-        let plain_checksum = version == Version::V3
-            && ipv4
-            && self.v3_checksum_as_v2.unwrap_or(globals.v3_checksum_as_v2);
 
         let hmac = self
             .hmac
@@ -363,11 +365,7 @@ impl InstanceOptions {
             priority,
             accept: self.accept.unwrap_or(!strict) || is_owner,
             nopreempt: self.nopreempt.is_some(),
-            checksum: if plain_checksum {
-                ChecksumMode::Plain
-            } else {
-                ChecksumMode::Pseudo
-            },
+            checksum,
             legacy_peers: if ignores_adverts {
                 LegacyPeers::Only(Vec::new())
             } else {
@@ -386,6 +384,45 @@ impl InstanceOptions {
             sync_group: None,
             serves_without_quorum: false,
             overrides: NodeOverrides::default(),
+        }
+    }
+
+    /// The configured priority. The default is that of the address owner with `state MASTER`.
+    fn priority_or_default(&self) -> u8 {
+        match self.priority {
+            Some(priority) => priority,
+            None if self.state == Some(InitialState::Master) => OWNER_PRIORITY,
+            None => DEFAULT_PRIORITY,
+        }
+    }
+
+    /// The configured VRRP version. The global `vrrp_version` is a default only for IPv4.
+    fn version_or_default(&self, globals: &Globals) -> Version {
+        let default = match self.family.get() {
+            Family::V4 => globals.vrrp_version.unwrap_or(Version::V2),
+            Family::V6 => Version::V3,
+        };
+
+        self.version.unwrap_or(default)
+    }
+
+    /// Applies `v3_checksum_as_v2`. Only VRRPv3 over IPv4 has two variants of the checksum.
+    fn checksum_mode(&self, version: Version, globals: &Globals) -> ChecksumMode {
+        let has_variants = version == Version::V3 && self.family.get() == Family::V4;
+        if has_variants && self.v3_checksum_as_v2.unwrap_or(globals.v3_checksum_as_v2) {
+            ChecksumMode::Plain
+        } else {
+            ChecksumMode::Pseudo
+        }
+    }
+
+    /// Sets `vmac_xmit_base`, with a warning, if a unicast instance with a virtual MAC lacks it.
+    fn imply_vmac_xmit_base(&mut self, name: &Word, cx: &ParseContext) {
+        if self.use_vmac.is_some() && self.transport.is_unicast() && self.vmac_xmit_base.is_none() {
+            let message = "`use_vmac` with `unicast_peer` needs `vmac_xmit_base`; \
+                it is set, as in keepalived";
+            cx.warn(&name.span, message);
+            self.vmac_xmit_base = Some(name.span.clone());
         }
     }
 
@@ -411,8 +448,13 @@ impl InstanceOptions {
             *version = Version::V3;
         }
 
-        let configured_master = self.state_master.replace(is_owner);
-        if configured_master.is_some_and(|master| master != is_owner) {
+        let derived = if is_owner {
+            InitialState::Master
+        } else {
+            InitialState::Backup
+        };
+        let configured = self.state.replace(derived);
+        if configured.is_some_and(|state| state != derived) {
             warn("`state` is derived from the priority");
         }
 
@@ -456,8 +498,8 @@ impl InstanceOptions {
         self.timing.enforce_strict(cx);
     }
 
-    /// Whether the instance ignores other routers' advertisements. Only the address owner may do
-    /// so.
+    /// Whether the instance ignores the advertisements of other routers, which only the address
+    /// owner may do. `default` applies without `owner_ignore_adverts`.
     fn ignores_adverts(&self, is_owner: bool, default: bool, cx: &ParseContext) -> bool {
         if !is_owner && let Some(option) = &self.owner_ignore_adverts {
             cx.warn(
@@ -470,6 +512,8 @@ impl InstanceOptions {
         is_owner && (self.owner_ignore_adverts.is_some() || default)
     }
 
+    /// Takes the `authentication` setting. It is discarded, with a warning, if the instance uses
+    /// `auth_hmac` or version 3.
     fn take_auth(&mut self, version: Version, cx: &ParseContext) -> Auth {
         let Some(auth) = self.auth.take() else {
             return Auth::None;
@@ -490,7 +534,7 @@ impl InstanceOptions {
 
     /// Discards `nopreempt` and `preempt_delay` if other settings override them.
     fn resolve_preemption(&mut self, is_owner: bool, cx: &ParseContext) {
-        let master = self.state_master == Some(true);
+        let master = self.state == Some(InitialState::Master);
         if master || is_owner {
             let reason = if master {
                 "with `state MASTER`"
@@ -509,12 +553,14 @@ impl InstanceOptions {
         }
     }
 
+    /// Removes what keepalived ignores in the `track_*` lists: the weights of an address owner, and
+    /// the instance's own interface.
     fn drop_ineffective_tracks(&mut self, name: &Word, is_owner: bool, cx: &ParseContext) {
         if is_owner {
             let unweighted: Vec<_> = self
                 .track
                 .iter()
-                .filter_map(|track| track.clone().unweighted(true))
+                .filter_map(|track| track.clone().unweighted(is_owner))
                 .collect();
             if unweighted != self.track {
                 cx.warn(
@@ -525,14 +571,11 @@ impl InstanceOptions {
             self.track = unweighted;
         }
 
-        let primary = self
-            .interface
-            .as_ref()
-            .map(|interface| TrackTarget::Interface(interface.value.clone()));
-        let index = self
-            .track
-            .iter()
-            .position(|track| Some(&track.target) == primary.as_ref());
+        let Some(interface) = &self.interface else {
+            return;
+        };
+        let primary = TrackTarget::Interface(interface.value.clone());
+        let index = self.track.iter().position(|track| track.target == primary);
         if let Some(index) = index {
             self.track.remove(index);
             cx.warn(
@@ -549,6 +592,7 @@ fn round_interval(
     version: Version,
     cx: &ParseContext,
 ) -> Spanned<Duration> {
+    // The interval field counts seconds in 8 bits (version 2) or centiseconds in 12 (version 3).
     let (unit, max_units) = match version {
         Version::V2 => (Duration::from_secs(1), 255),
         Version::V3 => (Duration::from_millis(10), 4095),

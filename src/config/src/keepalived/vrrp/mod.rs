@@ -1,5 +1,9 @@
 //! The blocks of keepalived's VRRP subsystem: instances, their groupings, and static addresses,
 //! routes and rules.
+//!
+//! [`instance`] and [`sync_group`] parse the two main blocks, and most other modules parse one
+//! group of their keywords. [`vmac`], [`track_group`] and [`garp_group`] also adjust the instances
+//! once all of them are known.
 
 mod addresses;
 mod authentication;
@@ -66,6 +70,7 @@ pub(super) fn parse(
         }
     }
 
+    // These steps need the complete list of instances.
     vmac::assign_names(&mut config.instances, globals, cx);
     track_group::apply(statements, tracked_entries, &mut config.instances, cx);
     garp_group::apply(statements, &mut config.instances, cx);

@@ -14,7 +14,9 @@ pub(super) const KEYWORDS: KeywordSet = KeywordSet(
      notify_master_rx_lower_pri",
 );
 
-/// Parses a line with one of [`KEYWORDS`].
+/// Parses a line with one of [`KEYWORDS`] into `notify`.
+///
+/// If a trigger has several scripts, the first is used.
 pub(super) fn parse_line(
     line: &Statement,
     globals: &Globals,
@@ -49,6 +51,7 @@ pub(super) fn parse_line(
         "notify_fault" => add_script(NotifyTrigger::Fault),
         "notify_stop" => add_script(NotifyTrigger::Stop),
         "notify_master_rx_lower_pri" => add_script(NotifyTrigger::MasterRxLowerPri),
+        // Only `notify` remains.
         _ => add_script(NotifyTrigger::Any),
     }
 }

@@ -10,14 +10,20 @@ use crate::syntax::{
     UNSUPPORTED_ROUTE_OPTIONS, is_ipv6_rule, parse_route, parse_rule, parse_static_address,
     warn_static_no_track,
 };
+use hamesh_model::address::Vip;
 use hamesh_model::route::{Route, Routing, Rule};
 
+/// The priority of the first rule of each family that has none. Later rules count down from it.
 const FIRST_DEFAULT_PRIORITY: u32 = 16_384;
+/// The interface of a static address that has neither `dev` nor a global `default_interface`.
+const DEFAULT_INTERFACE: &str = "eth0";
 
 /// Parses rules and, like keepalived, gives descending priorities to those that have none.
 #[derive(Default)]
 pub(super) struct RuleParser {
+    /// The number of IPv4 rules that have received a default priority.
     assigned_ipv4: u32,
+    /// The same for IPv6.
     assigned_ipv6: u32,
 }
 
@@ -48,8 +54,10 @@ impl RuleParser {
     }
 }
 
-/// Parses a route. An option that hamesh lacks is an error if it determines which packets take the
-/// route, or how.
+/// Parses a route, after handling the options that hamesh does not support.
+///
+/// Such an option is an error if it affects which packets take the route, or how they are sent.
+/// Otherwise it is removed with a warning.
 fn route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
     for (option, help) in UNSUPPORTED_ROUTE_OPTIONS {
         let Some(index) = words.iter().position(|word| word.value == option) else {
@@ -57,10 +65,11 @@ fn route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
         };
 
         let span = &words[index].span;
+        // The number of words to remove: the option, and its value if it has one.
         let length = match option {
             "add" | "append" => 1,
             "expires" | "ttl-propagate" => 2,
-            // keepalived skips such a route as well.
+            // Left for `parse_route` to reject, because keepalived also skips such a route.
             "from" if !is_ipv6_rule(&words) => continue,
             _ => {
                 let message = format!("unsupported route option `{option}`");
@@ -91,8 +100,9 @@ pub(super) fn parse_virtual(
     }
 }
 
-/// Parses `static_ipaddress`, `static_routes` or `static_rules`. Returns the entries that name a
-/// `track_group`.
+/// Adds the entries of `static_ipaddress`, `static_routes` or `static_rules` to `statics`.
+///
+/// Returns the entries that name a `track_group`.
 pub(super) fn parse_static(
     block: &Statement,
     globals: &Globals,
@@ -100,7 +110,10 @@ pub(super) fn parse_static(
     statics: &mut StaticConfig,
     cx: &ParseContext,
 ) -> Vec<TrackedEntry> {
-    let default_interface = globals.default_interface.as_deref().unwrap_or("eth0");
+    let default_interface = globals
+        .default_interface
+        .as_deref()
+        .unwrap_or(DEFAULT_INTERFACE);
     let mut tracked = Vec::new();
     for line in block.children() {
         let mut words = line.words();
@@ -109,13 +122,7 @@ pub(super) fn parse_static(
 
         let interface = match block.keyword() {
             "static_ipaddress" => {
-                let Some(mut words) = address_words(&words, cx) else {
-                    continue;
-                };
-                words.retain(|word| word.value != "use_vmac");
-
-                let parse = || parse_static_address(&words, Some(default_interface), cx);
-                let Some((interface, vip)) = cx.recover("it is ignored", parse) else {
+                let Some((interface, vip)) = static_address(&words, default_interface, cx) else {
                     continue;
                 };
                 statics
@@ -149,4 +156,18 @@ pub(super) fn parse_static(
     }
 
     tracked
+}
+
+/// Parses a line of `static_ipaddress` into the name of an interface and the address to add to it.
+fn static_address(
+    words: &[Word],
+    default_interface: &str,
+    cx: &ParseContext,
+) -> Option<(String, Vip)> {
+    let mut words = address_words(words, cx)?;
+    words.retain(|word| word.value != "use_vmac");
+
+    cx.recover("it is ignored", || {
+        parse_static_address(&words, Some(default_interface), cx)
+    })
 }

@@ -7,6 +7,11 @@ use crate::keepalived::trackers::{BfdUsers, MAX_PRIORITY_WEIGHT, Trackers, Weigh
 use crate::keepalived::value;
 use crate::schema::{MAX_INTERFACE_DELAY, Track, TrackTarget, UpDownDelays};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The largest weight of anything but a file. It already spans all priorities, and only for a file
+/// does 254 behave differently, by causing FAULT.
+const MAX_EFFECTIVE_WEIGHT: i32 = 253;
 
 pub(super) const KEYWORDS: KeywordSet =
     KeywordSet("track_interface track_script track_file track_process track_bfd");
@@ -28,12 +33,10 @@ pub(super) fn parse_list(
         if tracks.iter().any(|track| track.target == target) {
             value::warn_duplicate(line, line.keyword(), cx);
         } else if let Some(Weight { value, reverse }) = weight {
-            // 253 already spans all priorities. Only for a file does 254 differ, because it can
-            // cause FAULT.
             let max = if matches!(target, TrackTarget::File(_)) {
                 MAX_PRIORITY_WEIGHT
             } else {
-                253
+                MAX_EFFECTIVE_WEIGHT
             };
             let weight = i16::try_from(value.clamp(-max, max)).expect("the weight was clamped");
             tracks.push(Track {
@@ -110,8 +113,9 @@ fn resolve(
     })
 }
 
-/// Removes the references to objects that are defined further down. keepalived resolves them while
-/// it reads the file.
+/// Removes the entries of `track_*` lists that name an object defined further down.
+///
+/// keepalived resolves names while it reads the file, so it does not track such an object.
 pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext) {
     let definitions = find_definitions(statements);
 
@@ -127,16 +131,22 @@ pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext
 
             references.retain(|reference| {
                 let name = reference.keyword();
-                let definition = definitions.get(&(list.head.value.clone(), name.to_owned()));
-                let Some((_, span)) = definition.filter(|(position, _)| *position > index) else {
+                let key = TrackedName {
+                    list: list.head.value.clone(),
+                    name: name.to_owned(),
+                };
+                let Some(definition) = definitions.get(&key) else {
                     return true;
                 };
+                if definition.index <= index {
+                    return true;
+                }
 
                 let message = format!(
                     "`{name}` is defined after its use and is not tracked, as in keepalived"
                 );
-                let warning =
-                    Diagnostic::warning(reference.span(), message).related(span, "defined here");
+                let warning = Diagnostic::warning(reference.span(), message)
+                    .related(&definition.span, "defined here");
                 cx.report(warning.help("to track it, move the definition above this block"));
                 false
             });
@@ -144,9 +154,23 @@ pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext
     }
 }
 
-/// Maps the keyword of a `track_*` list and a name to the index and position of the first block
-/// that defines the name.
-fn find_definitions(statements: &[Statement]) -> BTreeMap<(String, String), (usize, Span)> {
+/// The name of a tracked object. Each kind of object has its own namespace.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TrackedName {
+    /// The keyword of the list that refers to this kind of object, such as `track_script`.
+    list: String,
+    name: String,
+}
+
+/// The block that defines a tracked object.
+struct Definition {
+    /// The index among the top-level statements.
+    index: usize,
+    span: Span,
+}
+
+/// Finds the first definition of each tracked object.
+fn find_definitions(statements: &[Statement]) -> BTreeMap<TrackedName, Definition> {
     let mut definitions = BTreeMap::new();
     for (index, block) in statements.iter().enumerate() {
         let list = match block.keyword() {
@@ -160,9 +184,12 @@ fn find_definitions(statements: &[Statement]) -> BTreeMap<(String, String), (usi
             continue;
         };
 
-        definitions
-            .entry((list.to_owned(), name.value.clone()))
-            .or_insert((index, block.span().clone()));
+        let key = TrackedName {
+            list: list.to_owned(),
+            name: name.value.clone(),
+        };
+        let span = block.span().clone();
+        definitions.entry(key).or_insert(Definition { index, span });
     }
 
     definitions
@@ -173,26 +200,29 @@ pub(super) fn parse_interface_delays(
     block: &Statement,
     cx: &ParseContext,
 ) -> Vec<(String, UpDownDelays)> {
-    let parse_delay = |word: &Word| {
-        let delay =
-            value::decimal_seconds(&word.value).filter(|delay| *delay <= MAX_INTERFACE_DELAY);
-        delay.or_else(|| {
-            cx.fail(
-                &word.span,
-                "an interface delay must be between 0 and 255 seconds",
-            )
-        })
-    };
-
-    let parse_line = |line: &Statement| {
+    let mut delays = Vec::new();
+    for line in block.children() {
         value::ignore_surplus(line, 2, cx);
-        let ([down @ up] | [down, up, ..]) = line.arguments.as_slice() else {
-            return cx.fail(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
+        let Some(down) = line.arguments.first() else {
+            cx.error(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
+            continue;
         };
+        let up = line.arguments.get(1).unwrap_or(down);
 
-        let (down, up) = parse_delay(down).zip(parse_delay(up))?;
-        Some((line.keyword().to_owned(), UpDownDelays { down, up }))
-    };
+        if let (Some(down), Some(up)) = (parse_delay(down, cx), parse_delay(up, cx)) {
+            delays.push((line.keyword().to_owned(), UpDownDelays { down, up }));
+        }
+    }
 
-    block.children().iter().filter_map(parse_line).collect()
+    delays
+}
+
+fn parse_delay(word: &Word, cx: &ParseContext) -> Option<Duration> {
+    match value::decimal_seconds(&word.value) {
+        Some(delay) if delay <= MAX_INTERFACE_DELAY => Some(delay),
+        Some(_) | None => cx.fail(
+            &word.span,
+            "an interface delay must be between 0 and 255 seconds",
+        ),
+    }
 }

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A static address, route or rule with the option `track_group`.
 pub(super) struct TrackedEntry {
+    /// The name of the `track_group`.
     pub group: Word,
+    /// The interface that the entry uses, if it names one.
     pub interface: Option<String>,
 }
 
@@ -35,25 +37,7 @@ pub(super) fn apply(
     instances: &mut [RawInstance],
     cx: &ParseContext,
 ) {
-    let indices: BTreeMap<_, usize> = instances
-        .iter()
-        .map(|instance| instance.name.value.clone())
-        .zip(0..)
-        .collect();
-
-    let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-    let mut names = BTreeSet::new();
-    for block in with_keyword(statements, "track_group") {
-        let Some(name) = value::new_name(block, &mut names, cx) else {
-            continue;
-        };
-
-        let members = parse_members(&name, block, cx);
-        let members = members
-            .iter()
-            .filter_map(|member| value::lookup("vrrp_instance", member, &indices, cx));
-        groups.insert(name.value, members.copied().collect());
-    }
+    let groups = parse_groups(statements, instances, cx);
 
     for TrackedEntry { group, interface } in entries {
         let members = cx.recover("the option is ignored", || {
@@ -72,6 +56,35 @@ pub(super) fn apply(
             );
         }
     }
+}
+
+/// Returns the members of each `track_group` by its name, as indices into `instances`.
+fn parse_groups(
+    statements: &[Statement],
+    instances: &[RawInstance],
+    cx: &ParseContext,
+) -> BTreeMap<String, Vec<usize>> {
+    let indices: BTreeMap<_, usize> = instances
+        .iter()
+        .enumerate()
+        .map(|(index, instance)| (instance.name.value.clone(), index))
+        .collect();
+
+    let mut groups = BTreeMap::new();
+    let mut names = BTreeSet::new();
+    for block in with_keyword(statements, "track_group") {
+        let Some(name) = value::new_name(block, &mut names, cx) else {
+            continue;
+        };
+
+        let members = parse_members(&name, block, cx);
+        let members = members
+            .iter()
+            .filter_map(|member| value::lookup("vrrp_instance", member, &indices, cx));
+        groups.insert(name.value, members.copied().collect());
+    }
+
+    groups
 }
 
 /// Returns the instance names in `track_group NAME { group { INSTANCE ... } }`.

@@ -17,8 +17,10 @@ pub(in crate::keepalived) const KEYWORDS: KeywordSet = KeywordSet(
      check_unicast_src",
 );
 
+/// The transport settings of one instance, before defaults are applied.
 #[derive(Default)]
 pub(super) struct TransportOptions {
+    /// The value of `unicast_src_ip` or `mcast_src_ip`, whichever comes last.
     pub source: Option<Spanned<IpAddr>>,
     track_src_ip: bool,
     mcast_dst_ip: Option<Spanned<IpAddr>>,
@@ -27,7 +29,8 @@ pub(super) struct TransportOptions {
     has_ttl_bounds: bool,
     check_unicast_src: Option<bool>,
     unicast_ttl: Option<u8>,
-    // The positions of these keywords, if present.
+
+    // The positions of these keywords, if present, for warnings.
     unicast_peer: Option<Span>,
     unicast_src_ip: Option<Span>,
     unicast_fault_no_peer: Option<Span>,
@@ -36,6 +39,7 @@ pub(super) struct TransportOptions {
 impl TransportOptions {
     /// Parses a line with one of [`KEYWORDS`].
     pub fn parse_line(&mut self, line: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
+        // Every address must have the instance's family, or sets it.
         let mut admit = |address: &Spanned<IpAddr>| family.admit(address.value, &address.span, cx);
         match line.keyword() {
             "unicast_peer" => {
@@ -44,7 +48,8 @@ impl TransportOptions {
                     let Some(address) = value::host_address(&peer.head, cx) else {
                         continue;
                     };
-                    if admit(&address) {
+                    let has_right_family = admit(&address);
+                    if has_right_family {
                         self.add_peer(address.value, peer, cx);
                     }
                 }
@@ -60,11 +65,12 @@ impl TransportOptions {
             }
             "unicast_fault_no_peer" => self.unicast_fault_no_peer = Some(line.span().clone()),
             "check_unicast_src" => self.check_unicast_src = value::boolean(line, cx),
+            // Only `track_src_ip` remains.
             _ => self.track_src_ip = true,
         }
     }
 
-    /// Parses the options in `IP [min_ttl N] [max_ttl N]`.
+    /// Adds a unicast peer, with the options from its line: `IP [min_ttl N] [max_ttl N]`.
     fn add_peer(&mut self, address: IpAddr, line: &Statement, cx: &ParseContext) {
         let mut peer = Peer::from(address);
         for pair in line.arguments.chunks(2) {
@@ -110,8 +116,8 @@ impl TransportOptions {
         !self.peers.is_empty()
     }
 
-    /// The multicast group, unless it is the standard one. Unicast instances do not inherit the
-    /// global setting.
+    /// Returns the configured multicast group, or `None` for the standard one. A unicast instance
+    /// does not inherit the group from `global_defs`.
     pub fn multicast_group(&self, globals: &Globals, family: Family) -> Option<Spanned<IpAddr>> {
         let inherited = if self.is_unicast() {
             None

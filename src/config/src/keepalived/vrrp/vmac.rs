@@ -8,6 +8,10 @@ use crate::syntax::is_interface_name;
 use hamesh_state::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
 
+const DEFAULT_PREFIX: &str = "vrrp";
+/// The number in the default name `vrrp6.VRID`, which is reserved for IPv6.
+const IPV6_NUMBER: u8 = 6;
+
 /// Parses `use_vmac [[name] NAME] [MAC] [netlink_notify_msg] [group GROUP]`, with the options in
 /// any order. Returns the interface name, or an empty name that [`assign_names`] replaces.
 pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
@@ -32,6 +36,7 @@ pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
                 &word.span,
                 "`use_vmac` takes one interface name; the first is used",
             ),
+            // A final `name` is itself the name.
             "name" => name = words.next().or(Some(word)),
             _ => name = Some(word),
         }
@@ -42,7 +47,7 @@ pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
 
 /// Names the virtual MAC interfaces of instances and addresses that have no explicit name.
 pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx: &ParseContext) {
-    let prefix = globals.vmac_prefix.as_deref().unwrap_or("vrrp");
+    let prefix = globals.vmac_prefix.as_deref().unwrap_or(DEFAULT_PREFIX);
     let address_prefix = globals.vmac_addr_prefix.as_deref().unwrap_or(prefix);
     let mut used = reserve_explicit_names(instances, cx);
 
@@ -102,7 +107,9 @@ fn assign_address_names(
             continue;
         };
 
-        if let (None, Some(parent)) = (&options.device, &options.parent) {
+        if options.device.is_none()
+            && let Some(parent) = &options.parent
+        {
             let family = Family::of(ip);
             let name = names
                 .entry((parent.clone(), family))
@@ -112,11 +119,13 @@ fn assign_address_names(
     }
 }
 
-/// Takes the first unused name of `vrrp.VRID`, `vrrp6.VRID` (IPv6 only), `vrrp1.VRID`, `vrrp2.VRID`
-/// and so on.
+/// Returns the first name that is not in `used`, and adds it there.
+///
+/// The candidates are `vrrp.VRID`, `vrrp6.VRID` (IPv6 only), `vrrp1.VRID`, `vrrp2.VRID` and so on.
+/// Returns an empty name if all are taken.
 fn allocate_name(prefix: &str, vrid: u8, family: Family, used: &mut BTreeSet<String>) -> String {
-    let ipv6_number = (family == Family::V6).then_some(6);
-    let other_numbers = (1..=u8::MAX).filter(|number| *number != 6);
+    let ipv6_number = (family == Family::V6).then_some(IPV6_NUMBER);
+    let other_numbers = (1..=u8::MAX).filter(|number| *number != IPV6_NUMBER);
     let numbered = ipv6_number
         .into_iter()
         .chain(other_numbers)

@@ -11,13 +11,27 @@ fn findings(conf: &str, scripts: Files<'_>) -> Vec<Diagnostic> {
     let files = [("/hamesh.toml", NODE), ("/k.conf", conf)]
         .into_iter()
         .chain(scripts.iter().copied());
-    let config = load_from(files.collect::<MemoryFiles>(), Path::new("/hamesh.toml"))
+    let config = load_with_script_scan(files.collect::<MemoryFiles>(), Path::new("/hamesh.toml"))
         .unwrap_or_else(|e| panic!("{e}"));
     config
         .warnings
         .into_iter()
         .filter(Diagnostic::blocks_migration)
         .collect()
+}
+
+#[test]
+fn ordinary_load_does_not_scan_scripts() {
+    let conf = tracking("/etc/check");
+    let script = ("/etc/check", "pkill keepalived");
+    let found = findings(&conf, &[script]);
+    assert_eq!(found.len(), 1);
+    assert!(found[0].summary().ends_with("see `hamesh config check`"));
+
+    let files =
+        MemoryFiles::from_iter([("/hamesh.toml", NODE), ("/k.conf", conf.as_str()), script]);
+    let config = load_from(files, Path::new("/hamesh.toml")).unwrap();
+    assert!(!config.warnings.iter().any(Diagnostic::blocks_migration));
 }
 
 fn tracking(command: &str) -> String {
