@@ -9,9 +9,8 @@ use super::ownership::{Origin, STATIC_PROTOCOL, VIP_PROTOCOL};
 use super::thread::lock;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
-use hamesh_model::address::{AddressAttributes, Interface, Vip};
+use hamesh_model::address::{AddressAttributes, AddressIdentity, Interface, Vip};
 use hamesh_state::command::Family;
-use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
@@ -25,12 +24,15 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+/// The lifetime of a permanent address (`INFINITY_LIFE_TIME`).
+const INFINITE_LIFETIME: u32 = u32::MAX;
+
 /// An address as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AssignedAddress {
     /// The address. Of its attributes, only `peer` is filled in.
     pub vip: Vip,
-    /// Its creator.
+    /// Which program added the address, and for what purpose.
     pub origin: Origin,
     /// False if IPv6 duplicate address detection is running or has failed.
     pub usable: bool,
@@ -51,8 +53,22 @@ pub struct Addresses {
     own: Arc<Mutex<BTreeSet<AddressKey>>>,
 }
 
-/// An interface index and a [`Vip::identity`].
-type AddressKey = (u32, (IpNet, Option<IpAddr>));
+/// Identifies an address on this host.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AddressKey {
+    interface_index: u32,
+    /// See [`Vip::identity`].
+    identity: AddressIdentity,
+}
+
+impl AddressKey {
+    fn new(interface: &Interface, vip: &Vip) -> Self {
+        Self {
+            interface_index: interface.index,
+            identity: vip.identity(),
+        }
+    }
+}
 
 impl Addresses {
     pub(super) fn new(handle: Handle) -> Self {
@@ -81,24 +97,10 @@ impl Addresses {
             .into_iter()
             .partition(|(_, error)| error.errno() == Some(libc::EEXIST));
 
-        // These are foreign, or a previous process has added them.
         if !existing.is_empty() {
-            let assigned = self.list(interface).await?;
-            let own = assigned.iter().filter(|found| found.origin.is_own_vip());
-            self.adopt(interface, own.map(|found| found.vip));
-
-            let is_foreign = |vip: &Vip| {
-                assigned
-                    .iter()
-                    .any(|found| found.origin == Origin::Foreign && found.vip.is_same_address(vip))
-            };
-            let retried: Vec<_> = existing
-                .into_iter()
-                .map(|(vip, _)| vip)
-                .filter(|vip| !is_foreign(vip))
-                .collect();
-            self.adopt(interface, retried.iter().copied());
-            failures.extend(self.put(interface, &retried, ttl).await);
+            let existing = existing.into_iter().map(|(vip, _)| vip).collect();
+            let adopted = self.adopt_unless_foreign(interface, existing).await?;
+            failures.extend(self.put(interface, &adopted, ttl).await);
         }
 
         let mut rejected = Vec::new();
@@ -112,6 +114,27 @@ impl Addresses {
         Ok(rejected)
     }
 
+    /// Adopts and returns those of the `existing` addresses that no other program has added. A
+    /// previous hamesh process has left them, so its other VIPs on `interface` are adopted too.
+    async fn adopt_unless_foreign(
+        &self,
+        interface: &Interface,
+        mut existing: Vec<Vip>,
+    ) -> Result<Vec<Vip>, KernelError> {
+        let assigned = self.list(interface).await?;
+        let marked = assigned.iter().filter(|found| found.origin.is_own_vip());
+        self.adopt(interface, marked.map(|found| found.vip));
+
+        let is_foreign = |vip: &Vip| {
+            assigned
+                .iter()
+                .any(|found| found.origin == Origin::Foreign && found.vip.is_same_address(vip))
+        };
+        existing.retain(|vip| !is_foreign(vip));
+        self.adopt(interface, existing.iter().copied());
+        Ok(existing)
+    }
+
     /// Replaces the addresses that are known to be hamesh's, and creates the others. Returns the
     /// failures.
     async fn put(
@@ -121,10 +144,10 @@ impl Addresses {
         ttl: Duration,
     ) -> Vec<(Vip, KernelError)> {
         let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1)
-            .unwrap_or(u32::MAX - 1);
+            .unwrap_or(INFINITE_LIFETIME - 1);
         let send = async |vip: &Vip| {
-            // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's
-            // oldest address.
+            // A VIP can move, so outgoing connections should not use it as their source. An IPv6
+            // VIP is therefore deprecated by default. IPv4 already prefers the oldest address.
             let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) {
                 seconds
             } else {
@@ -132,7 +155,8 @@ impl Addresses {
             };
             let lifetimes = lifetimes(seconds, preferred);
             let message = add_message(interface.index, *vip, VIP_PROTOCOL, Some(lifetimes));
-            let is_own = lock(&self.own).contains(&(interface.index, vip.identity()));
+
+            let is_own = lock(&self.own).contains(&AddressKey::new(interface, vip));
             let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
 
             let operation = format!("add {vip} to {}", interface.name);
@@ -149,10 +173,7 @@ impl Addresses {
 
     /// Makes this client treat `vips` as its own, whoever has added them.
     pub fn adopt(&self, interface: &Interface, vips: impl IntoIterator<Item = Vip>) {
-        lock(&self.own).extend(
-            vips.into_iter()
-                .map(|vip| (interface.index, vip.identity())),
-        );
+        lock(&self.own).extend(vips.into_iter().map(|vip| AddressKey::new(interface, &vip)));
     }
 
     /// Removes those `vips` that belong to hamesh. A missing address or interface is not an error.
@@ -160,7 +181,7 @@ impl Addresses {
         let mut known = Vec::new();
         let mut unknown = Vec::new();
         for vip in vips {
-            let is_own = lock(&self.own).remove(&(interface.index, vip.identity()));
+            let is_own = lock(&self.own).remove(&AddressKey::new(interface, vip));
             if is_own {
                 known.push(*vip);
             } else {
@@ -199,7 +220,7 @@ impl Addresses {
         self.delete(interface, &own).await.map(drop)
     }
 
-    /// Returns the addresses that the kernel did not find.
+    /// Deletes `vips` whoever has added them, and returns those that the kernel did not find.
     async fn delete(&self, interface: &Interface, vips: &[Vip]) -> Result<Vec<Vip>, KernelError> {
         let send = async |vip: &Vip| {
             let message = RouteNetlinkMessage::DelAddress(message(interface.index, *vip));
@@ -252,6 +273,7 @@ impl Addresses {
         Ok(marked.map(|(_, found)| found.vip.address).collect())
     }
 
+    /// Lists all addresses of the host, each with its interface index.
     async fn all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
         let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
         let messages =
@@ -275,7 +297,7 @@ impl Addresses {
             }
 
             let deprecated =
-                (vip.attributes.preferred == Some(false)).then(|| lifetimes(u32::MAX, 0));
+                (vip.attributes.preferred == Some(false)).then(|| lifetimes(INFINITE_LIFETIME, 0));
             let message = add_message(interface.index, *vip, STATIC_PROTOCOL, deprecated);
             let operation = format!("add {vip} to {}", interface.name);
             let added = request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await;
@@ -341,6 +363,7 @@ fn is_rejection(error: &KernelError) -> bool {
     )
 }
 
+/// Builds the message that identifies `vip` on the interface with this `index`.
 fn message(index: u32, vip: Vip) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = address_family(Family::of(vip.address));
@@ -358,8 +381,8 @@ fn message(index: u32, vip: Vip) -> AddressMessage {
     message
 }
 
-/// Adds the options to [`message`]. A deletion omits them, because it would fail if the label
-/// differed.
+/// Builds the request that adds `vip`: [`message`] plus the address's options. A deletion omits the
+/// options, because it would fail if the label differed.
 fn add_message(
     index: u32,
     vip: Vip,
@@ -402,7 +425,7 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
         } else if let AddressAttribute::Address(value) = attribute {
             address = Some(*value);
         } else if let AddressAttribute::CacheInfo(cache_info) = attribute {
-            lifetime = (cache_info.ifa_valid != u32::MAX)
+            lifetime = (cache_info.ifa_valid != INFINITE_LIFETIME)
                 .then(|| Duration::from_secs(cache_info.ifa_valid.into()));
         }
     }

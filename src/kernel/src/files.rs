@@ -1,4 +1,7 @@
 //! File operations that stay safe across crashes and beside other users.
+//!
+//! A directory can hold a few *spare files* of one block each. On a full file system,
+//! [`write_atomically`] overwrites a spare and swaps it into place, which needs no new block.
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -6,9 +9,11 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Creating a file on a full file system uses up one spare file. Replacing a file uses up none.
+/// The number of spare files per directory. Creating a file on a full file system uses up one.
+/// Replacing a file uses up none, because the old file becomes the spare.
 const SPARE_FILES: usize = 4;
-/// One block. A copy of the directory could store zeros as a hole.
+/// The contents of a spare file: one block. They are not zeros, which a copy of the directory could
+/// store as a hole.
 const SPARE_CONTENTS: [u8; 4096] = [b'\n'; 4096];
 
 /// Replaces a file atomically and durably. The new file has the permission bits `mode`. The error
@@ -36,6 +41,7 @@ pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     Err(io::Error::new(error.kind(), message))
 }
 
+/// Writes a temporary file, and renames it to `path`.
 fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = path.with_file_name(format!(".{name}.hamesh-tmp"));
@@ -75,14 +81,15 @@ fn write_spare_file(spare: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::R
     }
     File::open(directory_of(path))?.sync_all()?;
 
-    // The previous contents may be a key.
+    // Overwrite the previous contents, which may be a private key.
     open_own_file(spare)
         .and_then(|previous| previous.write_all_at(&SPARE_CONTENTS, 0))
         .ok();
     Ok(())
 }
 
-/// Root must not write through a link that the owner of the directory has left.
+/// Opens `path` for writing, if it is a regular file of this user with no other link. Root must not
+/// write through a link that the owner of the directory has left.
 fn open_own_file(path: &Path) -> io::Result<File> {
     let file = File::options()
         .write(true)
@@ -120,7 +127,8 @@ fn spare_files(directory: &Path) -> impl Iterator<Item = PathBuf> {
     (0..SPARE_FILES).map(move |number| directory.join(format!(".spare-{number}")))
 }
 
-/// The parent of a bare file name is "", which cannot be opened.
+/// The directory that contains `path`. For a bare file name this is `.`, because the empty path
+/// cannot be opened.
 fn directory_of(path: &Path) -> PathBuf {
     Path::new(".").join(path.parent().unwrap_or(path))
 }

@@ -13,6 +13,7 @@ mod netlink;
 pub mod netns;
 pub mod ownership;
 pub mod process;
+pub mod random;
 pub mod realtime;
 mod route_message;
 pub mod routing;

@@ -7,7 +7,7 @@ use super::netlink::{ROUTE_PROTOCOL, io_error};
 use super::ownership::{self, Origin, VIP_PROTOCOL};
 use super::sysctl;
 use futures_util::{StreamExt, TryStreamExt};
-use hamesh_model::address::{Interface, Mac};
+use hamesh_model::address::{Interface, Mac, Vip};
 use hamesh_model::link::Link;
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::link::{
@@ -100,12 +100,8 @@ impl Links {
             existing = None;
         }
 
-        // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports
-        // cannot have macvlans.
-        let parent_link = self.find(&parent.name).await?;
-        let is_controller =
-            |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
-        let vrf = parent_link.and_then(|link| link.attributes.into_iter().find(is_controller));
+        // The macvlan joins its parent's VRF.
+        let vrf = self.find_vrf(&parent.name).await?;
 
         if existing.is_none() {
             let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge)
@@ -133,6 +129,16 @@ impl Links {
         }
 
         Ok(message)
+    }
+
+    /// Returns the attribute that makes `parent` a member of a VRF, if it has one. Any controller
+    /// of a macvlan's parent is a VRF, because bridge and bond ports cannot have macvlans.
+    async fn find_vrf(&self, parent: &str) -> io::Result<Option<LinkAttribute>> {
+        let Some(link) = self.find(parent).await? else {
+            return Ok(None);
+        };
+        let mut attributes = link.attributes.into_iter();
+        Ok(attributes.find(|attribute| matches!(attribute, LinkAttribute::Controller(_))))
     }
 
     async fn set_attribute(&self, index: u32, attribute: LinkAttribute) -> io::Result<()> {
@@ -224,6 +230,7 @@ impl Links {
         &self.0
     }
 
+    /// Looks up the interface `name`. Returns `None` if it does not exist.
     pub(super) async fn find(&self, name: &str) -> io::Result<Option<LinkMessage>> {
         let mut found = self.0.link().get().match_name(name.to_owned()).execute();
         match found.try_next().await.map_err(io_error) {
@@ -241,13 +248,6 @@ impl Links {
             return Ok(None);
         };
 
-        let mac = message.attributes.iter().find_map(|attribute| {
-            if let LinkAttribute::Address(mac) = attribute {
-                mac[..].try_into().ok()
-            } else {
-                None
-            }
-        });
         let up = message
             .header
             .flags
@@ -265,28 +265,45 @@ impl Links {
 
         let mut link = Link {
             interface,
-            mac,
+            mac: mac_address(&message),
             up,
             forwards_ipv6: forwards_ipv6(name),
             ..Link::default()
         };
-        let fixed = assigned
-            .iter()
-            .filter(|own| own.origin != Origin::Vip && !vips.contains(&own.vip.address));
-        for own in fixed.filter(|own| own.usable) {
-            link.own_addresses.push(own.vip.address);
-            link.networks.push(own.vip.network());
-            match own.vip.address {
-                IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
-                IpAddr::V6(ip) if ip.is_unicast_link_local() => {
-                    link.link_local_v6 = link.link_local_v6.or(Some(ip));
-                }
-                IpAddr::V6(_) => {}
+        for found in &assigned {
+            let is_vip = found.origin == Origin::Vip || vips.contains(&found.vip.address);
+            if found.usable && !is_vip {
+                add_own_address(&mut link, found.vip);
             }
         }
 
         Ok(Some(link))
     }
+}
+
+/// Records one of the interface's fixed addresses. The first IPv4 address and the first IPv6
+/// link-local address become its primary ones.
+fn add_own_address(link: &mut Link, own: Vip) {
+    link.own_addresses.push(own.address);
+    link.networks.push(own.network());
+    match own.address {
+        IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+            link.link_local_v6 = link.link_local_v6.or(Some(ip));
+        }
+        IpAddr::V6(_) => {}
+    }
+}
+
+/// The hardware address of `link`, if it has one of Ethernet's length.
+fn mac_address(link: &LinkMessage) -> Option<Mac> {
+    link.attributes.iter().find_map(|attribute| {
+        if let LinkAttribute::Address(mac) = attribute {
+            mac[..].try_into().ok()
+        } else {
+            None
+        }
+    })
 }
 
 /// Whether `link` is a macvlan with the address `mac` on the interface with the index `parent`.
@@ -301,7 +318,7 @@ fn is_virtual_router(link: &LinkMessage, parent: u32, mac: Mac) -> bool {
             .all(|attribute| link.attributes.contains(attribute))
 }
 
-/// Returns `None` if `link` is not a macvlan.
+/// The mode of a macvlan, or `None` if `link` is of another kind.
 fn macvlan_mode(link: &LinkMessage) -> Option<MacVlanMode> {
     let infos = link.attributes.iter().find_map(|nla| {
         if let LinkAttribute::LinkInfo(infos) = nla {
@@ -402,19 +419,26 @@ fn notification_filter() -> [SockFilter; 8] {
     const MESSAGE_TYPE: u32 = 4;
     /// The offset of `rtm_protocol`.
     const PROTOCOL: u32 = 21;
+    // A filter returns the number of bytes to keep.
+    const ACCEPT: u32 = u32::MAX;
+    const DROP: u32 = 0;
 
+    // The two numbers of a jump are the instructions to skip if equal and if not equal.
     [
+        // Drop new routes and rules.
         SockFilter::new(LOAD_U16, 0, 0, MESSAGE_TYPE),
         SockFilter::new(JUMP_IF_EQUAL, 5, 0, libc::RTM_NEWROUTE.to_be().into()),
         SockFilter::new(JUMP_IF_EQUAL, 4, 0, libc::RTM_NEWRULE.to_be().into()),
+        // Accept all other types, except a deleted route of another protocol.
         SockFilter::new(JUMP_IF_EQUAL, 0, 2, libc::RTM_DELROUTE.to_be().into()),
         SockFilter::new(LOAD_U8, 0, 0, PROTOCOL),
         SockFilter::new(JUMP_IF_EQUAL, 0, 1, u8::from(ROUTE_PROTOCOL).into()),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
-        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, ACCEPT),
+        SockFilter::new(RETURN, 0, 0, DROP),
     ]
 }
 
+/// Converts a notification, or returns `None` if it is irrelevant to hamesh.
 fn parse_change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
     if let RouteNetlinkMessage::NewLink(link) = message {
         Some(LinkChange::Link(link.header.index))

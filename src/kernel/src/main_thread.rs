@@ -11,8 +11,8 @@ use std::time::Duration;
 use std::{io, panic, thread};
 use tokio::sync::oneshot;
 
-/// The time after a job by which the daemon has usually dropped the data that the job's result
-/// replaces.
+/// The idle time after which memory is released again. By then the daemon has usually dropped the
+/// old data that a job's result has replaced.
 const RELEASE_DELAY: Duration = Duration::from_secs(2);
 
 static QUEUE: OnceLock<Sender<Message>> = OnceLock::new();
@@ -51,7 +51,7 @@ pub fn serve<T: Send>(name: &str, main: impl FnOnce() -> T + Send) -> io::Result
     })
 }
 
-/// Releases unused memory once if no message arrives within [`RELEASE_DELAY`].
+/// Waits for a message. Releases unused memory once if none arrives within [`RELEASE_DELAY`].
 fn next_message(messages: &Receiver<Message>) -> Option<Message> {
     match messages.recv_timeout(RELEASE_DELAY) {
         Err(RecvTimeoutError::Timeout) => {
@@ -75,10 +75,8 @@ pub async fn run<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) ->
     });
 
     let stopped = || io::Error::other("the daemon is stopping");
-    QUEUE
-        .get()
-        .and_then(|queue| queue.send(Message::Run(job)).ok())
-        .ok_or_else(stopped)?;
+    let queue = QUEUE.get().ok_or_else(stopped)?;
+    queue.send(Message::Run(job)).map_err(|_| stopped())?;
     result.await.map_err(|_| stopped())
 }
 

@@ -11,6 +11,7 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// Whether [`lock`] has succeeded, so that [`release_unused`] must lock the heap again.
 static IS_LOCKED: AtomicBool = AtomicBool::new(false);
 
 /// Keeps each page in memory from its first use. A failure is only logged.
@@ -31,7 +32,7 @@ pub fn lock() {
 pub enum Arenas {
     /// All threads use one arena, which needs the least memory.
     Shared,
-    /// A real-time thread does not wait for the allocations of other threads.
+    /// Each thread has its own arena, so a real-time thread never waits for another to allocate.
     PerThread,
 }
 
@@ -68,18 +69,20 @@ mod glibc {
     use std::ptr;
     use std::sync::atomic::{AtomicPtr, Ordering};
 
-    /// More than the daemon has threads. The default is 8 per CPU.
+    /// The arena limit for [`Arenas::PerThread`], which exceeds the daemon's number of threads.
+    /// glibc's default is 8 per CPU.
     const MAX_ARENAS: c_int = 64;
-    /// Larger allocations get their own mapping, which `free` removes even if it is locked. glibc's
-    /// default grows with the largest allocation so far, up to 32 MiB.
+    /// The size limit for an allocation in an arena. A larger one gets its own mapping, which
+    /// `free` removes even if it is locked. glibc's default grows with use, up to 32 MiB.
     const MAX_ARENA_ALLOCATION_BYTES: c_int = 512 << 10;
-    /// An arena shrinks when more memory than this is free at its end. glibc's default grows up to
-    /// 64 MiB.
+    /// The free memory at the end of an arena above which the arena shrinks. glibc's default grows
+    /// with use, up to 64 MiB.
     const MAX_SPARE_BYTES: c_int = 1 << 20;
 
     /// The start of the main thread's arena, which ends at the program break.
     static HEAP_START: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
+    /// Sets the allocator's parameters, and records where the main thread's heap starts.
     pub fn configure(arenas: Arenas) {
         let max_arenas = match arenas {
             Arenas::Shared => 1,
@@ -100,7 +103,8 @@ mod glibc {
         HEAP_START.store(program_break().wrapping_byte_sub(size), Ordering::Relaxed);
     }
 
-    /// Leaves the main thread's heap unlocked.
+    /// Unlocks the main thread's heap and returns free pages to the kernel. The
+    /// heap stays unlocked.
     pub fn trim() {
         let start = HEAP_START.load(Ordering::Relaxed);
         if !start.is_null() {
@@ -113,6 +117,7 @@ mod glibc {
         unsafe { libc::malloc_trim(0) };
     }
 
+    /// Returns the current end of the main thread's heap.
     fn program_break() -> *mut c_void {
         // SAFETY: an increment of 0 changes nothing.
         unsafe { libc::sbrk(0) }

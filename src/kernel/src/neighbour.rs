@@ -15,8 +15,11 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Bounds the work on a router with a full BGP table.
+/// The number of routes per family that are searched for gateways. This bounds the work on a router
+/// with a full BGP table.
 const MAX_ROUTES: usize = 2048;
+/// The bit in the first byte of a MAC address that marks multicast and broadcast.
+const MULTICAST_BIT: u8 = 1;
 
 /// A network device.
 #[derive(Clone, Debug, Default)]
@@ -52,6 +55,15 @@ pub struct NeighbourEntry {
     pub age: u32,
 }
 
+/// The next hop of a route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gateway {
+    /// The name of the route's output device.
+    pub device: String,
+    /// The IP address of the next hop.
+    pub address: IpAddr,
+}
+
 /// A snapshot of the devices and the hosts behind them.
 #[derive(Clone, Debug, Default)]
 pub struct NeighbourTables {
@@ -61,8 +73,8 @@ pub struct NeighbourTables {
     pub neighbours: Vec<NeighbourEntry>,
     /// The forwarding databases of all bridges.
     pub forwarding: Vec<NeighbourEntry>,
-    /// The next hops of routes, with their device names.
-    pub gateways: Vec<(String, IpAddr)>,
+    /// The next hops of routes.
+    pub gateways: Vec<Gateway>,
 }
 
 impl NeighbourTables {
@@ -80,6 +92,7 @@ impl NeighbourTables {
             .map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
         let neighbours = read_entries(links, AddressFamily::Unspec).await?;
 
+        // The forwarding databases are read only if a container or virtual machine is bridged.
         let has_guests = devices
             .values()
             .any(|device| device.is_virtual_port && device.bridge.is_some());
@@ -102,6 +115,7 @@ impl NeighbourTables {
     }
 }
 
+/// Dumps the bridge forwarding entries for `Bridge`, or the ARP and NDP caches for `Unspec`.
 async fn read_entries(
     links: &Links,
     family: AddressFamily,
@@ -120,22 +134,18 @@ async fn read_entries(
 }
 
 fn parse_device(link: &LinkMessage) -> Device {
-    let is_kind = |kind| {
-        let kind = LinkInfo::Kind(kind);
-        link.attributes.iter().any(
-            |attribute| matches!(attribute, LinkAttribute::LinkInfo(info) if info.contains(&kind)),
-        )
-    };
+    let is_macvlan = has_kind(link, InfoKind::MacVlan);
+    // The index of a parent in another namespace has no meaning in this one.
     let other_namespace = link
         .attributes
         .iter()
         .any(|attribute| matches!(attribute, LinkAttribute::LinkNetNsId(_)));
-    let has_parent = (is_kind(InfoKind::Vlan) || is_kind(InfoKind::MacVlan)) && !other_namespace;
+    let has_parent = (has_kind(link, InfoKind::Vlan) || is_macvlan) && !other_namespace;
 
     let mut device = Device {
         uses_arp: !link.header.flags.contains(LinkFlags::Noarp),
-        is_macvlan: is_kind(InfoKind::MacVlan),
-        is_virtual_port: is_kind(InfoKind::Veth) || is_kind(InfoKind::Tun),
+        is_macvlan,
+        is_virtual_port: has_kind(link, InfoKind::Veth) || has_kind(link, InfoKind::Tun),
         ..Device::default()
     };
 
@@ -154,6 +164,14 @@ fn parse_device(link: &LinkMessage) -> Device {
     device
 }
 
+fn has_kind(link: &LinkMessage, kind: InfoKind) -> bool {
+    let kind = LinkInfo::Kind(kind);
+    link.attributes
+        .iter()
+        .any(|attribute| matches!(attribute, LinkAttribute::LinkInfo(info) if info.contains(&kind)))
+}
+
+/// Parses an entry. Returns `None` if it is unresolved or has a multicast MAC address.
 fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     let mut mac = None;
     let mut address = None;
@@ -170,7 +188,7 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
         }
     }
 
-    let unicast = mac.filter(|mac| mac[0] & 1 == 0)?;
+    let unicast = mac.filter(|mac| mac[0] & MULTICAST_BIT == 0)?;
     let reachable = message.header.state == NeighbourState::Reachable;
     Some(NeighbourEntry {
         device: message.header.ifindex,
@@ -181,9 +199,11 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     })
 }
 
-/// Uses procfs, because an rtnetlink dump cannot be cut short. The second file is missing if IPv6
-/// is disabled.
-fn read_gateways() -> Vec<(String, IpAddr)> {
+/// Reads the gateways of the first [`MAX_ROUTES`] routes of each family.
+///
+/// This uses procfs, because an rtnetlink dump cannot be cut short. A missing file is skipped,
+/// since `ipv6_route` does not exist if IPv6 is disabled.
+fn read_gateways() -> Vec<Gateway> {
     let mut gateways = Vec::new();
     for (family, path) in [
         (Family::V4, "/proc/net/route"),
@@ -199,20 +219,31 @@ fn read_gateways() -> Vec<(String, IpAddr)> {
     gateways
 }
 
-fn parse_gateway(family: Family, line: &str) -> Option<(String, IpAddr)> {
+/// Parses a line of `/proc/net/route` or `ipv6_route`. Returns `None` for the heading, and for a
+/// route without a gateway.
+fn parse_gateway(family: Family, line: &str) -> Option<Gateway> {
     let field = |index| line.split_whitespace().nth(index);
-    let (device, gateway) = match family {
+    let (device, address) = match family {
+        // The columns begin with the device, the destination and the gateway.
         Family::V4 => {
             let bits = u32::from_str_radix(field(2)?, 16).ok()?;
             (field(0)?, IpAddr::from(bits.to_ne_bytes()))
         }
+        // The gateway is the fifth column, and the device is the last.
         Family::V6 => {
             let bits = u128::from_str_radix(field(4)?, 16).ok()?;
             (field(9)?, Ipv6Addr::from_bits(bits).into())
         }
     };
 
-    (!gateway.is_unspecified()).then(|| (device.to_owned(), gateway))
+    if address.is_unspecified() {
+        return None;
+    }
+
+    Some(Gateway {
+        device: device.to_owned(),
+        address,
+    })
 }
 
 #[cfg(test)]
@@ -221,7 +252,12 @@ mod tests {
 
     #[test]
     fn only_routes_with_next_hop_yield_gateway() {
-        let on_eth0 = |address: &str| Some(("eth0".to_owned(), address.parse().unwrap()));
+        let on_eth0 = |address: &str| {
+            Some(Gateway {
+                device: "eth0".to_owned(),
+                address: address.parse().unwrap(),
+            })
+        };
         let ipv4 = |hop| {
             parse_gateway(
                 Family::V4,

@@ -50,8 +50,15 @@ pub fn enter(name: Option<&str>) -> Result<(), NamespaceError> {
 
 /// Returns true if `name` exists and the calling thread is in that namespace.
 pub fn is_current(name: &str) -> bool {
-    let identity = |path: &str| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    identity(&path(name)).is_some_and(|named| Some(named) == identity("/proc/thread-self/ns/net"))
+    let Ok(named) = fs::metadata(path(name)) else {
+        return false;
+    };
+    let Ok(current) = fs::metadata("/proc/thread-self/ns/net") else {
+        return false;
+    };
+
+    // The device and inode numbers identify a namespace (`namespaces(7)`).
+    named.dev() == current.dev() && named.ino() == current.ino()
 }
 
 fn path(name: &str) -> String {

@@ -18,14 +18,19 @@ use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+/// The `IFA_PROTO` mark of a VIP.
 pub(super) const VIP_PROTOCOL: u8 = 112;
-/// Unlike a VIP, a static address can be the source of advertisements.
+/// The `IFA_PROTO` mark of a static address. It has its own mark because, unlike a VIP, a static
+/// address can be the source of advertisements.
 pub(super) const STATIC_PROTOCOL: u8 = 113;
+/// The `IFLA_IFALIAS` mark of a virtual MAC device.
 const DEVICE_ALIAS: &str = "hamesh";
 
-/// Exceeds the lifetime of every VIP, and is below that of a DHCP lease that is being renewed.
+/// The longest lifetime of an [`Origin::PossibleVip`]. Every VIP has a shorter lifetime, and a DHCP
+/// lease that is being renewed has a longer one.
 const MAX_VIP_LIFETIME: Duration = Duration::from_secs(120);
 
+/// Whether the running kernel stores `IFA_PROTO`, which Linux 5.18 introduced.
 static KERNEL_MARKS_ADDRESSES: LazyLock<bool> = LazyLock::new(|| {
     let release = rustix::system::uname()
         .release()
@@ -45,8 +50,8 @@ static KERNEL_MARKS_ADDRESSES: LazyLock<bool> = LazyLock::new(|| {
 pub enum Origin {
     /// hamesh added it as a VIP.
     Vip,
-    /// Linux before 5.18 stores no mark, and the address has a lifetime as short as a VIP's. It
-    /// belongs to hamesh if the configuration or the gate lists it.
+    /// An address with a lifetime as short as that of a VIP, on Linux before 5.18, which stores no
+    /// mark. It belongs to hamesh if the configuration or the gate lists it.
     PossibleVip,
     /// hamesh added it from `[static]`.
     Static,
@@ -55,7 +60,7 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// `lifetime` is `None` for a permanent address.
+    /// Classifies the address in `message`. `lifetime` is `None` for a permanent address.
     pub(super) fn of(message: &AddressMessage, lifetime: Option<Duration>) -> Self {
         if has_protocol(message, VIP_PROTOCOL) {
             Self::Vip
@@ -70,17 +75,19 @@ impl Origin {
         }
     }
 
-    /// Whether an address that is known as a VIP may be removed.
+    /// Whether hamesh may remove the address, provided that the caller knows it as a VIP.
     pub fn is_own_vip(self) -> bool {
         matches!(self, Self::Vip | Self::PossibleVip)
     }
 }
 
+/// Whether the address has the `IFA_PROTO` mark `protocol`.
 pub(super) fn has_protocol(message: &AddressMessage, protocol: u8) -> bool {
     let mark = AddressAttribute::Protocol(AddressProtocol::Other(protocol));
     message.attributes.contains(&mark)
 }
 
+/// Returns the attribute that marks a device as hamesh's.
 pub(super) fn device_mark() -> LinkAttribute {
     LinkAttribute::IfAlias(DEVICE_ALIAS.to_owned())
 }

@@ -3,6 +3,9 @@
 //! Each script has its own process group, so a timeout also kills its children. A program that
 //! another user could replace is not run as root, unless a `keepalived.conf` lacks
 //! `enable_script_security`.
+//!
+//! [`run`] runs a [`Job`] to its end. [`start`] and [`start_if`] return a [`RunningCommand`], which
+//! the caller waits for. All of them first resolve the user and the path on a blocking thread.
 
 mod output;
 mod parent_death;
@@ -31,7 +34,10 @@ use tokio::time::{sleep, timeout};
 
 /// The longest delay between SIGTERM and SIGKILL, as in keepalived.
 const TERMINATION_GRACE: Duration = Duration::from_secs(2);
+/// How often a process is checked for its exit after SIGTERM.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of bytes that [`is_text_file`] examines.
+const TEXT_SAMPLE_BYTES: u64 = 128;
 
 /// The reason why a command did not start or did not succeed.
 #[derive(Debug, thiserror::Error)]
@@ -58,17 +64,20 @@ pub enum ProcessError {
 pub struct Job {
     /// The program and its arguments.
     pub command: ScriptCommand,
-    /// Applies to the lookups of user and path, and again to the process.
+    /// The time limit for the process. The lookups of user and path have the
+    /// same limit, separately.
     pub time_limit: Duration,
     /// The destination of standard output and standard error.
     pub output: Output,
-    /// Whether the kernel kills the command when the thread that has started it exits. Starting it
-    /// is then slower, and the C library passes a file of any unknown format to the shell.
+    /// Whether the kernel kills the command when the thread that started it exits.
+    ///
+    /// This makes the start slower. It also makes the C library pass any file of unknown format to
+    /// the shell, not only a text file.
     pub dies_with_parent: bool,
 }
 
 impl Job {
-    /// A job that outlives a killed parent.
+    /// Creates a job whose command keeps running if this process is killed.
     pub fn new(command: ScriptCommand, time_limit: Duration, output: Output) -> Self {
         Self {
             command,
@@ -204,11 +213,12 @@ impl RunningCommand {
         Err(ProcessError::Timeout(time_limit))
     }
 
-    /// `None` once the process has been reaped, because the ID may then be reused.
+    /// Returns the process ID, or `None` once the process has been reaped and the ID may be reused.
     fn pid(&self) -> Option<Pid> {
         Pid::from_raw(self.0.id()?.try_into().ok()?)
     }
 
+    /// Sends `signal` to the command's process group. A failure is only logged.
     fn signal(&self, signal: Signal) {
         if let Some(group) = self.pid()
             && let Err(error) = kill_process_group(group, signal)
@@ -217,12 +227,15 @@ impl RunningCommand {
         }
     }
 
-    /// Does not reap the process, so its group can still be signalled.
+    /// Whether the process has exited. This does not reap it, so its group can still be signalled.
     fn has_exited(&self) -> bool {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        self.pid().is_none_or(|pid| {
-            waitid(WaitId::Pid(pid), options).map_or(true, |status| status.is_some())
-        })
+        let Some(pid) = self.pid() else {
+            return true;
+        };
+
+        let is_running = matches!(waitid(WaitId::Pid(pid), options), Ok(None));
+        !is_running
     }
 }
 
@@ -273,6 +286,8 @@ pub async fn start_if<F: Future<Output = bool>>(
     spawn(command, adjust, time_limit, condition).await
 }
 
+/// Resolves and starts `command`. Returns `None` if `condition` is false just before the start.
+///
 /// Standard output and standard error go to `/dev/null`, unless `adjust` changes that.
 async fn spawn<F: Future<Output = bool>>(
     command: &ScriptCommand,
@@ -280,29 +295,20 @@ async fn spawn<F: Future<Output = bool>>(
     time_limit: Duration,
     condition: impl Fn() -> F,
 ) -> Result<Option<RunningCommand>, ProcessError> {
-    let command = command.clone();
-    // The lookups can block on LDAP or NFS.
-    let prepared = spawn_blocking(move || prepare(&command));
-    let result = timeout(time_limit, prepared).await;
     let PreparedCommand {
         mut direct,
         mut with_shell,
-    } = match result {
-        Ok(Ok(prepared)) => prepared?,
-        Ok(Err(_)) => return Err(ProcessError::Cancelled),
-        Err(_) => return Err(ProcessError::LookupTimeout(time_limit)),
-    };
+    } = prepare_in_background(command.clone(), time_limit).await?;
 
-    let spawn = |command: &mut Command| {
-        adjust(command)
-            .and_then(|()| command.spawn())
-            .map(RunningCommand)
+    let launch = |command: &mut Command| -> io::Result<RunningCommand> {
+        adjust(command)?;
+        command.spawn().map(RunningCommand)
     };
 
     if !condition().await {
         return Ok(None);
     }
-    let mut result = spawn(&mut direct);
+    let mut result = launch(&mut direct);
 
     let program = direct.as_std().get_program();
     let is_unknown_format = result
@@ -312,18 +318,20 @@ async fn spawn<F: Future<Output = bool>>(
         if !condition().await {
             return Ok(None);
         }
-        result = spawn(&mut with_shell);
+        result = launch(&mut with_shell);
     }
 
     let running = result.map_err(|error| ProgramError::NotRunnable(program.into(), error))?;
     Ok(Some(running))
 }
 
-/// A damaged binary must not reach the shell, whose exit status would count as the result of a
-/// check.
+/// Whether the file is readable and has no NUL byte near its start.
+///
+/// A damaged binary must not reach the shell, whose exit status would count as a check result.
 fn is_text_file(path: &Path) -> bool {
     let mut start = Vec::new();
-    let result = File::open(path).and_then(|file| file.take(128).read_to_end(&mut start));
+    let result =
+        File::open(path).and_then(|file| file.take(TEXT_SAMPLE_BYTES).read_to_end(&mut start));
     result.is_ok() && !start.contains(&0)
 }
 
@@ -340,11 +348,26 @@ fn resolve(command: &ScriptCommand) -> Result<Program, ProcessError> {
 
 /// A command whose user and path have been resolved and checked.
 struct PreparedCommand {
+    /// Executes the file itself.
     direct: Command,
     /// The fallback for a file whose format the kernel does not recognise.
     with_shell: Command,
 }
 
+/// Runs [`prepare`] on a blocking thread, because its lookups can block on LDAP or NFS.
+async fn prepare_in_background(
+    command: ScriptCommand,
+    time_limit: Duration,
+) -> Result<PreparedCommand, ProcessError> {
+    let task = spawn_blocking(move || prepare(&command));
+    match timeout(time_limit, task).await {
+        Ok(Ok(prepared)) => prepared,
+        Ok(Err(_)) => Err(ProcessError::Cancelled),
+        Err(_) => Err(ProcessError::LookupTimeout(time_limit)),
+    }
+}
+
+/// Resolves the user and path of `script`, and sets up its arguments, environment and input.
 fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
     let Program {
         name,

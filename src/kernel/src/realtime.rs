@@ -6,9 +6,10 @@
 
 use std::io;
 
-/// Above ordinary tasks, and below the kernel's real-time threads.
+/// The lease thread's priority: above ordinary tasks, and below the kernel's real-time threads.
 pub const LEASE_THREAD_PRIORITY: i32 = 20;
-/// Just below the lease thread, whose address and route changes this thread performs.
+/// The netlink thread's priority: just below the lease thread, for which it changes
+/// addresses and routes.
 pub const NETLINK_THREAD_PRIORITY: i32 = 19;
 
 /// Switches the thread with this ID to `SCHED_FIFO`. 0 is the calling thread.

@@ -3,7 +3,7 @@
 use super::error::KernelError;
 use super::link::Links;
 use super::netlink::{ROUTE_PROTOCOL, address_family};
-use hamesh_model::route::{METRICS, Realms, Route, RouteAction, Rule};
+use hamesh_model::route::{Bounds, METRICS, MarkSelector, Realms, Route, RouteAction, Rule};
 use hamesh_state::command::Family;
 use netlink_packet_core::{DefaultNla, Nla};
 use netlink_packet_route::IpProtocol;
@@ -23,29 +23,16 @@ fn encode_realms(Realms { from, to }: Realms) -> RouteRealm {
     }
 }
 
-/// Fails with `ENODEV` if the route uses a missing interface. `operation` describes the request in
-/// errors.
+/// Builds the message that adds or removes `route`. `operation` describes the request in errors.
+///
+/// Fails with `ENODEV` if the route uses a missing interface.
 pub(super) async fn encode_route(
     route: &Route,
     links: &Links,
     operation: &str,
 ) -> Result<RouteMessage, KernelError> {
     let mut message = RouteMessage::default();
-    message.header.address_family = address_family(Family::of(route.to.addr()));
-    message.header.destination_prefix_length = route.to.prefix_len();
-    message.header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
-    message.header.protocol = ROUTE_PROTOCOL;
-    message.header.tos = route.tos;
-    message.header.kind = match route.action {
-        RouteAction::Forward | RouteAction::Goto(_) | RouteAction::Nop => RouteType::Unicast,
-        RouteAction::Blackhole => RouteType::BlackHole,
-        RouteAction::Unreachable => RouteType::Unreachable,
-        RouteAction::Prohibit => RouteType::Prohibit,
-        RouteAction::Throw => RouteType::Throw,
-        RouteAction::Local => RouteType::Local,
-    };
-    message.header.scope = route_scope(route);
-    message.header.flags.set(RouteFlags::Onlink, route.onlink);
+    fill_route_header(&mut message.header, route);
 
     let mut attributes = vec![RouteAttribute::Table(route.table)];
     if route.to.prefix_len() > 0 {
@@ -83,6 +70,26 @@ pub(super) async fn encode_route(
     Ok(message)
 }
 
+fn fill_route_header(header: &mut RouteHeader, route: &Route) {
+    header.address_family = address_family(Family::of(route.to.addr()));
+    header.destination_prefix_length = route.to.prefix_len();
+    // A table above 255 fits only into the `Table` attribute.
+    header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
+    header.protocol = ROUTE_PROTOCOL;
+    header.tos = route.tos;
+    header.kind = match route.action {
+        RouteAction::Forward | RouteAction::Goto(_) | RouteAction::Nop => RouteType::Unicast,
+        RouteAction::Blackhole => RouteType::BlackHole,
+        RouteAction::Unreachable => RouteType::Unreachable,
+        RouteAction::Prohibit => RouteType::Prohibit,
+        RouteAction::Throw => RouteType::Throw,
+        RouteAction::Local => RouteType::Local,
+    };
+    header.scope = route_scope(route);
+    header.flags.set(RouteFlags::Onlink, route.onlink);
+}
+
+/// Returns the configured scope of `route`, or else derives one as `ip route` does.
 fn route_scope(route: &Route) -> RouteScope {
     if let Some(scope) = route.scope {
         return RouteScope::from(scope);
@@ -101,6 +108,7 @@ fn route_scope(route: &Route) -> RouteScope {
     }
 }
 
+/// Encodes the next hops of a multipath route. Other routes have none.
 async fn encode_hops(
     route: &Route,
     links: &Links,
@@ -109,6 +117,7 @@ async fn encode_hops(
     let mut hops = Vec::new();
     for hop in &route.hops {
         let mut next = RouteNextHop::default();
+        // The kernel stores the weight minus one.
         next.hops = u8::try_from(hop.weight.saturating_sub(1)).unwrap_or(u8::MAX);
         next.flags.set(RouteNextHopFlags::Onlink, hop.onlink);
 
@@ -129,21 +138,22 @@ async fn encode_hops(
     Ok(hops)
 }
 
+/// Encodes the path metrics and the congestion control algorithm, with their locks.
 fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
-    let kind = |index: &usize| METRICS.get(*index).map(|(_, kind)| *kind);
-    let encode = |(index, value): (&usize, &u32)| {
-        Some(DefaultNla::new(kind(index)?, value.to_ne_bytes().to_vec()))
-    };
-    let mut metrics: Vec<_> = route
-        .metrics
-        .iter()
-        .filter_map(encode)
-        .map(RouteMetric::Other)
-        .collect();
+    let mut metrics = Vec::new();
+    for (&index, value) in &route.metrics {
+        if let Some(metric) = METRICS.get(index) {
+            let attribute = DefaultNla::new(metric.number, value.to_ne_bytes().to_vec());
+            metrics.push(RouteMetric::Other(attribute));
+        }
+    }
 
+    // `RTAX_LOCK` is a bit mask, in which each metric has the bit of its number.
     let mut locks = 0;
-    for kind in route.locked.iter().filter_map(kind) {
-        locks |= 1 << kind;
+    for &index in &route.locked {
+        if let Some(metric) = METRICS.get(index) {
+            locks |= 1 << metric.number;
+        }
     }
     if route.congestion_locked {
         locks |= 1 << RouteMetric::CcAlgo(String::new()).kind();
@@ -161,7 +171,7 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
 pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
     let mut to = None;
     let mut table = u32::from(message.header.table);
-    let mut metric = None;
+    let mut metric = 0;
     let mut via = None;
     for attribute in &message.attributes {
         if let RouteAttribute::Destination(address) = attribute {
@@ -169,56 +179,57 @@ pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
         } else if let RouteAttribute::Table(id) = attribute {
             table = *id;
         } else if let RouteAttribute::Priority(priority) = attribute {
-            metric = Some(*priority);
+            metric = *priority;
         } else if let RouteAttribute::Gateway(gateway) = attribute {
             via = Some(gateway.clone());
         }
     }
 
-    let expected = (route.to.prefix_len() > 0).then(|| RouteAddress::from(route.to.addr()));
-    message.header.protocol == ROUTE_PROTOCOL
-        && message.header.address_family == address_family(Family::of(route.to.addr()))
-        && to == expected
+    // A default route has no destination attribute.
+    let expected_to = (route.to.prefix_len() > 0).then(|| RouteAddress::from(route.to.addr()));
+    let same_destination = message.header.address_family
+        == address_family(Family::of(route.to.addr()))
         && message.header.destination_prefix_length == route.to.prefix_len()
+        && to == expected_to;
+    let same_metric = route.metric.is_none_or(|expected| metric == expected);
+    let is_multipath = !route.hops.is_empty();
+    let same_gateway = is_multipath || via == route.via.map(RouteAddress::from);
+
+    message.header.protocol == ROUTE_PROTOCOL
+        && same_destination
         && table == route.table
         && message.header.tos == route.tos
-        && route
-            .metric
-            .is_none_or(|expected| metric.unwrap_or(0) == expected)
-        && (!route.hops.is_empty() || via == route.via.map(RouteAddress::from))
+        && same_metric
+        && same_gateway
 }
 
 /// The destination of a route, as `ip route` prints it.
 pub(super) fn route_destination(message: &RouteMessage) -> String {
     let length = message.header.destination_prefix_length;
-    let format = |attribute: &RouteAttribute| {
+    for attribute in &message.attributes {
         if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute {
-            Some(format!("{address}/{length}"))
-        } else if let RouteAttribute::Destination(RouteAddress::Inet6(address)) = attribute {
-            Some(format!("{address}/{length}"))
-        } else {
-            None
+            return format!("{address}/{length}");
         }
-    };
-    message
-        .attributes
-        .iter()
-        .find_map(format)
-        .unwrap_or_else(|| "default".to_owned())
+        if let RouteAttribute::Destination(RouteAddress::Inet6(address)) = attribute {
+            return format!("{address}/{length}");
+        }
+    }
+
+    "default".to_owned()
 }
 
-/// The kernel omits a priority of 0.
+/// Returns the priority of a dumped rule. The kernel omits the attribute if the priority is 0.
 pub(super) fn rule_priority(message: &RuleMessage) -> u32 {
-    let priority = |attribute: &_| {
-        if let RuleAttribute::Priority(value) = attribute {
-            Some(*value)
-        } else {
-            None
+    for attribute in &message.attributes {
+        if let RuleAttribute::Priority(priority) = attribute {
+            return *priority;
         }
-    };
-    message.attributes.iter().find_map(priority).unwrap_or(0)
+    }
+
+    0
 }
 
+/// Looks up the index of the interface `device`. Fails with `ENODEV` if it does not exist.
 async fn interface_index(links: &Links, device: &str, operation: &str) -> Result<u32, KernelError> {
     let found = links
         .find(device)
@@ -229,6 +240,7 @@ async fn interface_index(links: &Links, device: &str, operation: &str) -> Result
     Ok(found.header.index)
 }
 
+/// Builds the message that adds or removes `rule`.
 pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = address_family(rule.family);
@@ -280,13 +292,13 @@ fn push_selectors(rule: &Rule, attributes: &mut Vec<RuleAttribute>) {
     {
         attributes.push(RuleAttribute::Destination(to.addr()));
     }
-    if let Some((mark, mask)) = rule.mark {
+    if let Some(MarkSelector { mark, mask }) = rule.mark {
         attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
     }
     attributes.extend(rule.iif.clone().map(RuleAttribute::Iifname));
     attributes.extend(rule.oif.clone().map(RuleAttribute::Oifname));
 
-    let ports = |(start, end)| RulePortRange { start, end };
+    let ports = |Bounds { start, end }| RulePortRange { start, end };
     if let Some(number) = rule.protocol {
         attributes.push(RuleAttribute::IpProtocol(IpProtocol::from(number)));
     }
@@ -297,7 +309,7 @@ fn push_selectors(rule: &Rule, attributes: &mut Vec<RuleAttribute>) {
         attributes.push(RuleAttribute::DestinationPortRange(ports(range)));
     }
 
-    if let Some((start, end)) = rule.users {
+    if let Some(Bounds { start, end }) = rule.users {
         attributes.push(RuleAttribute::UidRange(RuleUidRange { start, end }));
     }
     attributes.extend(rule.tunnel.map(RuleAttribute::TunId));

@@ -19,12 +19,14 @@ use std::net::IpAddr;
 
 /// A netlink client for routes and rules.
 #[derive(Clone, Debug)]
-pub struct Routes(Links);
+pub struct Routes {
+    links: Links,
+}
 
 impl Routes {
     /// Shares the connection of `links`.
     pub fn new(links: Links) -> Self {
-        Self(links)
+        Self { links }
     }
 
     /// Adds the missing routes and rules. Tries all of them, then returns the first error.
@@ -42,7 +44,7 @@ impl Routes {
             let message = RouteNetlinkMessage::NewRule(encode_rule(rule));
             let flags = NLM_F_CREATE | NLM_F_EXCL;
             let operation = format!("add the rule {rule}");
-            let added = request(self.0.handle(), message, flags, operation).await;
+            let added = request(self.links.handle(), message, flags, operation).await;
             result = result.and(added.or_else(|error| error.ignore(&[libc::EEXIST])));
         }
 
@@ -51,13 +53,14 @@ impl Routes {
 
     /// Removes the routes and rules that exist. Tries all of them, then returns the first error.
     pub async fn remove(&self, routing: &Routing) -> Result<(), KernelError> {
+        /// The errors for a route or rule that does not exist.
         const NOT_FOUND: [i32; 3] = [libc::ESRCH, libc::ENOENT, libc::ENODEV];
 
         let mut result = Ok(());
         for rule in &routing.rules {
             let message = RouteNetlinkMessage::DelRule(encode_rule(rule));
             let operation = format!("remove the rule {rule}");
-            let removed = request(self.0.handle(), message, 0, operation).await;
+            let removed = self.delete(message, operation).await;
             result = result.and(removed.or_else(|error| error.ignore(&NOT_FOUND)));
         }
 
@@ -71,14 +74,14 @@ impl Routes {
 
     async fn remove_route(&self, route: &Route) -> Result<(), KernelError> {
         let operation = format!("remove the route {route}");
-        let mut message = match encode_route(route, &self.0, &operation).await {
+        let mut message = match encode_route(route, &self.links, &operation).await {
             // The interface may have been renamed, in which case the route still exists.
             Err(error) if error.errno() == Some(libc::ENODEV) => {
                 let on_any_device = Route {
                     device: None,
                     ..route.clone()
                 };
-                encode_route(&on_any_device, &self.0, &operation).await?
+                encode_route(&on_any_device, &self.links, &operation).await?
             }
             result => result?,
         };
@@ -86,7 +89,7 @@ impl Routes {
         message.header.scope = RouteScope::NoWhere;
 
         let message = RouteNetlinkMessage::DelRoute(message);
-        request(self.0.handle(), message, 0, operation).await
+        self.delete(message, operation).await
     }
 
     /// Removes every route and rule that hamesh added, except those in `kept`. Stops at the first
@@ -101,8 +104,9 @@ impl Routes {
         Ok(())
     }
 
+    /// Removes hamesh's rules of `family` that are not in `kept`.
     async fn remove_stale_rules(&self, family: Family, kept: &[Rule]) -> Result<(), KernelError> {
-        let handle = self.0.handle();
+        let handle = self.links.handle();
         let version = match family {
             Family::V4 => IpVersion::V4,
             Family::V6 => IpVersion::V6,
@@ -121,12 +125,14 @@ impl Routes {
 
             tracing::info!(priority = rule_priority(&message), "removing stale rule");
             let operation = "remove a stale rule".to_owned();
-            request(handle, RouteNetlinkMessage::DelRule(message), 0, operation).await?;
+            self.delete(RouteNetlinkMessage::DelRule(message), operation)
+                .await?;
         }
 
         Ok(())
     }
 
+    /// Removes hamesh's routes of `family` that are neither in `kept` nor in the `local` table.
     async fn remove_stale_routes(&self, family: Family, kept: &[Route]) -> Result<(), KernelError> {
         for message in self.list_own(family).await? {
             let is_same = |route: &Route| route_matches(route, &message);
@@ -140,20 +146,18 @@ impl Routes {
             );
             let message = RouteNetlinkMessage::DelRoute(message);
             let operation = "remove a stale route".to_owned();
-            let removed = request(self.0.handle(), message, 0, operation).await;
+            let removed = self.delete(message, operation).await;
             removed.or_else(|error| error.ignore(&[libc::ESRCH]))?;
         }
 
         Ok(())
     }
 
-    /// Adds a `local` route for each of `addresses`, and removes hamesh's other routes from that
-    /// table.
+    /// Makes hamesh's routes in the `local` table match `addresses`, with one route for each.
     ///
-    /// These routes let a director that is also a real server accept packets for a VIP held
-    /// elsewhere.
+    /// These routes let a director that is also a real server accept packets for a VIP that
+    /// another director holds.
     pub async fn set_local(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
-        let handle = self.0.handle();
         for family in [Family::V4, Family::V6] {
             for route in self.list_own(family).await? {
                 let is_needed = addresses.iter().any(|ip| {
@@ -163,7 +167,8 @@ impl Routes {
                 });
                 if route.header.table == LOCAL_TABLE && !is_needed {
                     let operation = "remove a local route to a VIP".to_owned();
-                    request(handle, RouteNetlinkMessage::DelRoute(route), 0, operation).await?;
+                    self.delete(RouteNetlinkMessage::DelRoute(route), operation)
+                        .await?;
                 }
             }
         }
@@ -178,17 +183,21 @@ impl Routes {
         Ok(())
     }
 
+    /// Adds `route`, unless hamesh has already added it. [`Self::set`] describes conflicts.
     async fn add(&self, route: &Route) -> Result<(), KernelError> {
         let operation = format!("add the route {route}");
         let message =
-            RouteNetlinkMessage::NewRoute(encode_route(route, &self.0, &operation).await?);
+            RouteNetlinkMessage::NewRoute(encode_route(route, &self.links, &operation).await?);
         let family = Family::of(route.to.addr());
-        let exclusive = if family == Family::V4 { 0 } else { NLM_F_EXCL };
-        let flags = NLM_F_CREATE | exclusive;
+        let is_exclusive = family == Family::V6;
+        let mut flags = NLM_F_CREATE;
+        if is_exclusive {
+            flags |= NLM_F_EXCL;
+        }
 
-        match request(self.0.handle(), message, flags, operation).await {
+        match request(self.links.handle(), message, flags, operation).await {
             // Without NLM_F_EXCL, only an identical route causes EEXIST.
-            Err(error) if error.errno() == Some(libc::EEXIST) && exclusive == 0 => Ok(()),
+            Err(error) if error.errno() == Some(libc::EEXIST) && !is_exclusive => Ok(()),
             Err(error) if error.errno() == Some(libc::EEXIST) => {
                 let existing = self.list_own(family).await?;
                 if existing.iter().any(|message| route_matches(route, message)) {
@@ -201,16 +210,26 @@ impl Routes {
         }
     }
 
+    /// Sends a deletion, which needs no flags.
+    async fn delete(
+        &self,
+        message: RouteNetlinkMessage,
+        operation: String,
+    ) -> Result<(), KernelError> {
+        request(self.links.handle(), message, 0, operation).await
+    }
+
+    /// Returns the routes of `family` that hamesh has added, from all tables.
     async fn list_own(&self, family: Family) -> Result<Vec<RouteMessage>, KernelError> {
         self.dump(family, |route| route.header.protocol == ROUTE_PROTOCOL)
             .await
     }
 
-    /// Requests only hamesh's routes, because parsing a full BGP table takes many seconds. Returns
-    /// the received routes that `keep` accepts.
+    /// Dumps the routes of `family`, and returns those that `keep` accepts.
     ///
-    /// The kernel filters a dump only on a socket with strict checking. Linux before 4.20 has none,
-    /// and sends all routes.
+    /// Only hamesh's routes are requested, because parsing a full BGP table takes many seconds. The
+    /// kernel applies this filter only on a socket with strict checking. Linux before 4.20 lacks
+    /// that option, and sends all routes.
     pub(super) async fn dump(
         &self,
         family: Family,
@@ -222,7 +241,7 @@ impl Routes {
                 tokio::spawn(connection);
                 handle
             }
-            Err(_) => self.0.handle().clone(),
+            Err(_) => self.links.handle().clone(),
         };
 
         let mut query = RouteMessage::default();

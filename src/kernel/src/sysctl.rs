@@ -29,8 +29,8 @@ pub fn restrict_arp_source(interface: &str) -> Result<(), KernelError> {
 /// Configures a virtual MAC interface. If `parent` has IPv6, it gets the link-local address that
 /// neighbour discovery needs.
 pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelError> {
-    // Loose mode. The kernel uses the maximum of this and `all`, so 0 would not override a strict
-    // `all`.
+    // Select loose reverse-path filtering. Turning the filter off would not override a strict
+    // setting in `all`, because the kernel uses the higher of the two values.
     set(&format!("net/ipv4/conf/{interface}/rp_filter"), "2")?;
     restrict_arp_replies(interface)?;
     promote_secondaries(interface)?;
@@ -44,8 +44,9 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
         set(&format!("net/ipv6/conf/{interface}/disable_ipv6"), "0")?;
     }
 
-    // Use a random address, because one derived from the virtual MAC would be the same on every
-    // router. Duplicate address detection cannot work behind a closed gate.
+    // `addr_gen_mode` 3 selects a random link-local address, because one derived from the virtual
+    // MAC would be the same on every router. Duplicate address detection is turned off, because it
+    // cannot work behind a closed gate.
     for (name, value) in [
         ("accept_ra", "0"),
         ("accept_dad", "0"),
@@ -58,8 +59,8 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
     Ok(())
 }
 
-/// Copies the forwarding settings of `parent`. A new interface inherits them from `default`
-/// instead.
+/// Copies the forwarding settings of `parent` to `interface`, which as a new interface has
+/// inherited them from `default`.
 pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError> {
     for family in ["ipv4", "ipv6"] {
         // The kernel may lack one of the families.
@@ -91,17 +92,22 @@ pub fn replace_ipvs_flag(name: &str, value: bool) -> Result<bool, KernelError> {
     Ok(previous)
 }
 
-/// Whether this host forwards packets. Also true if the setting cannot be read, to avoid false
-/// warnings.
+/// Whether this host forwards packets of `family`. An unreadable setting counts as enabled, to
+/// avoid false warnings.
 pub fn is_forwarding_enabled(family: Family) -> bool {
     let name = match family {
         Family::V4 => "ipv4/ip_forward",
         Family::V6 => "ipv6/conf/all/forwarding",
     };
-    fs::read_to_string(format!("/proc/sys/net/{name}")).map_or(true, |value| value.trim() != "0")
+    match fs::read_to_string(format!("/proc/sys/net/{name}")) {
+        Ok(value) => value.trim() != "0",
+        Err(_) => true,
+    }
 }
 
-/// Writes only if the value differs, because /proc/sys may be read-only in a container.
+/// Sets the sysctl at the path `name` below /proc/sys.
+///
+/// It is written only if its value differs, because /proc/sys may be read-only in a container.
 fn set(name: &str, value: &str) -> Result<(), KernelError> {
     let path = format!("/proc/sys/{name}");
     let failed = |source: io::Error| {

@@ -7,7 +7,7 @@ use super::routing::Routes;
 use super::sysctl::promote_secondaries;
 use hamesh_model::address::{AddressAttributes, Interface, Label, Vip};
 use hamesh_model::route::{
-    MAIN_TABLE, METRICS, NextHop, Realms, Route, RouteAction, Routing, Rule,
+    Bounds, MAIN_TABLE, METRICS, MarkSelector, NextHop, Realms, Route, RouteAction, Routing, Rule,
 };
 use hamesh_state::command::Family;
 use hamesh_testing::veth::{LONG_LIFETIME, ip, ip_output, with_veth_pair};
@@ -699,7 +699,7 @@ fn kernel_omits_foreign_routes_from_the_dump() {
 fn metric(keyword: &str) -> usize {
     METRICS
         .iter()
-        .position(|(known, _)| *known == keyword)
+        .position(|metric| metric.keyword == keyword)
         .unwrap()
 }
 
@@ -722,7 +722,10 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
         ip("addr add fd09::1/64 dev eth0 nodad");
         let routes = Routes::new(links);
         let rule = |family, from: &str, priority| {
-            let (iif, mark) = (Some("eth0".to_owned()), Some((5, 7)));
+            let (iif, mark) = (
+                Some("eth0".to_owned()),
+                Some(MarkSelector { mark: 5, mask: 7 }),
+            );
             let (from, action) = (Some(prefix(from)), RouteAction::Forward);
             Rule {
                 from,
@@ -785,8 +788,8 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
                 rule(Family::V6, "fd09::/64", 501),
                 Rule {
                     protocol: Some(6),
-                    destination_ports: Some((80, 90)),
-                    users: Some((0, 9)),
+                    destination_ports: Some(Bounds { start: 80, end: 90 }),
+                    users: Some(Bounds { start: 0, end: 9 }),
                     suppress_length: Some(0),
                     realms: Some(Realms { from: 7, to: 9 }),
                     tos: 16,

@@ -14,8 +14,7 @@ pub fn spawn<F: Future<Output = ()>>(
         .enable_all()
         .thread_name(name)
         .build()?;
-    // If the spawn fails, the runtime is leaked, because dropping it would panic in an asynchronous
-    // caller.
+    // Leak the runtime if the spawn fails. Dropping it would panic in an asynchronous caller.
     let runtime = ManuallyDrop::new(runtime);
     let handle = runtime.handle().clone();
 

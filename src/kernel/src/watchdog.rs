@@ -1,15 +1,14 @@
-//! The watchdog device (Linux's `Documentation/watchdog/watchdog-api.rst`), a last resort against a
-//! partly hung host.
+//! The watchdog device, a last resort against a partly hung host.
 //!
-//! Once opened, it resets the machine unless it is written to within the driver's timeout, 60 s for
-//! softdog.
+//! Once opened, the device resets the machine unless it is written to within the driver's timeout
+//! (60 s for softdog). See `Documentation/watchdog/watchdog-api.rst` in Linux.
 
 use hamesh_fencing::clock::LeaseInstant;
 use std::fs::File;
 use std::io::{self, Write};
 use std::time::Duration;
 
-/// Half of the shortest timeout that a driver can have.
+/// The minimum time between two writes: half of the shortest timeout that a driver can have.
 const FEED_INTERVAL: Duration = Duration::from_millis(500);
 /// Writing this before closing the device stops the timer.
 const MAGIC_CLOSE: &[u8] = b"V";
@@ -19,6 +18,7 @@ const MAGIC_CLOSE: &[u8] = b"V";
 pub struct Watchdog {
     device: File,
     last_fed: Option<LeaseInstant>,
+    /// Whether the last write failed. Only the first of consecutive failures is logged.
     failing: bool,
 }
 

@@ -39,8 +39,8 @@ pub struct AddressAttributes {
     pub broadcast: Option<Ipv4Addr>,
     /// A combination of [`FLAGS`].
     pub flags: u32,
-    /// Whether the kernel may select it as a source address. By default only IPv6 VIPs are
-    /// excluded.
+    /// Whether the kernel may select the address as a source address. With `None`, it may select an
+    /// IPv4 VIP but not an IPv6 VIP.
     pub preferred: Option<bool>,
 }
 
@@ -55,9 +55,12 @@ pub const FLAGS: [(&str, u32); 4] = [
     ("autojoin", 0x400),
 ];
 
+/// The maximum length of a label in bytes: `IFNAMSIZ` without the final NUL.
+const MAX_LABEL_LEN: usize = 15;
+
 /// An address label such as `eth0:vip`, padded with zeros.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Label([u8; 15]);
+pub struct Label([u8; MAX_LABEL_LEN]);
 
 impl Label {
     /// Returns `None` if `text` is empty, exceeds 15 bytes or contains a NUL.
@@ -66,7 +69,7 @@ impl Label {
             return None;
         }
 
-        let mut label = [0; 15];
+        let mut label = [0; MAX_LABEL_LEN];
         label
             .get_mut(..text.len())?
             .copy_from_slice(text.as_bytes());
@@ -156,14 +159,28 @@ impl Vip {
         self.identity() == other.identity()
     }
 
-    /// The kernel's key for an address on an interface: address, prefix length and peer. IPv6 uses
-    /// only the address.
-    pub fn identity(&self) -> (IpNet, Option<IpAddr>) {
+    /// Returns the parts by which the kernel distinguishes the addresses of one interface.
+    pub fn identity(&self) -> AddressIdentity {
         match self.address {
-            IpAddr::V4(_) => (self.with_prefix(), self.attributes.peer),
-            IpAddr::V6(_) => (self.address.into(), None),
+            IpAddr::V4(_) => AddressIdentity {
+                prefix: self.with_prefix(),
+                peer: self.attributes.peer,
+            },
+            IpAddr::V6(_) => AddressIdentity {
+                prefix: self.address.into(),
+                peer: None,
+            },
         }
     }
+}
+
+/// The kernel's key for an address on an interface.
+///
+/// For IPv4, it consists of the address, prefix length and peer. IPv6 uses only the address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct AddressIdentity {
+    prefix: IpNet,
+    peer: Option<IpAddr>,
 }
 
 /// Identifies a network interface.

@@ -60,10 +60,11 @@ impl EventKind {
     }
 }
 
-/// A change to this node's leases. An anycast group that is served without a quorum has token 0.
+/// A change to this node's leases.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum LeaseEvent {
-    /// The subject is held under this token.
+    /// The subject is held under this fencing token. The token is 0 for an anycast group that is
+    /// served without a quorum.
     Acquired(Subject, u64),
     /// All leases are valid until this deadline.
     Renewed(LeaseInstant),

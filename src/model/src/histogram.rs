@@ -11,7 +11,7 @@ const BOUNDS_MS: [u64; 15] = [
 /// Counts durations without allocating.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
-    /// The last entry counts the durations above all bounds.
+    /// The number of durations in each bucket. The last bucket is for those above all bounds.
     counts: [u64; BOUNDS_MS.len() + 1],
     sum: Duration,
 }
@@ -24,8 +24,7 @@ impl Histogram {
         self.sum = self.sum.saturating_add(duration);
     }
 
-    /// Returns each finite bound, in ascending order, with the number of durations that do not
-    /// exceed it.
+    /// Returns each finite bound in ascending order, with the number of durations up to it.
     pub fn cumulative_counts(&self) -> impl Iterator<Item = (Duration, u64)> {
         BOUNDS_MS
             .into_iter()

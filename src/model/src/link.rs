@@ -30,7 +30,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// The state of an interface that does not exist.
+    /// The state of an interface that does not exist. Its index is 0, which Linux never assigns.
     pub fn absent(name: &str) -> Self {
         Self {
             interface: Interface {
@@ -61,8 +61,7 @@ impl Link {
             .any(|network| network.contains(&address))
     }
 
-    /// Sets `noprefixroute` on `vip` if the interface already has an address in the same IPv6
-    /// network.
+    /// Sets `noprefixroute` on an IPv6 `vip` if the interface has another address in its network.
     ///
     /// Otherwise both addresses would share one prefix route, which would expire with the VIP.
     pub fn without_duplicate_route(&self, mut vip: Vip) -> Vip {

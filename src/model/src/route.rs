@@ -12,7 +12,8 @@ use std::net::IpAddr;
 pub const MAIN_TABLE: u32 = 254;
 /// The number of the `local` routing table.
 pub const LOCAL_TABLE: u8 = 255;
-/// Less preferred than the kernel's route for an assigned address, which has metric 0.
+/// The metric of a [`Route::local`]. The kernel's route for an assigned address has metric 0, and
+/// therefore takes precedence.
 const LOCAL_METRIC: u32 = 7112;
 
 /// Routing realms, which classify IPv4 packets for accounting and for `tc` filters.
@@ -153,23 +154,38 @@ pub struct NextHop {
     pub realms: Option<Realms>,
 }
 
-/// The numeric path metrics: the `ip route` keyword and the kernel's `RTAX_*` number.
-pub const METRICS: [(&str, u16); 15] = [
-    ("mtu", 2),
-    ("advmss", 8),
-    ("window", 3),
-    ("reordering", 9),
-    ("cwnd", 7),
-    ("ssthresh", 6),
-    ("hoplimit", 10),
-    ("initcwnd", 11),
-    ("initrwnd", 14),
-    ("quickack", 15),
-    ("rto_min", 13),
-    ("fastopen_no_cookie", 17),
-    ("rtt", 4),
-    ("rttvar", 5),
-    ("features", 12),
+/// A numeric path metric of a route, such as its MTU.
+#[derive(Clone, Copy, Debug)]
+pub struct PathMetric {
+    /// The keyword in `ip route`.
+    pub keyword: &'static str,
+    /// The kernel's `RTAX_*` number.
+    pub number: u16,
+}
+
+impl PathMetric {
+    const fn new(keyword: &'static str, number: u16) -> Self {
+        Self { keyword, number }
+    }
+}
+
+/// All supported path metrics.
+pub const METRICS: [PathMetric; 15] = [
+    PathMetric::new("mtu", 2),
+    PathMetric::new("advmss", 8),
+    PathMetric::new("window", 3),
+    PathMetric::new("reordering", 9),
+    PathMetric::new("cwnd", 7),
+    PathMetric::new("ssthresh", 6),
+    PathMetric::new("hoplimit", 10),
+    PathMetric::new("initcwnd", 11),
+    PathMetric::new("initrwnd", 14),
+    PathMetric::new("quickack", 15),
+    PathMetric::new("rto_min", 13),
+    PathMetric::new("fastopen_no_cookie", 17),
+    PathMetric::new("rtt", 4),
+    PathMetric::new("rttvar", 5),
+    PathMetric::new("features", 12),
 ];
 
 /// The keywords and values of [`Route::preference`].
@@ -213,8 +229,8 @@ impl fmt::Display for Route {
         write_option(f, "realms", self.realms)?;
 
         for (index, value) in &self.metrics {
-            if let Some((keyword, _)) = METRICS.get(*index) {
-                write!(f, " {keyword}")?;
+            if let Some(metric) = METRICS.get(*index) {
+                write!(f, " {}", metric.keyword)?;
                 write_flag(f, "lock", self.locked.contains(index))?;
                 write!(f, " {value}")?;
             }
@@ -250,7 +266,25 @@ impl fmt::Display for NextHop {
     }
 }
 
-/// A policy routing rule. It applies to packets that match all its selectors. Ranges are inclusive.
+/// Selects the packets whose firewall mark equals `mark` in the bits of `mask`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MarkSelector {
+    /// The expected value.
+    pub mark: u32,
+    /// The bits that are compared.
+    pub mask: u32,
+}
+
+/// An inclusive range of ports or user IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bounds<T> {
+    /// The lowest value.
+    pub start: T,
+    /// The highest value.
+    pub end: T,
+}
+
+/// A policy routing rule. It applies to packets that match all its selectors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
     /// The address family.
@@ -264,7 +298,7 @@ pub struct Rule {
     /// The type of service; 0 matches any.
     pub tos: u8,
     /// The firewall mark and its mask.
-    pub mark: Option<(u32, u32)>,
+    pub mark: Option<MarkSelector>,
     /// The input interface.
     pub iif: Option<String>,
     /// The interface that the sending socket is bound to.
@@ -272,11 +306,11 @@ pub struct Rule {
     /// The IP protocol number.
     pub protocol: Option<u8>,
     /// The source port range.
-    pub source_ports: Option<(u16, u16)>,
+    pub source_ports: Option<Bounds<u16>>,
     /// The destination port range.
-    pub destination_ports: Option<(u16, u16)>,
+    pub destination_ports: Option<Bounds<u16>>,
     /// The range of user IDs that own the sending socket.
-    pub users: Option<(u32, u32)>,
+    pub users: Option<Bounds<u32>>,
     /// The tunnel ID.
     pub tunnel: Option<u64>,
     /// Looks up the table of the packet's VRF instead of `table`.
@@ -322,7 +356,7 @@ impl fmt::Display for Rule {
 
         write_option(f, "to", self.to)?;
         write_option(f, "tos", (self.tos > 0).then_some(self.tos))?;
-        if let Some((mark, mask)) = self.mark {
+        if let Some(MarkSelector { mark, mask }) = self.mark {
             write!(f, " fwmark {mark:#x}/{mask:#x}")?;
         }
         write_option(f, "iif", self.iif.as_ref())?;
@@ -333,10 +367,12 @@ impl fmt::Display for Rule {
         write_range(f, "uidrange", self.users)?;
         write_option(f, "tunnel-id", self.tunnel)?;
 
-        match (self.action, self.l3mdev) {
-            (RouteAction::Forward, true) => write!(f, " l3mdev")?,
-            (RouteAction::Forward, false) => write!(f, " lookup {}", self.table)?,
-            (action, _) => write!(f, " {action}")?,
+        if self.action != RouteAction::Forward {
+            write!(f, " {}", self.action)?;
+        } else if self.l3mdev {
+            write!(f, " l3mdev")?;
+        } else {
+            write!(f, " lookup {}", self.table)?;
         }
 
         write_option(f, "realms", self.realms)?;
@@ -347,6 +383,7 @@ impl fmt::Display for Rule {
     }
 }
 
+/// Writes ` KEYWORD VALUE` if there is a value.
 fn write_option(
     f: &mut fmt::Formatter<'_>,
     keyword: &str,
@@ -361,10 +398,10 @@ fn write_option(
 fn write_range<T: fmt::Display>(
     f: &mut fmt::Formatter<'_>,
     keyword: &str,
-    range: Option<(T, T)>,
+    range: Option<Bounds<T>>,
 ) -> fmt::Result {
     match range {
-        Some((first, last)) => write!(f, " {keyword} {first}-{last}"),
+        Some(Bounds { start, end }) => write!(f, " {keyword} {start}-{end}"),
         None => Ok(()),
     }
 }

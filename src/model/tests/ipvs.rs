@@ -84,7 +84,10 @@ fn maglev_table() -> impl Strategy<Value = Table> {
         };
         let layout = servers
             .iter()
-            .map(|(endpoint, (server, former))| (*endpoint, last_weight(server, *former)));
+            .map(|(endpoint, (server, former))| MaglevEntry {
+                endpoint: *endpoint,
+                last_weight: last_weight(server, *former),
+            });
         let layout = Some(MaglevLayout(layout.collect()));
         let servers = servers
             .into_iter()
@@ -101,13 +104,19 @@ fn maglev_table() -> impl Strategy<Value = Table> {
 }
 
 /// A reference model of the kernel's list of servers, with the `last_weight` of each.
-fn apply_to_list(list: &mut Vec<(Endpoint, u32)>, change: &Change) {
+fn apply_to_list(list: &mut Vec<MaglevEntry>, change: &Change) {
     match *change {
-        Change::AddServer(_, endpoint, server) => list.push((endpoint, server.weight)),
+        Change::AddServer(_, endpoint, server) => list.push(MaglevEntry {
+            endpoint,
+            last_weight: server.weight,
+        }),
         Change::SetServer(_, endpoint, server) if server.weight > 0 => {
-            list.iter_mut().find(|entry| entry.0 == endpoint).unwrap().1 = server.weight;
+            list.iter_mut()
+                .find(|entry| entry.endpoint == endpoint)
+                .unwrap()
+                .last_weight = server.weight;
         }
-        Change::RemoveServer(_, endpoint) => list.retain(|entry| entry.0 != endpoint),
+        Change::RemoveServer(_, endpoint) => list.retain(|entry| entry.endpoint != endpoint),
         Change::SetServer(..)
         | Change::AddService(..)
         | Change::SetService(..)

@@ -5,18 +5,22 @@ use netlink_packet_core::{NLA_F_NESTED, NLA_HEADER_SIZE, NLA_TYPE_MASK};
 use std::collections::BTreeMap;
 use std::io;
 
+/// Each attribute is padded to a multiple of this many bytes.
+const ALIGNMENT: usize = 4;
+
 /// Builds the attributes of a request.
 #[derive(Debug, Default)]
 pub(super) struct Writer(Vec<u8>);
 
 impl Writer {
+    /// Appends an attribute of type `kind`, with its header and padding.
     pub(super) fn put(&mut self, kind: u16, value: &[u8]) {
         // IPVS attributes have at most a few hundred bytes.
         let length = u16::try_from(NLA_HEADER_SIZE + value.len()).unwrap_or(u16::MAX);
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(value);
-        self.0.resize(self.0.len().next_multiple_of(4), 0);
+        self.0.resize(self.0.len().next_multiple_of(ALIGNMENT), 0);
     }
 
     pub(super) fn u8(&mut self, kind: u16, value: u8) {
@@ -40,6 +44,7 @@ impl Writer {
         self.put(kind, &[value.as_bytes(), &[0]].concat());
     }
 
+    /// Appends an attribute that contains the attributes produced by `write`.
     pub(super) fn nested(mut self, kind: u16, write: impl FnOnce(&mut Self)) -> Self {
         let mut inner = Self::default();
         write(&mut inner);
@@ -57,19 +62,21 @@ impl Writer {
 pub(super) struct Attributes<'a>(BTreeMap<u16, &'a [u8]>);
 
 impl<'a> Attributes<'a> {
+    /// Indexes the attributes in `bytes` by type. Fails if one is truncated.
     pub(super) fn parse(mut bytes: &'a [u8]) -> io::Result<Self> {
         let mut attributes = BTreeMap::new();
         while let Some((header, rest)) = bytes.split_first_chunk::<NLA_HEADER_SIZE>() {
-            let [l0, l1, k0, k1] = *header;
-            let kind = u16::from_ne_bytes([k0, k1]) & NLA_TYPE_MASK;
-            let length = usize::from(u16::from_ne_bytes([l0, l1])).checked_sub(NLA_HEADER_SIZE);
+            let [length_0, length_1, kind_0, kind_1] = *header;
+            let kind = u16::from_ne_bytes([kind_0, kind_1]) & NLA_TYPE_MASK;
+            let length =
+                usize::from(u16::from_ne_bytes([length_0, length_1])).checked_sub(NLA_HEADER_SIZE);
             let value = length
                 .and_then(|length| rest.get(..length))
                 .ok_or_else(|| missing(kind))?;
 
             attributes.insert(kind, value);
             bytes = rest
-                .get(value.len().next_multiple_of(4)..)
+                .get(value.len().next_multiple_of(ALIGNMENT)..)
                 .unwrap_or_default();
         }
 
@@ -97,6 +104,7 @@ impl<'a> Attributes<'a> {
         }
     }
 
+    /// Reads the first `N` bytes of an attribute.
     pub(super) fn array<const N: usize>(&self, kind: u16) -> io::Result<[u8; N]> {
         self.get(kind)?
             .first_chunk()

@@ -1,22 +1,27 @@
-//! The IPVS commands.
+//! The client that reads and changes the kernel's IPVS services, timeouts and sync daemons.
 
 use super::attribute::{Attributes, Writer};
-use super::codec::{self, attribute as attributes, command};
-use super::genetlink::{self, GenlSocket};
+use super::codec::{self, ServerEntry, ServiceEntry, attribute as attributes, command};
+use super::genetlink::{self, GenlSocket, Rejection, Request};
 use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::error::KernelError;
 use crate::sysctl;
 use hamesh_config::IpvsTimeouts;
 use hamesh_model::ipvs::{
-    Change, Connections, Endpoint, Forwarding, MAGLEV, MaglevLayout, RealServer, Scope, Service,
-    ServiceKey, ServiceStats, Settings, Table, Traffic,
+    Change, Endpoint, Forwarding, MAGLEV, MaglevEntry, MaglevLayout, RealServer, Scope,
+    ServerStats, Service, ServiceKey, ServiceStats, Settings, Table,
 };
+use hamesh_state::command::Family;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 /// The number of changes per system call. This amortises the call, and still completes within
 /// milliseconds.
 pub const BATCH_SIZE: usize = 256;
+/// `IPVS_GENL_VERSION`.
+const GENL_VERSION: u8 = 1;
+/// A service that is added and removed again for a side effect. Its firewall mark is unused.
+const PLACEHOLDER: ServiceKey = ServiceKey::Mark(NonZeroU32::MAX, Family::V4);
 
 /// A client for the IPVS table of the network namespace in which it was opened.
 ///
@@ -27,13 +32,13 @@ pub struct Ipvs(GenlSocket);
 impl Ipvs {
     /// Opens the netlink socket. Fails with `NotFound` if the kernel has no IPVS.
     pub fn open() -> Result<Self, KernelError> {
-        GenlSocket::open("IPVS", 1)
+        GenlSocket::open("IPVS", GENL_VERSION)
             .map(Self)
             .map_err(|error| KernelError::new("open IPVS", error))
     }
 
     /// Lists all services, without their servers.
-    pub fn services(&mut self) -> Result<Vec<(ServiceKey, Settings, Traffic)>, KernelError> {
+    pub fn services(&mut self) -> Result<Vec<ServiceEntry>, KernelError> {
         let services = self.0.dump(
             command::GET_SERVICE,
             Writer::default(),
@@ -44,10 +49,7 @@ impl Ipvs {
 
     /// Lists the servers of a service, the most recently added first. The list is empty if the
     /// service does not exist.
-    pub fn servers(
-        &mut self,
-        key: &ServiceKey,
-    ) -> Result<Vec<(Endpoint, RealServer, Connections, Traffic)>, KernelError> {
+    pub fn servers(&mut self, key: &ServiceKey) -> Result<Vec<ServerEntry>, KernelError> {
         let decode = |bytes: &[u8]| codec::decode_server(bytes, key.family());
         let servers = self
             .0
@@ -74,31 +76,25 @@ impl Ipvs {
         scope: &Scope,
         mut visit: impl FnMut(ServiceKey, Service, ServiceStats) -> bool,
     ) -> Result<bool, KernelError> {
-        for (key, settings, traffic) in self.services()? {
+        for ServiceEntry {
+            key,
+            settings,
+            traffic,
+        } in self.services()?
+        {
             if !scope.contains(&key) {
                 continue;
             }
 
             let servers = self.servers(&key)?;
-            let weights = servers
-                .iter()
-                .rev()
-                .map(|(endpoint, server, ..)| (*endpoint, server.weight));
-            let layout = (settings.scheduler == MAGLEV).then(|| MaglevLayout(weights.collect()));
+            let server_stats = servers.iter().map(|entry| ServerStats {
+                endpoint: entry.endpoint,
+                connections: entry.connections,
+                traffic: entry.traffic,
+            });
+            let stats = ServiceStats::new(traffic, server_stats.collect());
 
-            let stats = servers
-                .iter()
-                .map(|(endpoint, _, connections, traffic)| (*endpoint, *connections, *traffic));
-            let stats = ServiceStats::new(traffic, stats.collect());
-
-            let servers = servers
-                .iter()
-                .map(|(endpoint, server, ..)| (*endpoint, *server))
-                .collect();
-            let service = Service {
-                layout,
-                ..Service::new(settings, servers)
-            };
+            let service = assemble_service(settings, &servers);
             if !visit(key, service, stats) {
                 return Ok(false);
             }
@@ -114,7 +110,7 @@ impl Ipvs {
             let requests = batch.iter().map(codec::encode_change).collect();
             match self.0.execute_batch(requests) {
                 Ok(errors) => {
-                    for (index, error) in errors {
+                    for Rejection { index, error } in errors {
                         failures.push(match batch.get(index) {
                             Some(change) => KernelError::new(change, error),
                             None => KernelError::new("change IPVS", error),
@@ -131,16 +127,8 @@ impl Ipvs {
     /// Loads a scheduler's kernel module by adding and removing a service with an unused firewall
     /// mark.
     pub fn load_scheduler(&mut self, scheduler: &str) -> Result<(), KernelError> {
-        let placeholder = ServiceKey::Mark(NonZeroU32::MAX, hamesh_state::command::Family::V4);
-        for change in [
-            Change::AddService(placeholder, Settings::new(scheduler)),
-            Change::RemoveService(placeholder),
-        ] {
-            if let Some(error) = self.apply(&[change]).into_iter().next() {
-                return Err(error);
-            }
-        }
-        Ok(())
+        self.apply_one(Change::AddService(PLACEHOLDER, Settings::new(scheduler)))?;
+        self.apply_one(Change::RemoveService(PLACEHOLDER))
     }
 
     /// Makes the kernel expire the connections and UDP flows of all servers that have been removed,
@@ -155,21 +143,21 @@ impl Ipvs {
         scheduler: &str,
     ) -> Result<(), KernelError> {
         const SYSCTL: &str = "expire_nodest_conn";
-        let key = ServiceKey::Mark(NonZeroU32::MAX, hamesh_state::command::Family::V4);
+        // A documentation address (RFC 5737).
         let server = Endpoint {
             ip: [192, 0, 2, 1].into(),
             port: 0,
         };
 
-        self.apply_one(Change::AddService(key, Settings::new(scheduler)))?;
+        self.apply_one(Change::AddService(PLACEHOLDER, Settings::new(scheduler)))?;
         let added = self.apply_one(Change::AddServer(
-            key,
+            PLACEHOLDER,
             server,
             RealServer::new(Forwarding::Direct, 0),
         ));
 
         let was_set = sysctl::replace_ipvs_flag(SYSCTL, true);
-        let removed = self.apply_one(Change::RemoveService(key));
+        let removed = self.apply_one(Change::RemoveService(PLACEHOLDER));
         sysctl::replace_ipvs_flag(SYSCTL, was_set?)?;
         added.and(removed)
     }
@@ -248,6 +236,7 @@ impl Ipvs {
         result.or_else(|error| error.ignore(&[libc::ESRCH]))
     }
 
+    /// Sends a command that has no reply. `operation` describes it in the error.
     fn execute(
         &mut self,
         command: u8,
@@ -257,12 +246,34 @@ impl Ipvs {
         let failed = |error| KernelError::new(operation, error);
         let mut failures = self
             .0
-            .execute_batch(vec![(command, attributes)])
+            .execute_batch(vec![Request {
+                command,
+                attributes,
+            }])
             .map_err(failed)?;
 
         match failures.pop() {
-            Some((_, error)) => Err(failed(error)),
+            Some(rejection) => Err(failed(rejection.error)),
             None => Ok(()),
         }
+    }
+}
+
+/// Combines a service's settings with its `servers`, which are in the order of [`Ipvs::servers`].
+fn assemble_service(settings: Settings, servers: &[ServerEntry]) -> Service {
+    // Maglev's lookup table depends on the order in which the servers were added.
+    let weights = servers.iter().rev().map(|entry| MaglevEntry {
+        endpoint: entry.endpoint,
+        last_weight: entry.server.weight,
+    });
+    let layout = (settings.scheduler == MAGLEV).then(|| MaglevLayout(weights.collect()));
+
+    let servers = servers
+        .iter()
+        .map(|entry| (entry.endpoint, entry.server))
+        .collect();
+    Service {
+        layout,
+        ..Service::new(settings, servers)
     }
 }

@@ -2,6 +2,7 @@
 //! `include/uapi/linux/ip_vs.h`.
 
 use super::attribute::{Attributes, Writer};
+use super::genetlink::Request;
 use super::sync_daemon::{SyncDaemon, SyncRole};
 use hamesh_model::ipvs::{
     Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol,
@@ -121,8 +122,32 @@ const IPIP: u8 = 0;
 const GUE: u8 = 1;
 const GRE: u8 = 2;
 
-/// Returns the command number and its attributes.
-pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
+/// A service as the kernel lists it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceEntry {
+    /// The address or firewall mark that identifies the service.
+    pub key: ServiceKey,
+    /// Its scheduler and persistence.
+    pub settings: Settings,
+    /// Its connection, packet and byte counters.
+    pub traffic: Traffic,
+}
+
+/// A real server as the kernel lists it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServerEntry {
+    /// The address and port that identify the server within its service.
+    pub endpoint: Endpoint,
+    /// Its forwarding method, weight and thresholds.
+    pub server: RealServer,
+    /// Its current connections.
+    pub connections: Connections,
+    /// Its connection, packet and byte counters.
+    pub traffic: Traffic,
+}
+
+/// Builds the request that applies `change`.
+pub(super) fn encode_change(change: &Change) -> Request {
     let mut writer = Writer::default().nested(attribute::SERVICE, |inner| {
         put_key(inner, change.key());
         if let Change::AddService(key, settings) | Change::SetService(key, settings) = change {
@@ -148,14 +173,18 @@ pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
         Change::SetServer(..) => command::SET_DEST,
         Change::RemoveServer(..) => command::DEL_DEST,
     };
-    (command, writer)
+    Request {
+        command,
+        attributes: writer,
+    }
 }
 
+/// The attributes of a request that lists the servers of the service `key`.
 pub(super) fn encode_server_query(key: &ServiceKey) -> Writer {
     Writer::default().nested(attribute::SERVICE, |inner| put_key(inner, key))
 }
 
-pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, Traffic)> {
+pub(super) fn decode_service(bytes: &[u8]) -> io::Result<ServiceEntry> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::SERVICE)?;
     let family = get_family(&attributes, service::AF)?;
@@ -163,14 +192,15 @@ pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, 
     let key = get_key(&attributes, family)?;
     let settings = get_settings(&attributes, family)?;
     let traffic = get_traffic(&attributes.nested(service::STATS64)?)?;
-    Ok((key, settings, traffic))
+    Ok(ServiceEntry {
+        key,
+        settings,
+        traffic,
+    })
 }
 
-/// `family` is the address family of the server's service.
-pub(super) fn decode_server(
-    bytes: &[u8],
-    family: Family,
-) -> io::Result<(Endpoint, RealServer, Connections, Traffic)> {
+/// Decodes one reply of a server dump. `family` is the address family of the server's service.
+pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<ServerEntry> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::DEST)?;
 
@@ -199,7 +229,12 @@ pub(super) fn decode_server(
     };
     let traffic = get_traffic(&attributes.nested(dest::STATS64)?)?;
 
-    Ok((endpoint, server, connections, traffic))
+    Ok(ServerEntry {
+        endpoint,
+        server,
+        connections,
+        traffic,
+    })
 }
 
 pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
@@ -226,7 +261,7 @@ pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
     })
 }
 
-/// The role is enough to identify a daemon to stop.
+/// The attributes of a request that stops a sync daemon, which is identified by its role alone.
 pub(super) fn encode_sync_role(role: SyncRole) -> Writer {
     Writer::default().nested(attribute::DAEMON, |inner| {
         inner.u32(daemon::STATE, role_number(role));
@@ -299,36 +334,39 @@ fn get_key(attributes: &Attributes<'_>, family: Family) -> io::Result<ServiceKey
     Ok(ServiceKey::Address(protocol, Endpoint { ip, port }))
 }
 
-fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
-    let Settings {
-        scheduler,
-        flags,
-        one_packet,
-        persistence,
-    } = settings;
-    let bits = [
-        (persistence.is_some(), flag::PERSISTENT),
-        (*one_packet, flag::ONE_PACKET),
-        (flags.first, flag::FIRST),
-        (flags.second, flag::SECOND),
-        (flags.third, flag::THIRD),
+/// The `IP_VS_SVC_F_*` bits for `settings`.
+fn service_flags(settings: &Settings) -> u32 {
+    let options = [
+        (settings.persistence.is_some(), flag::PERSISTENT),
+        (settings.one_packet, flag::ONE_PACKET),
+        (settings.flags.first, flag::FIRST),
+        (settings.flags.second, flag::SECOND),
+        (settings.flags.third, flag::THIRD),
     ];
-    let bits: u32 = bits
-        .iter()
-        .filter(|(set, _)| *set)
-        .map(|(_, bit)| bit)
-        .sum();
 
-    writer.text(service::SCHED_NAME, scheduler);
+    let mut bits = 0;
+    for (is_set, bit) in options {
+        if is_set {
+            bits |= bit;
+        }
+    }
+    bits
+}
+
+fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
+    writer.text(service::SCHED_NAME, &settings.scheduler);
     // `struct ip_vs_flags`: the values, followed by the mask of flags to change.
-    writer.put(
-        service::FLAGS,
-        &[bits.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat(),
-    );
+    let flags = [
+        service_flags(settings).to_ne_bytes(),
+        u32::MAX.to_ne_bytes(),
+    ];
+    writer.put(service::FLAGS, &flags.concat());
 
-    let seconds = persistence.as_ref().map_or(0, |p| {
-        u32::try_from(p.timeout.as_secs()).unwrap_or(u32::MAX)
-    });
+    let persistence = settings.persistence.as_ref();
+    let seconds = match persistence {
+        Some(persistence) => u32::try_from(persistence.timeout.as_secs()).unwrap_or(u32::MAX),
+        None => 0,
+    };
     writer.u32(service::TIMEOUT, seconds);
 
     let granularity = match persistence {
@@ -340,7 +378,7 @@ fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
         Granularity::Prefix(bits) => writer.u32(service::NETMASK, u32::from(bits)),
     }
 
-    if let Some(engine) = persistence.as_ref().and_then(|p| p.engine.as_ref()) {
+    if let Some(engine) = persistence.and_then(|persistence| persistence.engine.as_ref()) {
         writer.text(service::PE_NAME, engine);
     }
 }
@@ -485,7 +523,7 @@ fn get_family(attributes: &Attributes<'_>, kind: u16) -> io::Result<Family> {
     }
 }
 
-/// `union nf_inet_addr`: always 16 bytes.
+/// Encodes `ip` as a `union nf_inet_addr`, which always has 16 bytes.
 fn octets(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => {

@@ -20,8 +20,20 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::thread::sleep;
 use std::time::Duration;
 
+/// The kernel's default destination of sync messages.
+const DEFAULT_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 81);
+const DEFAULT_PORT: u16 = 8848;
+/// The TTL that keeps the messages on this host.
+const LOOPBACK_TTL: u8 = 0;
+
+const PROTOCOL_VERSION: u8 = 1;
+/// The size of `struct ip_vs_sync_mesg`.
 const HEADER_LEN: usize = 8;
-/// Keeps each message within the minimum IPv6 MTU.
+/// The size of `struct ip_vs_sync_v4`.
+const IPV4_ENTRY_LEN: u16 = 36;
+/// The size of `struct ip_vs_sync_v6`.
+const IPV6_ENTRY_LEN: u16 = 72;
+/// The largest message to send, which stays within the minimum IPv6 MTU.
 const MAX_MESSAGE_LEN: usize = 1200;
 /// The number of messages between pauses that let the backup daemon catch up. This limits the rate
 /// to 150 Mbit/s.
@@ -29,8 +41,8 @@ const BURST_SIZE: usize = 16;
 const BURST_PAUSE: Duration = Duration::from_millis(1);
 /// The time that the local backup daemon gets to process the last messages before it is stopped.
 const LOCAL_DRAIN_DELAY: Duration = Duration::from_millis(100);
-/// The time that other directors get. It is short, because connections that open meanwhile are not
-/// replayed.
+/// The time that other directors get to process the last messages. It is short, because connections
+/// that open meanwhile are not replayed.
 const REMOTE_DRAIN_DELAY: Duration = Duration::from_millis(10);
 
 // The `IP_VS_CONN_F_*` flags. The value 0 selects NAT.
@@ -41,6 +53,13 @@ const NO_OUTPUT: u32 = 0x80;
 const INACTIVE: u32 = 0x100;
 /// The entry records a persistent client's server instead of a connection.
 const TEMPLATE: u32 = 0x1000;
+
+// The kernel's numbers for the states of templates and connections.
+const TEMPLATE_NONE: u16 = 0;
+const TEMPLATE_ASSURED: u16 = 1;
+const TCP_ESTABLISHED: u16 = 1;
+const SCTP_ESTABLISHED: u16 = 8;
+const UDP_NORMAL: u16 = 0;
 
 /// The server port of a template that the kernel has invalidated.
 const INVALID_TEMPLATE_PORT: u16 = 0xffff;
@@ -54,9 +73,10 @@ pub fn resync_connections(
     backup: &SyncDaemon,
     persistence: &BTreeMap<Endpoint, Duration>,
 ) -> Result<usize, KernelError> {
-    // A TTL of 0 keeps the messages on this host.
-    let count = replay(backup, 0, |entry| entry.for_local_backup(persistence))
-        .map_err(|error| KernelError::new("replay synchronised IPVS connections", error))?;
+    let count = replay(backup, LOOPBACK_TTL, |entry| {
+        entry.for_local_backup(persistence)
+    })
+    .map_err(|error| KernelError::new("replay synchronised IPVS connections", error))?;
     sleep(LOCAL_DRAIN_DELAY);
     Ok(count)
 }
@@ -73,7 +93,8 @@ pub fn send_connections(master: &SyncDaemon, services: &Table) -> Result<usize, 
     Ok(count)
 }
 
-/// Sends the entries that `select` returns, and counts them.
+/// Passes each entry of the connection table through `select`, sends the results with the settings
+/// of `daemon`, and returns their number.
 fn replay(
     daemon: &SyncDaemon,
     ttl: u8,
@@ -101,24 +122,29 @@ struct MessageSender {
     destination: SocketAddr,
     sync_id: u8,
     max_len: usize,
+    /// The entries of the next message.
     entries: Vec<Vec<u8>>,
+    /// The number of messages sent so far.
     sent: usize,
 }
 
 impl MessageSender {
     fn open(daemon: &SyncDaemon, ttl: u8) -> io::Result<Self> {
-        let group = daemon.group.unwrap_or(Ipv4Addr::new(224, 0, 0, 81).into());
-        let port = daemon.port.filter(|port| *port != 0).unwrap_or(8848);
+        let group = daemon.group.unwrap_or(DEFAULT_GROUP.into());
+        let port = daemon
+            .port
+            .filter(|port| *port != 0)
+            .unwrap_or(DEFAULT_PORT);
         let destination = SocketAddr::new(group, port);
 
         let socket = Socket::new(Domain::for_address(destination), Type::DGRAM, None)?;
         socket.bind_device(Some(daemon.interface.as_bytes()))?;
         if destination.is_ipv4() {
             socket.set_multicast_ttl_v4(ttl.into())?;
-            socket.set_multicast_loop_v4(ttl == 0)?;
+            socket.set_multicast_loop_v4(ttl == LOOPBACK_TTL)?;
         } else {
             socket.set_multicast_hops_v6(ttl.into())?;
-            socket.set_multicast_loop_v6(ttl == 0)?;
+            socket.set_multicast_loop_v6(ttl == LOOPBACK_TTL)?;
         }
 
         // A backup daemon discards a message that exceeds its `maxlen`.
@@ -163,13 +189,17 @@ impl MessageSender {
     }
 }
 
+/// Builds a message with the sync ID `id` from encoded entries.
 fn encode_message(id: u8, connections: &[Vec<u8>]) -> Vec<u8> {
     let payload = connections.concat();
     let size = u16::try_from(HEADER_LEN + payload.len())
         .unwrap_or(u16::MAX)
         .to_be_bytes();
     let count = u8::try_from(connections.len()).unwrap_or(u8::MAX);
-    [&[0, id, size[0], size[1], count, 1, 0, 0], &payload[..]].concat()
+
+    // The zeros are reserved bytes.
+    let header = [0, id, size[0], size[1], count, PROTOCOL_VERSION, 0, 0];
+    [&header, &payload[..]].concat()
 }
 
 /// An established connection, a UDP flow or a persistence template.
@@ -229,11 +259,11 @@ impl Entry {
 
         let is_template = client.port == 0 && server.port != INVALID_TEMPLATE_PORT;
         let (flags, state) = match (protocol, state) {
-            (_, "NONE") if is_template => (TEMPLATE, 0),
-            (_, "ASSURED") if is_template => (TEMPLATE, 1),
-            (Protocol::Tcp, "ESTABLISHED") => (0, 1),
-            (Protocol::Sctp, "ESTABLISHED") => (0, 8),
-            (Protocol::Udp, "UDP") => (INACTIVE, 0),
+            (_, "NONE") if is_template => (TEMPLATE, TEMPLATE_NONE),
+            (_, "ASSURED") if is_template => (TEMPLATE, TEMPLATE_ASSURED),
+            (Protocol::Tcp, "ESTABLISHED") => (0, TCP_ESTABLISHED),
+            (Protocol::Sctp, "ESTABLISHED") => (0, SCTP_ESTABLISHED),
+            (Protocol::Udp, "UDP") => (INACTIVE, UDP_NORMAL),
             _ => return None,
         };
         let timeout = if flags == TEMPLATE { remaining } else { 0 };
@@ -256,8 +286,8 @@ impl Entry {
         self.flags & TEMPLATE != 0
     }
 
-    /// The kernel reuses a template's timeout whenever it renews the template, so it must be the
-    /// configured one.
+    /// Raises a template's timeout to the service's `persistence` timeout. The kernel reuses this
+    /// value whenever it renews the template, so the remaining time would be too short.
     fn extend_template(&mut self, persistence: Duration) {
         if self.is_template() {
             let seconds = u32::try_from(persistence.as_secs()).unwrap_or(u32::MAX);
@@ -265,7 +295,8 @@ impl Entry {
         }
     }
 
-    /// The existing entry keeps its forwarding method and its firewall mark, so they are left out.
+    /// Prepares the entry for this host's backup daemon. Returns `None` unless it came from another
+    /// director. The kernel's entry keeps its forwarding method and mark, so those are left out.
     fn for_local_backup(mut self, persistence: &BTreeMap<Endpoint, Duration>) -> Option<Self> {
         if let Some(timeout) = persistence.get(&self.service) {
             self.extend_template(*timeout);
@@ -335,11 +366,15 @@ impl Entry {
         })
     }
 
-    /// Returns `None` if the addresses are of different families, which the protocol cannot
-    /// express.
+    /// Encodes the entry for a sync message. Returns `None` if its addresses are of different
+    /// families, which the protocol cannot express.
     fn encode(&self) -> Option<Vec<u8>> {
         let is_ipv6 = self.client.ip.is_ipv6();
-        let size: u16 = if is_ipv6 { 72 } else { 36 };
+        let size = if is_ipv6 {
+            IPV6_ENTRY_LEN
+        } else {
+            IPV4_ENTRY_LEN
+        };
         let endpoints = [self.client, self.service, self.server];
 
         let mut bytes = vec![u8::from(is_ipv6), self.protocol as u8];
@@ -362,6 +397,7 @@ impl Entry {
     }
 }
 
+/// Parses two columns of the connection table. Ports and IPv4 addresses are hexadecimal.
 fn parse_endpoint(address: &str, port: &str) -> Option<Endpoint> {
     let ip = if address.contains(':') {
         address.parse().ok()?

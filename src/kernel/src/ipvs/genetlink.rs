@@ -13,7 +13,9 @@ use rustix::net::sockopt;
 use std::convert::Infallible;
 use std::io;
 
+// The controller family; see `include/uapi/linux/genetlink.h`.
 const GENL_ID_CTRL: u16 = 16;
+const CTRL_VERSION: u8 = 1;
 const CTRL_CMD_GETFAMILY: u8 = 3;
 const CTRL_ATTR_FAMILY_ID: u16 = 1;
 const CTRL_ATTR_FAMILY_NAME: u16 = 2;
@@ -28,6 +30,19 @@ pub(super) struct Message {
     pub(super) command: u8,
     pub(super) version: u8,
     pub(super) attributes: Vec<u8>,
+}
+
+/// A command and its attributes, for [`GenlSocket::execute_batch`].
+pub(super) struct Request {
+    pub(super) command: u8,
+    pub(super) attributes: Writer,
+}
+
+/// A request of a batch that the kernel has rejected.
+pub(super) struct Rejection {
+    /// The position of the request in its batch.
+    pub(super) index: usize,
+    pub(super) error: io::Error,
 }
 
 /// The size of `struct genlmsghdr`.
@@ -63,12 +78,32 @@ impl NetlinkDeserializable for Message {
     }
 }
 
+/// Opens a non-blocking generic netlink socket with buffers for a whole batch.
+fn connect_to_kernel() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_GENERIC)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    socket.set_non_blocking(true)?;
+    // Error replies omit the request, so that they fit in the receive buffer.
+    socket.set_cap_ack(true)?;
+
+    // With CAP_NET_ADMIN, the buffers can exceed `wmem_max` and `rmem_max`.
+    if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
+        sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
+    }
+    if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
+        sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
+    }
+    Ok(socket)
+}
+
 /// A socket for one generic netlink family.
 #[derive(Debug)]
 pub(super) struct GenlSocket {
     socket: Socket,
     family_id: u16,
     version: u8,
+    /// The sequence number of the last request.
     sequence: u32,
 }
 
@@ -76,25 +111,11 @@ impl GenlSocket {
     /// Resolves the family `name`, which also loads its kernel module. Fails with `NotFound` if it
     /// does not exist.
     pub(super) fn open(name: &str, version: u8) -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_GENERIC)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
-        socket.set_non_blocking(true)?;
-        // Error replies omit the request, so that they fit in the receive buffer.
-        socket.set_cap_ack(true)?;
-
-        // With CAP_NET_ADMIN, the buffers can exceed `wmem_max` and `rmem_max`.
-        if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
-            sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
-        }
-        if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
-            sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
-        }
-
+        // The controller is the family that maps the names of all others to their IDs.
         let mut socket = Self {
-            socket,
+            socket: connect_to_kernel()?,
             family_id: GENL_ID_CTRL,
-            version: 1,
+            version: CTRL_VERSION,
             sequence: 0,
         };
         let mut writer = Writer::default();
@@ -106,15 +127,11 @@ impl GenlSocket {
         Ok(socket)
     }
 
-    /// Sends `requests`, each a command with its attributes. Returns the index and error of each
-    /// rejected request.
+    /// Sends `requests` in one system call, and returns those that the kernel has rejected.
     ///
     /// # Errors
     /// A socket error. Any number of the requests may have been executed.
-    pub(super) fn execute_batch(
-        &mut self,
-        requests: Vec<(u8, Writer)>,
-    ) -> io::Result<Vec<(usize, io::Error)>> {
+    pub(super) fn execute_batch(&mut self, requests: Vec<Request>) -> io::Result<Vec<Rejection>> {
         let count = requests.len();
         if count == 0 {
             return Ok(Vec::new());
@@ -122,9 +139,10 @@ impl GenlSocket {
 
         let first = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
-        for (index, (command, attributes)) in requests.into_iter().enumerate() {
+        for (index, request) in requests.into_iter().enumerate() {
+            // The kernel always reports errors, so only the last request needs an acknowledgement.
             let ack = if index + 1 == count { NLM_F_ACK } else { 0 };
-            self.append_request(&mut bytes, command, attributes, ack);
+            self.append_request(&mut bytes, request.command, request.attributes, ack);
         }
         self.socket.send(&bytes, 0)?;
 
@@ -138,7 +156,8 @@ impl GenlSocket {
             };
             complete |= index + 1 == count;
             if let Some(code) = error.code {
-                failures.push((index, io::Error::from_raw_os_error(-code.get())));
+                let error = io::Error::from_raw_os_error(-code.get());
+                failures.push(Rejection { index, error });
             }
         }
 
@@ -172,6 +191,7 @@ impl GenlSocket {
             .collect()
     }
 
+    /// Sends one request, and returns all its replies or the first error among them.
     fn request(&mut self, command: u8, attributes: Writer, flags: u16) -> io::Result<Vec<Message>> {
         let mut bytes = Vec::new();
         self.append_request(&mut bytes, command, attributes, flags);
@@ -196,6 +216,7 @@ impl GenlSocket {
         Ok(messages)
     }
 
+    /// Serializes a request with the next sequence number to the end of `bytes`.
     fn append_request(&mut self, bytes: &mut Vec<u8>, command: u8, attributes: Writer, flags: u16) {
         self.sequence = self.sequence.wrapping_add(1);
         let message = Message {

@@ -1,4 +1,8 @@
 //! Reads and programs IPVS over generic netlink.
+//!
+//! [`Ipvs`] is the client. `codec` converts its requests and replies to and from the attributes of
+//! `attribute`, and `genetlink` carries them. `connection_resync` uses no netlink: it sends
+//! messages of the connection sync protocol over UDP.
 
 mod attribute;
 mod client;
@@ -10,5 +14,6 @@ mod sync_daemon;
 mod tests;
 
 pub use client::{BATCH_SIZE, Ipvs};
+pub use codec::{ServerEntry, ServiceEntry};
 pub use connection_resync::{resync_connections, send_connections};
 pub use sync_daemon::{SyncDaemon, SyncRole};

@@ -1,15 +1,15 @@
 //! Tests of the codec. The tests against a real IPVS are in `tests/e2e/vm`.
 
 use super::attribute::{Attributes, Writer};
-use super::codec;
+use super::codec::{self, ServerEntry, ServiceEntry};
+use super::genetlink::Request;
 use hamesh_model::ipvs::{Change, Connections, Protocol, ServiceKey, Settings, Traffic};
 use hamesh_testing::ipvs::{endpoint, keyed, server};
 use proptest::prelude::*;
 
 /// Encodes the service or server in `change` as the kernel would dump it, with `counters` appended.
 fn as_dumped(change: &Change, counters: &[u8]) -> Vec<u8> {
-    let (_, writer) = codec::encode_change(change);
-    let sent = writer.finish();
+    let sent = codec::encode_change(change).attributes.finish();
     let attributes = Attributes::parse(&sent).unwrap();
     let mut dumped = Writer::default();
     let (kind, inner) = match attributes.nested(2) {
@@ -49,14 +49,14 @@ proptest! {
     #[test]
     fn service_round_trips((key, settings) in keyed()) {
         let dumped = as_dumped(&Change::AddService(key, settings.clone()), &counters(false));
-        prop_assert_eq!(codec::decode_service(&dumped).unwrap(), (key, settings, TRAFFIC));
+        prop_assert_eq!(codec::decode_service(&dumped).unwrap(), ServiceEntry { key, settings, traffic: TRAFFIC });
     }
 
     #[test]
     fn server_round_trips((key, _) in keyed(), endpoint in endpoint(), server in server()) {
         let dumped = as_dumped(&Change::AddServer(key, endpoint, server), &counters(true));
         let connections = Connections { active: 70, inactive: 80, persistent: 90 };
-        prop_assert_eq!(codec::decode_server(&dumped, key.family()).unwrap(), (endpoint, server, connections, TRAFFIC));
+        prop_assert_eq!(codec::decode_server(&dumped, key.family()).unwrap(), ServerEntry { endpoint, server, connections, traffic: TRAFFIC });
     }
 
     #[test]
@@ -83,7 +83,10 @@ fn service_encoding_matches_kernel_header() {
             .unwrap()
             .into(),
     );
-    let (command, writer) = codec::encode_change(&Change::AddService(key, Settings::new("rr")));
+    let Request {
+        command,
+        attributes: writer,
+    } = codec::encode_change(&Change::AddService(key, Settings::new("rr")));
     assert_eq!(command, 1);
     if cfg!(target_endian = "big") {
         return;

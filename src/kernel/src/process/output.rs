@@ -5,19 +5,22 @@ use std::os::fd::OwnedFd;
 use std::pin::pin;
 use tokio::net::unix::pipe::Receiver;
 
+/// The number of bytes that are kept from the end of the output.
 const MAX_OUTPUT_BYTES: usize = 300;
-/// The default capacity of a pipe, so one read takes everything that a script wrote before it
-/// exited.
+/// The size of a read. It equals the default capacity of a pipe, so one read takes everything that
+/// a script wrote before it exited.
 const READ_BYTES: usize = 64 << 10;
 
 /// Reads a pipe without ever blocking its writers, and keeps the last bytes.
 pub(super) struct OutputTail {
     pipe: Receiver,
     tail: Vec<u8>,
+    /// Whether earlier output has been dropped from `tail`.
     is_truncated: bool,
 }
 
 impl OutputTail {
+    /// Creates a pipe, and returns its write end for the script together with the reader.
     pub(super) fn new() -> io::Result<(PipeWriter, Self)> {
         let (reader, writer) = io::pipe()?;
         // A script that runs as another user must be able to open `/dev/stderr`.
@@ -32,8 +35,9 @@ impl OutputTail {
         Ok((writer, tail))
     }
 
-    /// Reads until `exit` completes. The end of the pipe is no sign of that, because children can
-    /// inherit the pipe.
+    /// Reads the pipe until the future `exit` completes, and returns its result.
+    ///
+    /// End of file does not show when the script exits, because its children can inherit the pipe.
     pub(super) async fn read_until<T>(&mut self, exit: impl Future<Output = T>) -> T {
         let mut exit = pin!(exit);
         tokio::select! {
@@ -63,6 +67,7 @@ impl OutputTail {
         line
     }
 
+    /// Reads until all writers have closed the pipe, or a read fails.
     async fn read_to_end(&mut self) {
         while self.pipe.readable().await.is_ok() {
             match self.read_with(|pipe, buffer| pipe.try_read_buf(buffer)) {
@@ -74,6 +79,7 @@ impl OutputTail {
         }
     }
 
+    /// Calls `read` once, and appends the data to the tail. Returns the number of bytes read.
     fn read_with(
         &mut self,
         read: impl FnOnce(&Receiver, &mut Vec<u8>) -> io::Result<usize>,

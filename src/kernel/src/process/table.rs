@@ -4,30 +4,28 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
-/// The kernel's limit for one argument. A whole command line can be several megabytes (execve(2)).
+/// The number of bytes read from a command line, which can be several megabytes long. This is the
+/// kernel's limit for one argument (execve(2)).
 const MAX_CMDLINE_LEN: u64 = 128 * 1024;
+/// The number of bytes read from `/proc/PID/comm`, the process name.
 const MAX_COMM_LEN: u64 = 64;
 /// The kernel truncates process names to this length (proc(5)).
 const TRUNCATED_COMM_LEN: usize = 15;
-/// Bounds the duration of a scan of /proc.
+/// A scan fails if there are more processes than this, which bounds its duration.
 const MAX_PROCESSES: usize = 100_000;
 
-/// Returns the command lines of all processes called `name`, each NUL-separated and at most 128
-/// KiB.
+/// Returns the command lines of all processes called `name`.
+///
+/// The arguments are separated by NUL bytes, and each command line is truncated to 128 KiB.
 pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
-    let is_process = |entry: &io::Result<fs::DirEntry>| {
-        let is_numeric = |entry: &fs::DirEntry| {
-            entry
-                .file_name()
-                .as_encoded_bytes()
-                .iter()
-                .all(u8::is_ascii_digit)
-        };
-        entry.as_ref().map_or(true, is_numeric)
-    };
+    // Errors are kept, so that the loop returns them.
+    let processes = fs::read_dir("/proc")?.filter(|entry| match entry {
+        Ok(entry) => is_process_directory(entry),
+        Err(_) => true,
+    });
 
     let mut command_lines = Vec::new();
-    for (index, entry) in fs::read_dir("/proc")?.filter(is_process).enumerate() {
+    for (index, entry) in processes.enumerate() {
         if index >= MAX_PROCESSES {
             let message = format!("there are more than {MAX_PROCESSES}");
             return Err(io::Error::other(message));
@@ -40,27 +38,44 @@ pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
     Ok(command_lines)
 }
 
+/// Whether an entry of `/proc` is named by a process ID.
+fn is_process_directory(entry: &fs::DirEntry) -> bool {
+    let name = entry.file_name();
+    name.as_encoded_bytes().iter().all(u8::is_ascii_digit)
+}
+
+/// Returns the command line from the directory `process`, if that process is called `name`.
+///
 /// `name` must equal `argv[0]`. A name without a slash may instead match `comm`, the program's or
 /// script's file name.
 fn command_line_if_named(process: &Path, name: &str) -> Option<Vec<u8>> {
-    // The process may have exited since the directory was listed.
-    let read = |file: &str, limit: u64| {
-        let mut bytes = Vec::new();
-        let opened = File::open(process.join(file));
-        let read = opened.and_then(|file| file.take(limit).read_to_end(&mut bytes));
-        if read.is_ok() { bytes } else { Vec::new() }
-    };
-
-    let command = read("cmdline", MAX_CMDLINE_LEN);
-    let comm_matches = || {
-        let truncated = &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)];
-        read("comm", MAX_COMM_LEN).trim_ascii_end() == truncated
-    };
+    let command = read_or_empty(&process.join("cmdline"), MAX_CMDLINE_LEN);
     let program = command.split(|byte| *byte == 0).next();
-    let matches = program == Some(name.as_bytes()) || (!name.contains('/') && comm_matches());
+    let is_named =
+        program == Some(name.as_bytes()) || (!name.contains('/') && comm_matches(process, name));
 
     // A zombie has no command line.
-    (matches && !command.is_empty()).then_some(command)
+    if !is_named || command.is_empty() {
+        return None;
+    }
+
+    Some(command)
+}
+
+/// Whether the `comm` of `process` equals `name`, as far as the kernel stores it.
+fn comm_matches(process: &Path, name: &str) -> bool {
+    let truncated = &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)];
+    read_or_empty(&process.join("comm"), MAX_COMM_LEN).trim_ascii_end() == truncated
+}
+
+/// Reads up to `limit` bytes of a file. An error yields no bytes, because the process may have
+/// exited since the directory was listed.
+fn read_or_empty(path: &Path, limit: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes)) {
+        Ok(_) => bytes,
+        Err(_) => Vec::new(),
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! A packet socket for ARP (IPv4) or NDP (IPv6) on one interface.
+//!
+//! [`NeighbourSocket`] announces VIPs and probes other hosts, with the frames that [`arp`] and
+//! [`ndp`] build. [`find_users`] uses it to find the hosts that already have an address.
 
 use super::sys;
 use hamesh_model::address::Mac;
@@ -6,7 +9,7 @@ use hamesh_state::command::Family;
 use hamesh_vrrp::neighbour::{NeighbourMessage, Tag};
 use hamesh_vrrp::{arp, ndp};
 use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::{LinkAddr, SockaddrStorage, bind};
+use nix::sys::socket::{LinkAddr, bind};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,13 +17,16 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 use std::{io, thread};
 
+/// How often [`find_users`] probes each address.
 const PROBE_COUNT: u32 = 3;
+/// How long [`find_users`] waits for replies after each round of probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Bounds the work on a flooded LAN.
+/// The number of messages read after each round of probes. This bounds the work on a flooded LAN.
 const MAX_MESSAGES_PER_PROBE: usize = 1024;
+/// Longer frames are truncated. The parsers need only the start of a frame.
+const RECEIVE_BUFFER_BYTES: usize = 128;
 
-/// Sends and receives ARP or NDP. Sending never blocks, and this host's own packets are not
-/// received.
+/// Sends and receives ARP or NDP. It never blocks on sending, nor receives this host's own packets.
 #[derive(Debug)]
 pub struct NeighbourSocket {
     socket: Socket,
@@ -47,17 +53,15 @@ impl NeighbourSocket {
             socket.attach_filter(&ndp_filter())?;
         }
 
-        // The address from getifaddrs(3) has protocol 0, so binding to it keeps the socket's
-        // protocol.
-        let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
-        let address = entries.find_map(|entry| entry.address?.as_link_addr().copied());
-        bind(socket.as_raw_fd(), &address.ok_or(io::ErrorKind::NotFound)?)?;
+        // The address has protocol 0, so binding to it keeps the socket's protocol.
+        let address = link_address(interface)?.ok_or(io::ErrorKind::NotFound)?;
+        bind(socket.as_raw_fd(), &address)?;
 
         Ok(Self { socket, family })
     }
 
-    /// Sends a gratuitous ARP request or an unsolicited neighbour advertisement that maps `vip` to
-    /// `mac`.
+    /// Announces that `vip` is at `mac`, by gratuitous ARP or an unsolicited neighbour
+    /// advertisement. `is_router` sets the Router flag of the latter.
     ///
     /// # Errors
     /// `ENOBUFS` if the gate is closed for the VIP or the queue is full; `InvalidInput` for the
@@ -70,8 +74,10 @@ impl NeighbourSocket {
         }
     }
 
-    /// Sends an ARP request or neighbour solicitation for `target`, to `destination` or else to the
-    /// whole LAN. Fails as [`Self::announce`] does.
+    /// Sends an ARP request or neighbour solicitation for `target`, from `mac` and `source`.
+    ///
+    /// The frame goes to `destination`, or to the whole LAN if that is `None`. Fails in the same
+    /// cases as [`Self::announce`].
     pub fn probe(
         &self,
         mac: Mac,
@@ -80,24 +86,21 @@ impl NeighbourSocket {
         target: IpAddr,
     ) -> io::Result<()> {
         use IpAddr::{V4, V6};
-        match (self.family, source, target, destination) {
-            (Family::V4, V4(source), V4(target), None) => {
-                self.send(&arp::probe(mac, source, target))
-            }
-            (Family::V6, V6(source), V6(target), None) => {
-                self.send(&ndp::probe(mac, source, target))
-            }
-            (Family::V4, V4(source), V4(target), Some(to)) => {
-                self.send(&arp::unicast_probe(mac, source, to, target))
-            }
-            (Family::V6, V6(source), V6(target), Some(to)) => {
-                self.send(&ndp::unicast_probe(mac, source, to, target))
-            }
+        match (self.family, source, target) {
+            (Family::V4, V4(source), V4(target)) => self.send(&match destination {
+                Some(destination) => arp::unicast_probe(mac, source, destination, target),
+                None => arp::probe(mac, source, target),
+            }),
+            (Family::V6, V6(source), V6(target)) => self.send(&match destination {
+                Some(destination) => ndp::unicast_probe(mac, source, destination, target),
+                None => ndp::probe(mac, source, target),
+            }),
             (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
-    /// As [`Self::probe`], with a `tag` that every host on the LAN receives.
+    /// Sends a probe for `target` to the whole LAN, with a `tag` in a field that the target
+    /// ignores. Other hosts receive the tag in [`NeighbourMessage::tag`].
     pub fn tagged_probe(
         &self,
         mac: Mac,
@@ -135,7 +138,7 @@ impl NeighbourSocket {
 
     /// As [`Self::receive`], but fails with `WouldBlock` instead of waiting.
     pub fn try_receive(&self) -> io::Result<NeighbourMessage> {
-        let mut frame = [0; 128];
+        let mut frame = [0; RECEIVE_BUFFER_BYTES];
         loop {
             let length = rustix::io::read(&self.socket, &mut frame[..])?;
             let frame = &frame[..length];
@@ -150,24 +153,41 @@ impl NeighbourSocket {
     }
 }
 
-/// A BPF program that passes only NDP, so that load-balanced IPv6 traffic does not wake the
-/// receiver.
+/// Returns the link-layer address of `interface` from getifaddrs(3), if there is one.
+fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
+    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
+    Ok(entries.find_map(|entry| entry.address?.as_link_addr().copied()))
+}
+
+/// Returns a classic BPF program that accepts only neighbour solicitations and advertisements.
+///
+/// Without it, all load-balanced IPv6 traffic would wake the receiver.
 fn ndp_filter() -> [SockFilter; 7] {
+    // The opcodes `BPF_LD | BPF_B | BPF_ABS`, `BPF_JMP | BPF_JEQ | BPF_K` and `BPF_RET | BPF_K`.
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
-    const NEXT_HEADER: u32 = 20;
-    const ICMP_TYPE: u32 = 54;
 
-    let instruction = SockFilter::new;
+    // Offsets in an Ethernet frame without IPv6 extension headers.
+    const NEXT_HEADER_OFFSET: u32 = 20;
+    const ICMP_TYPE_OFFSET: u32 = 54;
+
+    // A program returns the number of bytes to deliver.
+    const ACCEPT: u32 = u32::MAX;
+    const DROP: u32 = 0;
+
+    // The arguments are the opcode, the number of instructions that a jump skips if its comparison
+    // is true and if it is false, and the operand.
     [
-        instruction(LOAD_BYTE, 0, 0, NEXT_HEADER),
-        instruction(JUMP_IF_EQUAL, 0, 4, ndp::PROTOCOL.into()),
-        instruction(LOAD_BYTE, 0, 0, ICMP_TYPE),
-        instruction(JUMP_IF_EQUAL, 1, 0, ndp::SOLICITATION.into()),
-        instruction(JUMP_IF_EQUAL, 0, 1, ndp::ADVERTISEMENT.into()),
-        instruction(RETURN, 0, 0, u32::MAX),
-        instruction(RETURN, 0, 0, 0),
+        // Drop the frame unless it is ICMPv6.
+        SockFilter::new(LOAD_BYTE, 0, 0, NEXT_HEADER_OFFSET),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 4, ndp::PROTOCOL.into()),
+        // Accept a solicitation or an advertisement, and drop all other types.
+        SockFilter::new(LOAD_BYTE, 0, 0, ICMP_TYPE_OFFSET),
+        SockFilter::new(JUMP_IF_EQUAL, 1, 0, ndp::SOLICITATION.into()),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, ndp::ADVERTISEMENT.into()),
+        SockFilter::new(RETURN, 0, 0, ACCEPT),
+        SockFilter::new(RETURN, 0, 0, DROP),
     ]
 }
 
@@ -175,35 +195,38 @@ fn ndp_filter() -> [SockFilter; 7] {
 /// `targets`. Blocks for 0.3 s.
 ///
 /// # Errors
-/// As [`NeighbourSocket::open`] and [`NeighbourSocket::probe`]. `source` must have the family of
-/// `targets`.
+/// Fails as [`NeighbourSocket::open`] and [`NeighbourSocket::probe`] do. In particular, `source`
+/// and `targets` must have the same address family.
 pub fn find_users(
     interface: &str,
     source: IpAddr,
     targets: &BTreeSet<IpAddr>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut users = BTreeMap::new();
-    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
-    let Some(mac) = entries.find_map(|entry| entry.address?.as_link_addr()?.addr()) else {
+    let Some(mac) = link_address(interface)?.and_then(|address| address.addr()) else {
         return Ok(users);
     };
     let socket = NeighbourSocket::open(interface, Family::of(source))?;
 
     for _ in 0..PROBE_COUNT {
         for target in targets {
-            match socket.probe(mac, source, None, *target) {
-                // Thousands of probes can fill the queue.
-                Err(error)
-                    if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS)) => {}
-                result => result?,
+            // Thousands of probes can fill the queue, so a dropped probe is not an error.
+            if let Err(error) = socket.probe(mac, source, None, *target)
+                && !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))
+            {
+                return Err(error);
             }
         }
         thread::sleep(PROBE_INTERVAL);
 
-        let messages =
-            std::iter::from_fn(|| socket.try_receive().ok()).take(MAX_MESSAGES_PER_PROBE);
-        let claims = messages.filter(|message| targets.contains(&message.claimed));
-        users.extend(claims.map(|message| (message.claimed, message.mac)));
+        for _ in 0..MAX_MESSAGES_PER_PROBE {
+            let Ok(message) = socket.try_receive() else {
+                break;
+            };
+            if targets.contains(&message.claimed) {
+                users.insert(message.claimed, message.mac);
+            }
+        }
     }
 
     Ok(users)
@@ -211,9 +234,14 @@ pub fn find_users(
 
 /// Whether `mac` belongs to an interface of this host.
 pub fn is_local_mac(mac: Mac) -> io::Result<bool> {
-    let has_mac = |address: Option<&LinkAddr>| address.and_then(LinkAddr::addr) == Some(mac);
-    Ok(getifaddrs()?.any(|interface| {
-        let address = interface.address.as_ref();
-        has_mac(address.and_then(SockaddrStorage::as_link_addr))
-    }))
+    for entry in getifaddrs()? {
+        if let Some(address) = entry.address
+            && let Some(link) = address.as_link_addr()
+            && link.addr() == Some(mac)
+        {
+            return Ok(true);
+        }
+    }
+
+    Ok(false)
 }

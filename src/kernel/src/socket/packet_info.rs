@@ -20,9 +20,10 @@ pub struct PacketInfo {
     pub length: usize,
 }
 
-/// Receives from a socket with `IP_PKTINFO` and `IP_RECVTTL`, or their IPv6 equivalents, truncating
-/// to `buffer`. Returns `None` if a control message is missing, and `WouldBlock` if no datagram is
-/// queued.
+/// Receives one datagram into `buffer`, truncating it if necessary, and returns its metadata.
+///
+/// The socket needs `IP_PKTINFO` and `IP_RECVTTL`, or their IPv6 equivalents. Returns `None` if a
+/// control message is missing, and `WouldBlock` if no datagram is queued.
 pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
     let mut control_buffer = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
     let mut buffers = [IoSliceMut::new(buffer)];
@@ -34,13 +35,15 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
     )?;
 
     let mut destination = None;
+    let mut interface = 0;
     let mut ttl = None;
     for control in message.cmsgs()? {
         if let ControlMessageOwned::Ipv4PacketInfo(info) = control {
-            let index = u32::try_from(info.ipi_ifindex).unwrap_or_default();
-            destination = Some((IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes()), index));
+            destination = Some(IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes()));
+            interface = u32::try_from(info.ipi_ifindex).unwrap_or_default();
         } else if let ControlMessageOwned::Ipv6PacketInfo(info) = control {
-            destination = Some((IpAddr::from(info.ipi6_addr.s6_addr), info.ipi6_ifindex));
+            destination = Some(IpAddr::from(info.ipi6_addr.s6_addr));
+            interface = info.ipi6_ifindex;
         } else if let ControlMessageOwned::Ipv4Ttl(value)
         | ControlMessageOwned::Ipv6HopLimit(value) = control
         {
@@ -48,14 +51,8 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
         }
     }
 
-    let source = message
-        .address
-        .and_then(|address| match address.as_sockaddr_in() {
-            Some(ipv4) => Some(IpAddr::V4(ipv4.ip())),
-            None => address.as_sockaddr_in6().map(|ipv6| IpAddr::V6(ipv6.ip())),
-        });
-    let (Some(source), Some((destination, interface)), Some(ttl)) = (source, destination, ttl)
-    else {
+    let source = message.address.as_ref().and_then(ip_address);
+    let (Some(source), Some(destination), Some(ttl)) = (source, destination, ttl) else {
         return Ok(None);
     };
 
@@ -66,4 +63,11 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
         interface,
         length: message.bytes,
     }))
+}
+
+fn ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
+    match address.as_sockaddr_in() {
+        Some(ipv4) => Some(IpAddr::V4(ipv4.ip())),
+        None => Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())),
+    }
 }

@@ -26,8 +26,7 @@ pub(super) async fn readable(socket: &Socket) -> io::Result<()> {
 
 /// Registers `descriptor` with the current tokio runtime for read readiness.
 pub fn register_descriptor(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` always returns the same descriptor, and keeps it open until it is
-    // dropped.
+    // SAFETY: an `OwnedFd` always returns the same descriptor, and keeps it open until dropped.
     Ok(unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE)? })
 }
 
@@ -45,7 +44,7 @@ pub(super) fn send_batch(
     };
     let mut iovecs: Vec<libc::iovec> = packets.iter().map(to_iovec).collect();
 
-    let header = |iovec: &mut libc::iovec| {
+    let to_header = |iovec: &mut libc::iovec| {
         // SAFETY: a `msghdr` consists of integers and raw pointers, for which zero is valid.
         let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
         header.msg_name = destination.as_ptr().cast_mut().cast();
@@ -60,7 +59,7 @@ pub(super) fn send_batch(
             msg_len: 0,
         }
     };
-    let mut headers: Vec<libc::mmsghdr> = iovecs.iter_mut().map(header).collect();
+    let mut headers: Vec<libc::mmsghdr> = iovecs.iter_mut().map(to_header).collect();
 
     let count = u32::try_from(headers.len()).unwrap_or(u32::MAX);
     // SAFETY: `headers` has at least `count` elements. Their buffers outlive the call, and the

@@ -17,8 +17,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, SocketAddrV6};
 const TRAFFIC_CLASS: u32 = 0xc0;
 /// `TC_PRIO_CONTROL`, the highest priority in the local transmit queues.
 const SOCKET_PRIORITY: u32 = 7;
-/// Holds one advertisement from each of 255 virtual routers. The kernel charges up to 2 KiB per
-/// packet.
+/// The size of the receive buffer, which holds one advertisement from each of 255 virtual routers.
+/// The kernel charges up to 2 KiB per packet.
 const RECEIVE_BUFFER_BYTES: usize = 512 << 10;
 
 /// Selects the IP protocol of a socket.
@@ -45,12 +45,14 @@ pub struct ReceivedPacket<'a> {
     pub ttl: u8,
 }
 
-/// Sends and receives advertisements. Sending never blocks, and this host's own multicast is not
-/// received.
+/// Sends and receives advertisements.
+///
+/// Sending never blocks, and this host's own multicast is not received.
 #[derive(Debug)]
 pub struct VrrpSocket {
     socket: Socket,
     family: Family,
+    /// The index of the interface that the socket is bound to.
     interface: u32,
 }
 
@@ -75,7 +77,7 @@ impl VrrpSocket {
             }
         }
 
-        // Exceeding net.core.rmem_max is not permitted in a user namespace.
+        // The fallback is for a user namespace, which may not exceed net.core.rmem_max.
         set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER_BYTES)
             .or_else(|_| socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES))?;
 
@@ -97,17 +99,14 @@ impl VrrpSocket {
             (Family::V4 | Family::V6, _) => Err(io::ErrorKind::InvalidInput.into()),
         };
 
-        joined.or_else(|error| {
-            if error.kind() == io::ErrorKind::AddrInUse {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        })
+        match joined {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(()),
+            result => result,
+        }
     }
 
-    /// Opens a socket that sends from a virtual MAC device, using source addresses of the parent
-    /// interface.
+    /// Opens a socket that only sends, from the virtual MAC `device`. Its packets may have a source
+    /// address of the parent interface.
     pub fn open_send_only(
         device: &Interface,
         family: Family,
@@ -119,6 +118,7 @@ impl VrrpSocket {
         Ok(this)
     }
 
+    /// Opens a socket on `interface`, with the options for sending.
     fn open_raw(
         interface: &Interface,
         family: Family,
@@ -169,19 +169,20 @@ impl VrrpSocket {
         let interface = self.interface.to_ne_bytes();
         let control = match (self.family, source, destination) {
             (Family::V4, IpAddr::V4(source), IpAddr::V4(_)) => {
-                // `in_pktinfo`: interface index, source address and a field that is unused when
-                // sending.
+                // `in_pktinfo`: the interface, the source and a field that sending ignores.
                 let info = [interface, source.octets(), [0; 4]].concat();
-                [(libc::IP_PKTINFO, &info[..]), (libc::IP_TTL, &hops[..])]
-                    .map(|option| control_message(libc::IPPROTO_IP, option))
+                [
+                    control_message(libc::IPPROTO_IP, libc::IP_PKTINFO, &info),
+                    control_message(libc::IPPROTO_IP, libc::IP_TTL, &hops),
+                ]
             }
             (Family::V6, IpAddr::V6(source), IpAddr::V6(_)) => {
+                // `in6_pktinfo`: the source and the interface.
                 let info = [&source.octets()[..], &interface].concat();
                 [
-                    (libc::IPV6_PKTINFO, &info[..]),
-                    (libc::IPV6_HOPLIMIT, &hops[..]),
+                    control_message(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, &info),
+                    control_message(libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT, &hops),
                 ]
-                .map(|option| control_message(libc::IPPROTO_IPV6, option))
             }
             (Family::V4 | Family::V6, _, _) => return Err(io::ErrorKind::InvalidInput.into()),
         };
@@ -206,7 +207,7 @@ impl VrrpSocket {
     /// # Errors
     /// Fails if the interface is down or was removed.
     pub async fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<ReceivedPacket<'a>> {
-        let (header_len, info) = loop {
+        let layout = loop {
             match self.read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     sys::readable(&self.socket).await?;
@@ -215,17 +216,17 @@ impl VrrpSocket {
             }
         };
 
-        Ok(split_packet(buffer, header_len, info))
+        Ok(layout.split(buffer))
     }
 
     /// As [`Self::receive`], but fails with `WouldBlock` instead of waiting.
     pub fn try_receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<ReceivedPacket<'a>> {
-        let (header_len, info) = self.read(buffer)?;
-        Ok(split_packet(buffer, header_len, info))
+        let layout = self.read(buffer)?;
+        Ok(layout.split(buffer))
     }
 
-    /// Reads one packet into `buffer`. Returns the length of its IP header and its metadata.
-    fn read(&self, buffer: &mut [u8]) -> io::Result<(usize, PacketInfo)> {
+    /// Reads one packet into `buffer`, skipping any whose IP header fields are unavailable.
+    fn read(&self, buffer: &mut [u8]) -> io::Result<PacketLayout> {
         loop {
             match self.family {
                 Family::V4 => {
@@ -237,7 +238,10 @@ impl VrrpSocket {
                 // Raw IPv6 sockets deliver the header fields as control messages.
                 Family::V6 => {
                     if let Some(info) = packet_info::receive(&self.socket, buffer)? {
-                        return Ok((0, info));
+                        return Ok(PacketLayout {
+                            header_len: 0,
+                            info,
+                        });
                     }
                 }
             }
@@ -245,10 +249,32 @@ impl VrrpSocket {
     }
 }
 
-/// Returns the length of the header and the packet's metadata. The kernel has already validated
-/// the header.
-fn parse_ipv4_header(packet: &[u8], interface: u32) -> Option<(usize, PacketInfo)> {
+/// Describes a packet in a receive buffer, without borrowing the buffer.
+struct PacketLayout {
+    /// The length of the IP header at the start of the buffer. Zero for IPv6.
+    header_len: usize,
+    info: PacketInfo,
+}
+
+impl PacketLayout {
+    /// Splits the packet in `buffer` into its header and payload.
+    fn split(self, buffer: &[u8]) -> ReceivedPacket<'_> {
+        let (header, payload) = buffer[..self.info.length].split_at(self.header_len);
+        ReceivedPacket {
+            header,
+            payload,
+            source: self.info.source,
+            destination: self.info.destination,
+            ttl: self.info.ttl,
+        }
+    }
+}
+
+/// Parses the IPv4 header of `packet` (RFC 791 section 3.1), which the kernel has validated.
+/// Returns `None` if the header is truncated.
+fn parse_ipv4_header(packet: &[u8], interface: u32) -> Option<PacketLayout> {
     let header: &[u8; 20] = packet.first_chunk()?;
+    // The low four bits are the header length in 32-bit words.
     let header_len = usize::from(header[0] & 0xf) * 4;
     if header_len > packet.len() {
         return None;
@@ -261,11 +287,11 @@ fn parse_ipv4_header(packet: &[u8], interface: u32) -> Option<(usize, PacketInfo
         interface,
         length: packet.len(),
     };
-    Some((header_len, info))
+    Some(PacketLayout { header_len, info })
 }
 
 /// Encodes a `cmsghdr` followed by `data`, padded to the word size.
-fn control_message(level: i32, (kind, data): (i32, &[u8])) -> Vec<u8> {
+fn control_message(level: i32, kind: i32, data: &[u8]) -> Vec<u8> {
     let length = size_of::<libc::cmsghdr>() + data.len();
     let mut message = [
         &length.to_ne_bytes()[..],
@@ -276,24 +302,6 @@ fn control_message(level: i32, (kind, data): (i32, &[u8])) -> Vec<u8> {
     .concat();
     message.resize(length.next_multiple_of(size_of::<usize>()), 0);
     message
-}
-
-fn split_packet(buffer: &[u8], header: usize, info: PacketInfo) -> ReceivedPacket<'_> {
-    let PacketInfo {
-        source,
-        destination,
-        ttl,
-        length,
-        ..
-    } = info;
-    let (header, payload) = buffer[..length].split_at(header);
-    ReceivedPacket {
-        header,
-        payload,
-        source,
-        destination,
-        ttl,
-    }
 }
 
 fn set_send_options_v4(socket: &Socket) -> io::Result<()> {

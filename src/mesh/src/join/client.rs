@@ -15,7 +15,7 @@ use crate::pki::identity::{
 use crate::pki::tls::{self, TlsError};
 use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::transport::quic::{self, describe};
-use crate::transport::{ConnectionTiming, bind_links, lease_address};
+use crate::transport::{ConnectionTiming, LinkBindError, bind_links, lease_address};
 use hamesh_kernel::files::write_atomically;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
@@ -34,7 +34,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Covers the director's reachability probe and the Raft commit.
+/// The time limit for a response. It covers the director's reachability probe and the Raft commit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The delay before contacting the same member again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -43,9 +43,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const FETCH_ATTEMPTS: usize = 4;
 /// TLS alert `unknown_ca` (RFC 8446 section 6.2).
 const UNKNOWN_CA: u8 = 48;
-/// The probes must span more than a second, because Linux limits ICMP errors to one per second and
-/// peer.
+/// The number of packets that [`explain_timeout`] sends. They must span more than a second, because
+/// Linux sends a peer at most one ICMP error per second.
 const ICMP_PROBES: usize = 6;
+/// How long a closing endpoint waits for its peers to be notified.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
+/// How many times [`ProbeListener::close`] checks whether its port is free.
+const PORT_RELEASE_CHECKS: usize = 50;
+const PORT_RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The settings of the joining node.
 #[derive(Clone, Debug)]
@@ -95,7 +100,7 @@ pub enum JoinError {
         "cannot reach {}: check that hamesh runs there and that its UDP port is open",
         format_attempts(.0)
     )]
-    Unreachable(Vec<(SocketAddr, String)>),
+    Unreachable(Vec<FailedAttempt>),
     #[error("the response from {address} is not for this cluster and node: {reason}")]
     WrongCluster { address: SocketAddr, reason: String },
     #[error(
@@ -127,10 +132,23 @@ pub enum JoinError {
     Tls(#[from] TlsError),
 }
 
-fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
+/// A director's address that could not be used, with the reason.
+#[derive(Debug)]
+pub struct FailedAttempt {
+    address: SocketAddr,
+    reason: String,
+}
+
+/// A director's response, with the address that it came from.
+struct DirectorReply<T> {
+    address: SocketAddr,
+    value: T,
+}
+
+fn format_attempts(tried: &[FailedAttempt]) -> String {
     tried
         .iter()
-        .map(|(address, reason)| format!("{address} ({reason})"))
+        .map(|FailedAttempt { address, reason }| format!("{address} ({reason})"))
         .collect::<Vec<_>>()
         .join(", ")
 }
@@ -151,28 +169,34 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
 
     let probe_listeners = open_listeners(joiner, &key)?;
     let result = async {
-        let config = match missing_file.zip(token.config_hash) {
-            Some((file, hash)) => Some(fetch_config(token, &request, file, hash).await?),
-            None => None,
-        };
-        let response = request_admission(token, &request).await?;
-        Ok::<_, JoinError>((config, response))
+        let mut config = None;
+        if let Some(file) = missing_file
+            && let Some(hash) = token.config_hash
+        {
+            config = Some(fetch_config(token, &request, file, hash).await?);
+        }
+
+        let reply = request_admission(token, &request).await?;
+        Ok::<_, JoinError>((config, reply))
     }
     .await;
-    for (listener, address) in probe_listeners {
-        close_listener(listener, address).await;
-    }
-    let (config, (address, admitted)) = result?;
 
+    // The ports must be released after a failure too.
+    for listener in probe_listeners {
+        listener.close().await;
+    }
+    let (config, reply) = result?;
+
+    let admitted = reply.value;
     let wrong_cluster = |error: AuthorityError| JoinError::WrongCluster {
-        address,
+        address: reply.address,
         reason: error.to_string(),
     };
     let (record, credentials) =
         verify_admission(token, joiner, key, &admitted).map_err(wrong_cluster)?;
 
     let copied_cluster_file = config.is_some();
-    // A witness can run with an empty file. A director would silently serve nothing.
+    // Without a copy, only a witness gets an empty file. A director would silently serve nothing.
     if let Some(file) = missing_file
         && (copied_cluster_file || joiner.role == Role::Witness)
     {
@@ -189,8 +213,8 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     })
 }
 
-/// Asks a director whether this node would form a pair without a tie-breaker. Stores nothing, and
-/// the token stays valid.
+/// Queries a director whether this join would leave a cluster of two directors without a
+/// tie-breaker. Stores nothing, and the token stays valid.
 pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<bool, JoinError> {
     let request = new_request(token, joiner, &PrivateKey::generate()?, JoinStep::Preview)?;
     let accept = |response| {
@@ -201,8 +225,8 @@ pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<
         }
     };
 
-    let (_, is_bare_pair) = ask_directors(token, &request, accept).await?;
-    Ok(is_bare_pair)
+    let reply = query_directors(token, &request, accept).await?;
+    Ok(reply.value)
 }
 
 fn new_request(
@@ -226,7 +250,10 @@ fn new_request(
     })
 }
 
-/// Fetches the configuration with the given hash. The files of the directors may differ.
+/// Fetches the cluster.toml that has the SHA-256 `hash`. `file` is its local path, for errors.
+///
+/// The directors may have different files, so each address in the token is tried in turn. A
+/// director that is not ready, or lacks the invitation, is tried again after the others.
 async fn fetch_config(
     token: &JoinToken,
     request: &JoinRequest,
@@ -268,10 +295,7 @@ async fn fetch_config(
 }
 
 /// Listens for the director's probes on each mesh address, and on each lease address if requested.
-fn open_listeners(
-    joiner: &Joiner,
-    key: &PrivateKey,
-) -> Result<Vec<(Endpoint, SocketAddr)>, JoinError> {
+fn open_listeners(joiner: &Joiner, key: &PrivateKey) -> Result<Vec<ProbeListener>, JoinError> {
     let mut address_sets: Vec<Vec<_>> = vec![joiner.address.listen().collect()];
     if joiner.probe_lease_port {
         address_sets.push(joiner.address.listen().map(lease_address).collect());
@@ -280,9 +304,9 @@ fn open_listeners(
     let mut listeners = Vec::new();
     for addresses in address_sets {
         let sockets = bind_links(&addresses)
-            .map_err(|(address, source)| JoinError::Listen { address, source })?;
+            .map_err(|LinkBindError { address, source }| JoinError::Listen { address, source })?;
         for (socket, address) in sockets.into_iter().zip(addresses) {
-            listeners.push((listen_for_probe(socket, address, key)?, address));
+            listeners.push(ProbeListener::open(socket, address, key)?);
         }
     }
 
@@ -290,61 +314,66 @@ fn open_listeners(
 }
 
 /// Accepts the director's reachability probe on one of this node's addresses.
-fn listen_for_probe(
-    socket: std::net::UdpSocket,
-    listen: SocketAddr,
-    key: &PrivateKey,
-) -> Result<Endpoint, JoinError> {
-    let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
-    let failed = |source| JoinError::Listen {
-        address: listen,
-        source,
-    };
-    let endpoint = Endpoint::new(
-        EndpointConfig::default(),
-        Some(server),
-        socket,
-        Arc::new(TokioRuntime),
-    )
-    .map_err(failed)?;
-
-    let accepting = endpoint.clone();
-    tokio::spawn(async move {
-        while let Some(incoming) = accepting.accept().await {
-            tokio::spawn(async move {
-                if let Ok(connection) = incoming.await {
-                    connection.closed().await;
-                }
-            });
-        }
-    });
-
-    Ok(endpoint)
+struct ProbeListener {
+    endpoint: Endpoint,
+    address: SocketAddr,
 }
 
-/// Closes the endpoint and waits until the daemon could bind the address. quinn releases its socket
-/// asynchronously.
-async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
-    probe_listener.close(0u32.into(), b"done");
-    timeout(Duration::from_millis(200), probe_listener.wait_idle())
-        .await
-        .ok();
-    drop(probe_listener);
+impl ProbeListener {
+    /// Starts to accept connections on `socket`, which is bound to `address`.
+    fn open(
+        socket: std::net::UdpSocket,
+        address: SocketAddr,
+        key: &PrivateKey,
+    ) -> Result<Self, JoinError> {
+        let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
+        let endpoint = Endpoint::new(
+            EndpointConfig::default(),
+            Some(server),
+            socket,
+            Arc::new(TokioRuntime),
+        )
+        .map_err(|source| JoinError::Listen { address, source })?;
 
-    for _ in 0..50 {
-        let is_in_use = std::net::UdpSocket::bind(listen)
-            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
-        if !is_in_use {
-            return;
+        // A completed handshake is the whole probe. The director then closes the connection.
+        let accepting = endpoint.clone();
+        tokio::spawn(async move {
+            while let Some(incoming) = accepting.accept().await {
+                tokio::spawn(async move {
+                    if let Ok(connection) = incoming.await {
+                        connection.closed().await;
+                    }
+                });
+            }
+        });
+
+        Ok(Self { endpoint, address })
+    }
+
+    /// Closes the endpoint and waits until the daemon could bind the address, because quinn
+    /// releases its socket asynchronously.
+    async fn close(self) {
+        let Self { endpoint, address } = self;
+        endpoint.close(0u32.into(), b"done");
+        timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
+        drop(endpoint);
+
+        for _ in 0..PORT_RELEASE_CHECKS {
+            let is_in_use = std::net::UdpSocket::bind(address)
+                .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+            if !is_in_use {
+                return;
+            }
+            sleep(PORT_RELEASE_INTERVAL).await;
         }
-        sleep(Duration::from_millis(10)).await;
     }
 }
 
+/// Sends `request` with [`JoinStep::Admit`], which makes this node a member.
 async fn request_admission(
     token: &JoinToken,
     request: &JoinRequest,
-) -> Result<(SocketAddr, Admitted), JoinError> {
+) -> Result<DirectorReply<Admitted>, JoinError> {
     let accept = |response| {
         if let JoinResponse::Admitted(admitted) = response {
             Some(*admitted)
@@ -357,15 +386,16 @@ async fn request_admission(
         step: JoinStep::Admit,
         ..request.clone()
     };
-    ask_directors(token, &request, accept).await
+    query_directors(token, &request, accept).await
 }
 
-/// Tries the token's addresses in order, until `accept` takes a response.
-async fn ask_directors<T>(
+/// Sends `request` to the token's addresses in order, until `accept` extracts a value from a
+/// response or a director refuses the request.
+async fn query_directors<T>(
     token: &JoinToken,
     request: &JoinRequest,
     accept: impl Fn(JoinResponse) -> Option<T>,
-) -> Result<(SocketAddr, T), JoinError> {
+) -> Result<DirectorReply<T>, JoinError> {
     let mut last_refusal = None;
     let mut unreachable = Vec::new();
     for &address in &token.addresses {
@@ -380,8 +410,11 @@ async fn ask_directors<T>(
             }
             Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
             Ok(response) => match accept(response) {
-                Some(result) => return Ok((address, result)),
-                None => unreachable.push((address, "unexpected response".into())),
+                Some(value) => return Ok(DirectorReply { address, value }),
+                None => unreachable.push(FailedAttempt {
+                    address,
+                    reason: "unexpected response".into(),
+                }),
             },
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
             Err(error @ JoinError::WrongKey { .. }) => last_refusal = last_refusal.or(Some(error)),
@@ -392,6 +425,7 @@ async fn ask_directors<T>(
     Err(last_refusal.unwrap_or(JoinError::Unreachable(unreachable)))
 }
 
+/// Sends `request` to `address` on a new connection, and returns the response.
 async fn send_request(
     token: &JoinToken,
     address: SocketAddr,
@@ -412,14 +446,12 @@ async fn send_request(
 
     let closed = connection.close_reason().map(|reason| describe(&reason));
     connection.close(0u32.into(), b"done");
-    timeout(Duration::from_millis(200), endpoint.wait_idle())
-        .await
-        .ok();
+    timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
 
     let lost = |reason: String| JoinError::ResponseLost { address, reason };
     match result {
-        Ok(Ok((_, body))) => HANDSHAKE
-            .decode(&body, JOIN_RESPONSE_LIMIT)
+        Ok(Ok(response)) => HANDSHAKE
+            .decode(&response.body, JOIN_RESPONSE_LIMIT)
             .map_err(|error| lost(error.to_string())),
         Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
         Err(_) => Err(lost("timed out".into())),
@@ -434,14 +466,15 @@ async fn connect(
     let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
     let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
 
-    // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass
-    // as a reply.
+    // Use an ephemeral port. If the request came from the `listen` port, a stateful firewall would
+    // take the director's probe for a reply and let it pass.
     let any: IpAddr = if address.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    let unreachable = |reason: String| JoinError::Unreachable(vec![(address, reason)]);
+    let unreachable =
+        |reason: String| JoinError::Unreachable(vec![FailedAttempt { address, reason }]);
     let endpoint =
         Endpoint::client((any, 0).into()).map_err(|error| unreachable(error.to_string()))?;
     let connecting = endpoint
@@ -462,8 +495,10 @@ async fn connect(
     }
 }
 
-/// QUIC ignores ICMP errors. A connected socket receives them, and so distinguishes a closed port
-/// from a filtered one.
+/// Describes why a connection to `address` has timed out.
+///
+/// QUIC ignores ICMP errors. This sends from a connected UDP socket, which receives them and can
+/// therefore distinguish a closed port from a filtered one.
 async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
     let probe = async {
         let socket = UdpSocket::bind((local, 0)).await?;
@@ -488,7 +523,7 @@ async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
     }
 }
 
-/// Checks the response against the token and `key`.
+/// Checks that `admitted` matches the token and `key`, and builds the identity to store.
 fn verify_admission(
     token: &JoinToken,
     joiner: &Joiner,

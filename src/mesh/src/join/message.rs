@@ -24,8 +24,8 @@ pub enum JoinStep {
     FetchConfig,
     /// Become a member.
     Admit,
-    /// Find out whether the node would form a pair without a tie-breaker, without using up the
-    /// invitation.
+    /// Find out whether the join would leave two directors without a tie-breaker. This does not use
+    /// up the invitation.
     Preview,
 }
 

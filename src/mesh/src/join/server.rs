@@ -4,8 +4,8 @@
 //! concurrent requests cannot exceed the count of an invitation. A request with the same invitation
 //! and key is treated as a retry.
 //!
-//! A witness that leads can forge invitations. A director is therefore admitted only with a secret
-//! that is derived from the CA key.
+//! A compromised witness could forge invitations while it is the Raft leader. A director is
+//! therefore admitted only with a secret that is derived from the CA key, which witnesses lack.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
 use crate::pki::authority::{Authority, KeyHash, request_key_hash};
@@ -17,10 +17,13 @@ use futures_util::future::BoxFuture;
 use hamesh_model::digest::sha256;
 use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE};
 use hamesh_state::command::{InvitationId, NewMember, NodeId, Role, WallTime};
-use hamesh_state::state::State;
+use hamesh_state::state::{Member, State};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use subtle::ConstantTimeEq;
+
+/// The maximum length of a node name, in bytes.
+const MAX_NAME_LEN: usize = 63;
 
 /// Gives the join protocol access to the replicated state, the CA and the mesh.
 pub trait Registrar: Send + Sync {
@@ -110,6 +113,7 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
     }
 }
 
+/// Whether admitting the node would leave a cluster of two directors without a tie-breaker.
 fn would_form_bare_pair(request: &JoinRequest, state: &State) -> bool {
     // A member with the same name is replaced.
     let others = state
@@ -131,12 +135,13 @@ fn check_invitation(
     let authority = authority(registrar)?;
 
     // Check the secret first, so that other refusals reveal nothing to uninvited clients.
-    let invitation = state
-        .invitations
-        .get(&request.invitation)
-        // Comparing hashes leaks no timing information about the secret.
-        .filter(|invitation| invitation.secret_hash == sha256(&request.secret))
-        .ok_or(JoinRefusal::UnknownInvitation)?;
+    let Some(invitation) = state.invitations.get(&request.invitation) else {
+        return Err(JoinRefusal::UnknownInvitation);
+    };
+    // Comparing hashes leaks no timing information about the secret.
+    if invitation.secret_hash != sha256(&request.secret) {
+        return Err(JoinRefusal::UnknownInvitation);
+    }
 
     let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest {
         reason: error.to_string(),
@@ -145,19 +150,11 @@ fn check_invitation(
     let now = registrar.now();
     let is_retry = state.admitted_with(invitation, key).is_some();
     if !is_retry && invitation.remaining() == 0 {
-        let name = |node| {
-            state
-                .members
-                .get(node)
-                .map_or("a node that was removed", |member| member.name.as_str())
-        };
-        let names: Vec<_> = invitation.used_by.iter().map(name).collect();
-        return Err(JoinRefusal::Used {
-            by: names.join(", "),
-        });
+        let by = format_names(&state, &invitation.used_by);
+        return Err(JoinRefusal::Used { by });
     }
 
-    // This includes retries, because a forged state could present any request as a retry.
+    // Retries expire too, because a forged state could present any request as a retry.
     if now >= invitation.expires_at {
         return Err(JoinRefusal::Expired {
             ago: now - invitation.expires_at,
@@ -184,15 +181,32 @@ fn check_invitation(
     }
 
     if !is_retry {
+        // A reinstalled machine may take the name and addresses of a stopped member.
         let replaced = state
             .replaceable_member(&request.name, request.role)
             .filter(|node| !registrar.is_running(*node));
-        check_name_and_address(request, &state, replaced)?;
+        let others = remaining_members(&state, replaced);
+        check_name(request, &others)?;
+        check_addresses(request, &others)?;
     }
 
     Ok(key)
 }
 
+/// Lists the names of `nodes` for a message.
+fn format_names<'a>(state: &State, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    let mut names = Vec::new();
+    for node in nodes {
+        names.push(match state.members.get(node) {
+            Some(member) => member.name.as_str(),
+            None => "a node that was removed",
+        });
+    }
+
+    names.join(", ")
+}
+
+/// Returns the CA, or a refusal if this node cannot admit others.
 fn authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
     registrar
         .authority()
@@ -201,6 +215,7 @@ fn authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
         })
 }
 
+/// Validates the request, commits the new member, and signs its certificate.
 async fn add_member(
     request: &JoinRequest,
     registrar: &dyn Registrar,
@@ -235,7 +250,7 @@ async fn add_member(
         .await
         .map_err(|error| not_ready(&error.to_string()))?;
 
-    // A CA rotation that began meanwhile would not include the new member.
+    // Get the CA again: a rotation that began meanwhile would not include the new member.
     let authority = authority(registrar)?;
     let certificate = authority
         .sign(&request.csr, node, request.role, now)
@@ -260,7 +275,8 @@ async fn add_member(
     })
 }
 
-/// One working link is enough, as it is for a member. The error is that of the first link.
+/// Checks that this director reaches the joining node on at least one link, which is enough for a
+/// member. If all links fail, returns the error of the first.
 async fn check_reachable(
     request: &JoinRequest,
     key: KeyHash,
@@ -279,6 +295,7 @@ async fn check_reachable(
     Err(refusal)
 }
 
+/// Probes the joining node's ports on the link with the index `link`.
 async fn probe_link(
     request: &JoinRequest,
     link: usize,
@@ -304,27 +321,26 @@ async fn probe_link(
     Ok(())
 }
 
-/// `replaced` is the stopped member whose name and addresses a reinstalled machine may take.
-fn check_name_and_address(
-    request: &JoinRequest,
-    state: &State,
-    replaced: Option<NodeId>,
-) -> Result<(), JoinRefusal> {
+/// Returns all members except the one that the joining node replaces.
+fn remaining_members(state: &State, replaced: Option<NodeId>) -> Vec<&Member> {
+    state
+        .members
+        .iter()
+        .filter(|(node, _)| Some(**node) != replaced)
+        .map(|(_, member)| member)
+        .collect()
+}
+
+/// Checks that the requested name is valid, and that none of `others` has it.
+fn check_name(request: &JoinRequest, others: &[&Member]) -> Result<(), JoinRefusal> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    if request.name.is_empty() || request.name.len() > 63 || !request.name.chars().all(is_allowed) {
+    if !(1..=MAX_NAME_LEN).contains(&request.name.len()) || !request.name.chars().all(is_allowed) {
         return Err(JoinRefusal::BadRequest {
             reason: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into(),
         });
     }
 
-    let others = || {
-        state
-            .members
-            .iter()
-            .filter(|(node, _)| Some(**node) != replaced)
-            .map(|(_, member)| member)
-    };
-    if let Some(member) = others().find(|member| member.name == request.name) {
+    if let Some(member) = others.iter().find(|member| member.name == request.name) {
         let name = request.name.clone();
         return Err(if member.role == request.role {
             JoinRefusal::NameInUse {
@@ -339,18 +355,25 @@ fn check_name_and_address(
         });
     }
 
+    Ok(())
+}
+
+/// Checks that the advertised addresses are usable, and that none of `others` has one of them.
+fn check_addresses(request: &JoinRequest, others: &[&Member]) -> Result<(), JoinRefusal> {
     for address in request.address.advertised() {
         let is_unspecified = address
             .socket_address()
             .is_some_and(|address| address.ip().is_unspecified());
+        // The highest port is excluded because the lease endpoint uses the next one.
         if is_unspecified || matches!(address.port(), 0 | u16::MAX) {
             let reason = format!("{address} is not a specific address with a port from 1 to 65534");
             return Err(JoinRefusal::BadRequest { reason });
         }
 
-        if let Some(member) =
-            others().find(|member| member.address.advertised().any(|used| used == address))
-        {
+        let owner = others
+            .iter()
+            .find(|member| member.address.advertised().any(|used| used == address));
+        if let Some(member) = owner {
             return Err(JoinRefusal::AddressInUse {
                 address: address.clone(),
                 name: member.name.clone(),

@@ -3,10 +3,11 @@
 //! The last part contains a length, the payload and a checksum, so copying mistakes are detected
 //! before connecting.
 
-use crate::pki::authority::{AuthorityError, KeyHash, random};
+use crate::pki::authority::{AuthorityError, KeyHash};
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use hamesh_kernel::random;
 use hamesh_model::digest::sha256;
 use hamesh_state::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE};
 use hamesh_state::command::{ClusterId, InvitationId, Role};
@@ -20,8 +21,8 @@ pub struct JoinToken {
     pub role: Role,
     /// The addresses of the directors on all their links, in the order in which to try them.
     pub addresses: Vec<SocketAddr>,
-    /// SHA-256 of the public keys of these directors. The CA would not suffice, because removed
-    /// directors keep its key.
+    /// SHA-256 of the public key of each of these directors. The joining node trusts these keys
+    /// rather than the CA, because a removed director still has the CA's key.
     pub director_keys: Vec<KeyHash>,
     /// The cluster that the token is for.
     pub cluster: ClusterId,
@@ -64,9 +65,12 @@ pub enum JoinTokenError {
 
 const PREFIX: &str = "hm1";
 const MAX_PAYLOAD_LEN: usize = 4096;
+/// The size of the big-endian length that precedes the payload.
+const LENGTH_LEN: usize = 2;
 const CHECKSUM_LEN: usize = 4;
 
-/// Allows trailing bits, so that a truncated token can be decoded and reported as truncated.
+/// The base64url codec, without padding. It allows trailing bits, so that a truncated token can be
+/// decoded and reported as truncated.
 const ENGINE: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new()
@@ -76,28 +80,32 @@ const ENGINE: GeneralPurpose = GeneralPurpose::new(
 );
 
 impl JoinToken {
-    /// Creates a token with a random invitation ID and secret. A director needs a secret that is
-    /// derived from the CA key.
+    /// Creates a token with a random invitation ID and secret.
+    ///
+    /// For a director, the caller must replace the secret with one that is derived from the CA key.
     pub fn generate(
         role: Role,
         cluster: ClusterId,
         addresses: Vec<SocketAddr>,
         director_keys: Vec<KeyHash>,
     ) -> Result<Self, AuthorityError> {
-        let invitation = InvitationId(u64::from_be_bytes(random()?));
+        let invitation = random::bytes().map_err(AuthorityError::Random)?;
+        let secret = random::bytes().map_err(AuthorityError::Random)?;
+
         Ok(Self {
             role,
             addresses,
             director_keys,
             cluster,
-            invitation,
-            secret: random()?,
+            invitation: InvitationId(u64::from_be_bytes(invitation)),
+            secret,
             config_hash: None,
         })
     }
 
-    /// The second address in the token, if any director has several. It is then the issuer's second
-    /// link, or the first link of another director.
+    /// Returns the second address in the token, or `None` if each director has only one link.
+    ///
+    /// The address is the issuer's second link, or the first link of another director.
     pub fn second_link(&self) -> Option<IpAddr> {
         let has_second_link = self.addresses.len() > self.director_keys.len();
         if !has_second_link {
@@ -147,14 +155,7 @@ impl JoinToken {
         };
 
         let body = parts.next().unwrap_or_default();
-        let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        if let Some((at, found)) = text
-            .char_indices()
-            .skip(text.len() - body.len())
-            .find(|(_, c)| !is_base64(*c))
-        {
-            return Err(JoinTokenError::Character { found, at: at + 1 });
-        }
+        check_characters(text, body)?;
 
         let payload = decode_body(role, body)?;
         let (addresses, director_keys, cluster, invitation, secret, config_hash) = HANDSHAKE
@@ -178,6 +179,21 @@ impl JoinToken {
     }
 }
 
+/// Checks that `body`, the last part of `text`, is base64url. An error has the position in `text`.
+fn check_characters(text: &str, body: &str) -> Result<(), JoinTokenError> {
+    for (index, found) in text.char_indices().skip(text.len() - body.len()) {
+        if !found.is_ascii_alphanumeric() && found != '-' && found != '_' {
+            return Err(JoinTokenError::Character {
+                found,
+                at: index + 1,
+            });
+        }
+    }
+
+    Ok(())
+}
+
+/// Checks the first part of a token, and distinguishes a newer format from other text.
 fn check_prefix(prefix: &str) -> Result<(), JoinTokenError> {
     if prefix == PREFIX {
         return Ok(());
@@ -195,8 +211,7 @@ fn check_prefix(prefix: &str) -> Result<(), JoinTokenError> {
 
 /// Decodes the last part of a token, checks its length and checksum, and returns the payload.
 fn decode_body(role: Role, body: &str) -> Result<Vec<u8>, JoinTokenError> {
-    // Truncation can leave a single character in the last base64 group, which cannot be
-    // decoded.
+    // Truncation can leave one character in the last base64 group, which cannot be decoded.
     let decodable = if body.len() % 4 == 1 {
         body.get(..body.len() - 1).unwrap_or_default()
     } else {
@@ -206,14 +221,15 @@ fn decode_body(role: Role, body: &str) -> Result<Vec<u8>, JoinTokenError> {
         .decode(decodable)
         .map_err(|_| JoinTokenError::Checksum)?;
 
-    let Some((length, rest)) = bytes.split_first_chunk::<2>() else {
+    let Some((length, rest)) = bytes.split_first_chunk::<LENGTH_LEN>() else {
         return Err(JoinTokenError::Truncated { missing: 1 });
     };
     let expected_len = usize::from(u16::from_be_bytes(*length)) + CHECKSUM_LEN;
     if expected_len <= MAX_PAYLOAD_LEN && rest.len() < expected_len {
-        let full = ((expected_len + 2) * 4).div_ceil(3);
+        // Base64 needs four characters for three bytes.
+        let full_len = ((LENGTH_LEN + expected_len) * 4).div_ceil(3);
         return Err(JoinTokenError::Truncated {
-            missing: full.saturating_sub(body.len()),
+            missing: full_len.saturating_sub(body.len()),
         });
     }
 
@@ -228,9 +244,10 @@ fn decode_body(role: Role, body: &str) -> Result<Vec<u8>, JoinTokenError> {
         return Err(JoinTokenError::Checksum);
     }
 
-    Ok(covered.get(2..).unwrap_or_default().to_vec())
+    Ok(covered.get(LENGTH_LEN..).unwrap_or_default().to_vec())
 }
 
+/// Returns the start of a SHA-256 that covers the prefix, the role and `bytes`.
 fn checksum(role: Role, bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     let mut all = format!("{PREFIX}.{role}.").into_bytes();
     all.extend(bytes);

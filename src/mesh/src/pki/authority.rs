@@ -29,6 +29,9 @@ pub type KeyHash = [u8; 32];
 /// The validity of a node certificate. The CA certificate lasts twice as long.
 pub const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
+/// The length of a base64 line in PEM format (RFC 7468 section 2).
+const PEM_LINE_LEN: usize = 64;
+
 /// An error while creating or parsing a key, signing request or certificate.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
@@ -37,6 +40,8 @@ pub enum AuthorityError {
     Rcgen(#[from] rcgen::Error),
     #[error("{0}")]
     Pem(#[from] rustls_pki_types::pem::Error),
+    #[error(transparent)]
+    Random(std::io::Error),
     #[error("invalid certificate: {0}")]
     Certificate(String),
     #[error(
@@ -184,8 +189,9 @@ impl Authority {
         (role == Role::Director).then(|| ExportedKey(self.key.to_pem()))
     }
 
-    /// Derives the secret of a director's join token: HMAC-SHA256 of the invitation, truncated to
-    /// 128 bits.
+    /// Derives the secret of a director's join token from the CA key.
+    ///
+    /// It is an HMAC-SHA256 of the invitation's ID and expiry, truncated to 128 bits.
     pub fn director_secret(&self, invitation: InvitationId, expires_at: WallTime) -> [u8; 16] {
         let message = format!("{invitation} {}", expires_at.as_nanos());
         let tag = ring::hmac::sign(&self.key.derive("director invitation"), message.as_bytes());
@@ -195,8 +201,9 @@ impl Authority {
         secret
     }
 
-    /// Verifies a signing request (PKCS #10, DER) and issues a certificate for `node`. Uses only
-    /// the request's key.
+    /// Verifies a signing request (PKCS #10, DER) and issues a certificate for `node`.
+    ///
+    /// Only the public key is taken from the request.
     pub fn sign(
         &self,
         request: &[u8],
@@ -247,6 +254,7 @@ impl Authority {
     }
 }
 
+/// Returns the parameters that all certificates and signing requests share.
 fn base_params(common_name: &str) -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::new(Vec::new())?;
     params.distinguished_name = DistinguishedName::new();
@@ -263,13 +271,15 @@ pub fn node_name(node: NodeId, cluster: ClusterId) -> String {
     format!("{node}.{}", domain(cluster))
 }
 
+/// Returns the cluster's DNS domain, which begins with the first 16 digits of its ID.
 fn domain(cluster: ClusterId) -> String {
     let hex = cluster.to_string();
     format!("{}.hamesh.internal", hex.get(..16).unwrap_or(&hex))
 }
 
-/// Returns the node that a DER certificate identifies. It must have exactly one name, within
-/// `cluster`.
+/// Returns the node that a DER certificate identifies.
+///
+/// Fails unless the certificate has exactly one name, and that is a node name of `cluster`.
 pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, AuthorityError> {
     let parsed = parse(certificate)?;
     let names: Vec<String> = match parsed.subject_alternative_name() {
@@ -321,8 +331,7 @@ pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
     Some(name.as_str().ok()?.to_owned())
 }
 
-/// Whether a DER certificate has a valid Ed25519 signature by the key in the DER certificate
-/// `issuer`.
+/// Whether the Ed25519 key in `issuer` has signed `certificate`. Both are DER certificates.
 pub(super) fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
     let (Ok(certificate), Ok(issuer)) = (parse(certificate), parse(issuer)) else {
         return false;
@@ -365,8 +374,8 @@ pub fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
 
     let text = base64::engine::general_purpose::STANDARD.encode(certificate);
     let lines: Vec<&str> = (0..text.len())
-        .step_by(64)
-        .filter_map(|at| text.get(at..(at + 64).min(text.len())))
+        .step_by(PEM_LINE_LEN)
+        .filter_map(|at| text.get(at..(at + PEM_LINE_LEN).min(text.len())))
         .collect();
 
     format!(
@@ -381,16 +390,4 @@ fn parse(
     let (_, parsed) = parse_x509_certificate(certificate)
         .map_err(|error| AuthorityError::Certificate(error.to_string()))?;
     Ok(parsed)
-}
-
-/// Returns cryptographically secure random bytes.
-pub fn random<const N: usize>() -> Result<[u8; N], AuthorityError> {
-    use ring::rand::SecureRandom;
-
-    let mut bytes = [0; N];
-    let system = ring::rand::SystemRandom::new();
-    system
-        .fill(&mut bytes)
-        .map_err(|_| AuthorityError::Rcgen(rcgen::Error::RingUnspecified))?;
-    Ok(bytes)
 }

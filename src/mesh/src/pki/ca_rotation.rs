@@ -5,9 +5,9 @@
 //! certificates at all times. An interrupted rotation is not resumed: the next one introduces
 //! another CA, and its last step drops all earlier ones.
 //!
-//! A member accepts the later steps only for the CA that it trusted last. Of two concurrent
-//! rotations that both pass [`RotationStep::Confirm`], the same one is therefore the later one on
-//! all members, and it cancels the other.
+//! A member accepts the later steps only for the CA that it trusted last. If two concurrent
+//! rotations both pass [`RotationStep::Confirm`], all members therefore agree on which of them is
+//! the later one, and that rotation cancels the earlier one.
 
 use super::authority::{AuthorityError, ExportedKey};
 use super::credentials::{Credentials, import_authority};
@@ -49,6 +49,7 @@ impl RotationStep {
                 credentials.trusted.push(ca.clone());
             }
             Self::Probe | Self::Trust => {}
+            // All further steps require that `ca` is the most recently trusted CA.
             _ if credentials.trusted.last() != Some(ca) => return Err(RotationError::Superseded),
             Self::Confirm => {}
             Self::Install {

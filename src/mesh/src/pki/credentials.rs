@@ -51,7 +51,7 @@ impl Credentials {
             .find(|ca| is_signed_by(&self.certificate, ca))
     }
 
-    /// Whether `key` is the node's current key or one of its endorsing predecessors.
+    /// Whether `key` is the node's current key, or an earlier one that has endorsed its successor.
     pub fn has_had_key(&self, key: KeyHash) -> bool {
         KeyHistory::verify(self.key.hash(), &self.endorsements).contains(key)
     }
@@ -69,8 +69,8 @@ impl Credentials {
         self.trusted.len() > 1
     }
 
-    /// Replaces the certificate. It must be from the same CA, because the peers may no longer trust
-    /// an older one.
+    /// Replaces the certificate with one from the same CA. A certificate from another CA is
+    /// refused, because the peers may no longer trust that CA.
     pub fn renew(&mut self, certificate: CertificateDer<'static>) -> Result<(), AuthorityError> {
         let has_same_issuer = self
             .issuer()
@@ -124,6 +124,8 @@ impl Credentials {
     }
 }
 
+/// Combines the certificate `ca` with its private `key`. Returns `None` without a key, as on a
+/// witness, and fails if the two do not match.
 pub(super) fn import_authority(
     cluster: ClusterId,
     ca: &CertificateDer<'static>,

@@ -17,11 +17,12 @@
 
 use super::authority::{
     Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem,
-    key_hash, random,
+    key_hash,
 };
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
 use hamesh_kernel::files::{create_private_directory, write_atomically};
+use hamesh_kernel::random;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, WallTime, to_hex};
@@ -39,28 +40,32 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 pub const RECORD_FILE: &str = "node.toml";
 /// The node's record of the replicated configuration.
 pub const REVISIONS_FILE: &str = "revisions.json";
-/// The files of an identity, with their permission bits.
-pub const FILES: [(&str, u32); 7] = [
-    ("node.key", 0o600),
-    ("ca.key", 0o600),
-    ("node.pem", 0o600),
-    ("ca.pem", 0o600),
-    ("members.toml", 0o600),
-    (REVISIONS_FILE, 0o600),
-    (RECORD_FILE, 0o600),
+/// The names of the files that make up an identity.
+pub const FILES: [&str; 7] = [
+    "node.key",
+    "ca.key",
+    "node.pem",
+    "ca.pem",
+    "members.toml",
+    REVISIONS_FILE,
+    RECORD_FILE,
 ];
+/// The permission bits of all [`FILES`].
+pub const FILE_MODE: u32 = 0o600;
+/// The permission bits for the group and for other users, which a key file must not have.
+const SHARED_MODE_BITS: u32 = 0o077;
 
 /// The name, address and credentials of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The node name, for messages.
     pub name: String,
-    /// A certificate with any other role is refused.
+    /// The member's role. A certificate with any other role is refused.
     pub role: Role,
     /// The addresses of the mesh endpoint.
     pub address: MeshAddress,
-    /// SHA-256 of the member's public key. Any other key is refused, unless this key has endorsed
-    /// it.
+    /// SHA-256 of the member's public key. A newer key is accepted only if this one
+    /// has endorsed it.
     pub key: KeyHash,
     /// The last registered incarnation.
     pub incarnation: u64,
@@ -98,8 +103,8 @@ pub struct NodeRecord {
     pub cluster_name: String,
     /// The Raft log that this node follows.
     pub log_origin: LogOrigin,
-    /// The epoch of that log when the node began to follow it. The replicated state may have a
-    /// later one.
+    /// The epoch of that log when the node began to follow it. For the latest
+    /// epoch, see [`Self::current_epoch`].
     pub epoch: ClusterEpoch,
 }
 
@@ -194,7 +199,8 @@ impl Identity {
     ) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
 
-        let cluster = ClusterId(u128::from_be_bytes(random()?));
+        let cluster = random::bytes().map_err(AuthorityError::Random)?;
+        let cluster = ClusterId(u128::from_be_bytes(cluster));
         let id = NodeId(1);
         let role = Role::Director;
         let epoch = ClusterEpoch::FIRST;
@@ -303,6 +309,7 @@ impl Identity {
     }
 }
 
+/// Reads the key and certificate files, and checks that they belong to the node in `record`.
 fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials, IdentityError> {
     let key_path = data_dir.join("node.key");
     let pem_path = data_dir.join("node.pem");
@@ -336,6 +343,7 @@ fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials,
     Ok(credentials)
 }
 
+/// Replaces the stored credentials `old` with `new`. Unchanged files are not rewritten.
 fn write_credentials(
     data_dir: &Path,
     old: Option<&Credentials>,
@@ -362,35 +370,26 @@ impl FileWrite {
         Self {
             name,
             text,
-            mode: 0o600,
+            mode: FILE_MODE,
         }
     }
 }
 
-/// Returns the writes in order. The credentials can be loaded after any of them.
+/// Returns the writes that replace `old` with `new`, in order.
+///
+/// The credentials can be loaded after a crash at any point, because a key file keeps its old key
+/// until the certificates have been replaced.
 fn credential_writes(old: Option<&Credentials>, new: &Credentials) -> Vec<FileWrite> {
-    fn keys(credentials: &Credentials) -> [Option<&PrivateKey>; 2] {
-        [
-            Some(&credentials.key),
-            credentials.authority.as_deref().map(Authority::key),
-        ]
+    fn ca_key(credentials: &Credentials) -> Option<&PrivateKey> {
+        credentials.authority.as_deref().map(Authority::key)
     }
 
-    let key_files = ["node.key", "ca.key"].into_iter().zip(keys(new));
-    let old_keys = old.map_or([None; 2], keys);
     let mut writes = Vec::new();
-    let mut cleanup = Vec::new();
-    for ((name, key), old_key) in key_files.zip(old_keys) {
-        let Some(key) = key else { continue };
-
-        let mut text = key.to_pem();
-        if let Some(old_key) = old_key
-            && old_key.hash() != key.hash()
-        {
-            text.push_str(&old_key.to_pem());
-        }
-        writes.push(FileWrite::private(name, text));
-        cleanup.push(FileWrite::private(name, key.to_pem()));
+    let node_keys = both_keys_pem(&new.key, old.map(|old| &*old.key));
+    writes.push(FileWrite::private("node.key", node_keys));
+    if let Some(key) = ca_key(new) {
+        let ca_keys = both_keys_pem(key, old.and_then(ca_key));
+        writes.push(FileWrite::private("ca.key", ca_keys));
     }
 
     let trusted = new.trusted.iter().map(certificate_to_pem).collect();
@@ -400,8 +399,24 @@ fn credential_writes(old: Option<&Credentials>, new: &Credentials) -> Vec<FileWr
     let chain = chain.map(certificate_to_pem).collect();
     writes.push(FileWrite::private("node.pem", chain));
 
-    writes.extend(cleanup);
+    // The old keys are no longer needed.
+    writes.push(FileWrite::private("node.key", new.key.to_pem()));
+    if let Some(key) = ca_key(new) {
+        writes.push(FileWrite::private("ca.key", key.to_pem()));
+    }
+
     writes
+}
+
+/// Encodes `new` in PEM format, followed by `old` if that is a different key.
+fn both_keys_pem(new: &PrivateKey, old: Option<&PrivateKey>) -> String {
+    let mut text = new.to_pem();
+    if let Some(old) = old
+        && old.hash() != new.hash()
+    {
+        text.push_str(&old.to_pem());
+    }
+    text
 }
 
 /// Writes the credentials, the member list and finally `node.toml`.
@@ -465,7 +480,7 @@ pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> 
 
     let key = PrivateKey::generate()?;
     create_private_directory(data_dir).map_err(file_error("create", data_dir))?;
-    write_atomically(&path, key.to_pem().as_bytes(), 0o600)?;
+    write_atomically(&path, key.to_pem().as_bytes(), FILE_MODE)?;
     Ok(key)
 }
 
@@ -482,6 +497,7 @@ pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
     })
 }
 
+/// Reads all keys in a key file, which has two while its key is being replaced.
 fn read_keys(path: &Path) -> Result<Vec<PrivateKey>, IdentityError> {
     let text = read_secret(path)?;
     let blocks = text.trim_end().split_inclusive("-----END PRIVATE KEY-----");
@@ -490,7 +506,8 @@ fn read_keys(path: &Path) -> Result<Vec<PrivateKey>, IdentityError> {
         .collect()
 }
 
-/// Reads the key of `certificate`, which is stored in the file `source`.
+/// Reads the key that matches `certificate` from `path`. `source` names the file of the
+/// certificate in errors.
 fn read_key_for(
     path: &Path,
     certificate: &[u8],
@@ -523,10 +540,11 @@ fn if_exists<T>(result: Result<T, IdentityError>) -> Result<Option<T>, IdentityE
     }
 }
 
+/// Reads a file, and fails if other users have access to it.
 fn read_secret(path: &Path) -> Result<String, IdentityError> {
     let metadata = fs::metadata(path).map_err(file_error("read", path))?;
     let mode = metadata.permissions().mode() & 0o7777;
-    if mode & 0o077 != 0 {
+    if mode & SHARED_MODE_BITS != 0 {
         return Err(IdentityError::Exposed {
             path: path.into(),
             mode,
@@ -542,7 +560,7 @@ fn read(path: &Path) -> Result<String, IdentityError> {
 
 fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {
     let text = toml::to_string(value).map_err(corrupt(path))?;
-    Ok(write_atomically(path, text.as_bytes(), 0o600)?)
+    Ok(write_atomically(path, text.as_bytes(), FILE_MODE)?)
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
@@ -553,6 +571,7 @@ fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Id
     }
 }
 
+/// Returns a function that reports its argument as damage to the file at `path`.
 fn corrupt<E: ToString>(path: &Path) -> impl Fn(E) -> IdentityError {
     move |reason| IdentityError::Corrupt {
         path: path.to_owned(),
@@ -573,7 +592,8 @@ struct RecordFile {
     log_origin: u64,
     epoch: u32,
     epoch_first_token: u64,
-    /// Covers the other values. The peers could not tell a damaged epoch from a forced recovery.
+    /// SHA-256 of the other values. Without it, the peers would take a damaged epoch
+    /// for a forced recovery.
     checksum: String,
 }
 
@@ -635,12 +655,14 @@ impl RecordFile {
     }
 }
 
+/// The format of `members.toml`.
 #[derive(Serialize, Deserialize)]
 struct MembersFile {
     #[serde(default)]
     member: Vec<MemberEntry>,
 }
 
+/// A [`Peer`] in `members.toml`, with its key in hexadecimal.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MemberEntry {
@@ -666,6 +688,7 @@ impl MemberEntry {
         }
     }
 
+    /// Returns the member, or `None` if its key is not 64 hexadecimal digits.
     fn parse(&self) -> Option<(NodeId, Peer)> {
         if self.key.len() != 64 {
             return None;

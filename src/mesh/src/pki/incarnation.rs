@@ -7,7 +7,9 @@
 
 use super::authority::PrivateKey;
 
+/// The position of the start count.
 const COUNT_SHIFT: u32 = 32;
+/// The width of the MAC, which is also the position of the random bits.
 const TAG_BITS: u32 = 16;
 
 /// Returns an incarnation that follows `previous`, which is 0 before the first start. `nonce` must
@@ -19,16 +21,19 @@ pub fn next(key: &PrivateKey, previous: u64, nonce: u16) -> u64 {
 
 /// Whether [`next`] has returned `incarnation` for this key. One guess in 65,536 is also accepted.
 pub fn is_authentic(key: &PrivateKey, incarnation: u64) -> bool {
-    with_tag(key, incarnation >> TAG_BITS << TAG_BITS) == incarnation
+    let untagged = (incarnation >> TAG_BITS) << TAG_BITS;
+    with_tag(key, untagged) == incarnation
 }
 
-/// Whether a process with `incarnation` has started from a disk that lacks the start `known`.
+/// Whether a process with `incarnation` has started from a disk that predates the start `known`.
 pub fn is_stale(incarnation: u64, known: u64) -> bool {
     let count = incarnation >> COUNT_SHIFT;
+    // Two starts from copies of the same disk have the same count, but different random bits.
     let is_sibling = incarnation != known && count == known >> COUNT_SHIFT && count > 0;
     incarnation < known || is_sibling
 }
 
+/// Fills the low bits of `untagged`, which must be zero, with its MAC.
 fn with_tag(key: &PrivateKey, untagged: u64) -> u64 {
     let mac = ring::hmac::sign(&key.derive("incarnation"), &untagged.to_be_bytes());
     let tag = u16::from_be_bytes([mac.as_ref()[0], mac.as_ref()[1]]);

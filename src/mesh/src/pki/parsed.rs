@@ -8,6 +8,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{Error, RootCertStore};
 use std::sync::{Arc, LazyLock};
 
+/// The parts of [`Credentials`] that a TLS handshake needs.
 #[derive(Clone, Debug)]
 pub(super) struct ParsedCredentials {
     /// The node's key and certificate, followed by the endorsements of the key.
@@ -43,6 +44,7 @@ impl ParsedCredentials {
     }
 }
 
+/// Returns the cryptography provider that all TLS configurations share.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| rustls::crypto::ring::default_provider().into());

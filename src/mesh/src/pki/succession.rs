@@ -24,7 +24,9 @@ pub fn endorse(
 /// The key in a certificate, and the earlier keys that it provably replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyHistory {
+    /// The key in the certificate.
     pub current: KeyHash,
+    /// The keys that `current` replaces, newest first. Unused slots are `None`.
     previous: [Option<KeyHash>; MAX_ENDORSEMENTS],
 }
 

@@ -30,6 +30,9 @@ pub(crate) const ALPN_JOIN: &[u8] = b"hamesh-join/1";
 /// A director's check that a joining node is reachable.
 pub(crate) const ALPN_PROBE: &[u8] = b"hamesh-back/1";
 
+/// The number of incoming connection attempts that quinn queues.
+const MAX_INCOMING: usize = 64;
+
 /// An invalid TLS or QUIC configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -89,8 +92,7 @@ pub(crate) fn joiner_server(
     quic_server(config, &[ALPN_PROBE], transport)
 }
 
-/// A client configuration that accepts only a server with one of `keys`, and presents no
-/// certificate.
+/// The configuration of an anonymous client that accepts only a server with one of `keys`.
 pub(crate) fn pinned_client(
     keys: Vec<KeyHash>,
     alpn: &[u8],
@@ -104,10 +106,10 @@ pub(crate) fn pinned_client(
     quic_client(config, alpn, transport)
 }
 
+/// The ways in which a client verifies the certificate of a server.
 #[derive(Debug)]
 enum ServerVerifier {
-    /// Accepts a certificate for the requested name, from a CA that this node trusts at the time of
-    /// the handshake.
+    /// Accepts a certificate for the requested name, from a CA that this node currently trusts.
     Member(Arc<Identity>),
     /// Accepts any certificate for one of these keys, or for a key that replaces one of them.
     Pinned(Vec<KeyHash>),
@@ -137,8 +139,12 @@ impl ServerCertVerifier for ServerVerifier {
                 verify_server_name(&certificate, name)?;
             }
             Self::Pinned(keys) => {
-                let history = key_hash(end_entity).map(|key| KeyHistory::verify(key, endorsements));
-                if !history.is_ok_and(|history| keys.iter().any(|key| history.contains(*key))) {
+                let Ok(key) = key_hash(end_entity) else {
+                    return Err(CertificateError::UnknownIssuer.into());
+                };
+
+                let history = KeyHistory::verify(key, endorsements);
+                if !keys.iter().any(|pinned| history.contains(*pinned)) {
                     return Err(CertificateError::UnknownIssuer.into());
                 }
             }
@@ -262,6 +268,7 @@ impl ResolvesClientCert for ChainResolver {
     }
 }
 
+/// Wraps a TLS server configuration for QUIC, without resumption, early data or migration.
 fn quic_server(
     mut config: rustls::ServerConfig,
     alpn: &[&[u8]],
@@ -278,10 +285,11 @@ fn quic_server(
     let mut quic = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(config)?));
     quic.transport_config(Arc::new(transport))
         .migration(false)
-        .max_incoming(64);
+        .max_incoming(MAX_INCOMING);
     Ok(quic)
 }
 
+/// Wraps a TLS client configuration for QUIC, without resumption or early data.
 fn quic_client(
     mut config: rustls::ClientConfig,
     alpn: &[u8],

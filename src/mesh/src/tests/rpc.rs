@@ -4,7 +4,7 @@ use super::*;
 use crate::pki::authority::LIFETIME;
 use crate::pki::identity::IdentityError;
 use crate::pki::succession::MAX_ENDORSEMENTS;
-use crate::transport::{Listing, LocalLog, frame, handshake};
+use crate::transport::{CertifiedPeer, Listing, LocalLog, frame, handshake};
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
@@ -346,7 +346,13 @@ async fn rotated_key_is_accepted_by_outdated_peer_and_old_key_is_refused() {
     let ((one, _), (two, _)) = (node(&cluster, 1), node(&cluster, 2));
     wait_for_peers(one.connectivity(), "connected", all_connected).await;
     let key = rotated.credentials().key.hash();
-    assert_eq!(one.certified(NodeId(2)), Some((Role::Director, key)));
+    assert_eq!(
+        one.certified(NodeId(2)),
+        Some(CertifiedPeer {
+            role: Role::Director,
+            key
+        })
+    );
     one.close().await;
     two.close().await;
 

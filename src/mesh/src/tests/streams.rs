@@ -57,7 +57,7 @@ async fn completed_streams_need_no_stop_or_reset_frames() {
             call_on(&outgoing, MessageKind::Raft, b"request")
                 .await
                 .unwrap()
-                .1,
+                .body,
             b"request"
         );
         send_on(&outgoing, MessageKind::Gossip, b"message")

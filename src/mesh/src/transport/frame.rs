@@ -7,8 +7,9 @@ use quinn::{RecvStream, SendStream, VarInt};
 
 /// The kind byte of join requests and responses.
 pub(crate) const JOIN_KIND: u8 = 32;
+/// The maximum size of a join request, in bytes.
 pub(crate) const JOIN_REQUEST_LIMIT: usize = 16 << 10;
-/// Large enough for the member list or for cluster.toml.
+/// The maximum size of a join response, which contains the member list or cluster.toml.
 pub(crate) const JOIN_RESPONSE_LIMIT: usize = 4 << 20;
 
 /// The subsystem that a message between members belongs to.
@@ -58,6 +59,14 @@ impl MessageKind {
     }
 }
 
+/// A message that has been read from a stream.
+#[derive(Debug)]
+pub(crate) struct Frame {
+    /// The first byte of the header. In the response to a call, it is the status.
+    pub kind: u8,
+    pub body: Vec<u8>,
+}
+
 /// An error while reading or writing a message.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
@@ -99,12 +108,13 @@ pub(crate) async fn write(send: &mut SendStream, kind: u8, body: &[u8]) -> Resul
     Ok(())
 }
 
-/// Reads a message's kind and body. `limit` returns the maximum size for a kind. A rejected message
-/// stops the stream.
+/// Reads one message. `limit` returns the maximum body size for a kind, or rejects the kind.
+///
+/// If the message is rejected or too long, the stream is stopped.
 pub(crate) async fn read(
     recv: &mut RecvStream,
     limit: impl Fn(u8) -> Result<usize, FrameError>,
-) -> Result<(u8, Vec<u8>), FrameError> {
+) -> Result<Frame, FrameError> {
     let mut header = [0; 5];
     recv.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;
@@ -125,7 +135,7 @@ pub(crate) async fn read(
 
     let mut body = vec![0; len];
     recv.read_exact(&mut body).await?;
-    Ok((kind, body))
+    Ok(Frame { kind, body })
 }
 
 /// Like [`read`], but also consumes the end of the stream. Dropping the stream would otherwise send
@@ -133,7 +143,7 @@ pub(crate) async fn read(
 pub(crate) async fn read_last(
     recv: &mut RecvStream,
     limit: impl Fn(u8) -> Result<usize, FrameError>,
-) -> Result<(u8, Vec<u8>), FrameError> {
+) -> Result<Frame, FrameError> {
     let message = read(recv, limit).await?;
     // Do not wait: the FIN may have been lost separately.
     recv.read(&mut [0]).now_or_never();

@@ -3,6 +3,9 @@
 //! The client sends a [`Hello`], the server responds with its own or with a refusal, and the client
 //! confirms. In TLS 1.3 the client finishes before the server has verified its certificate, so only
 //! the response proves acceptance.
+//!
+//! [`initiate`] and [`accept`] exchange these messages. [`Admission`] decides whether a peer is
+//! accepted, from its [`PeerCertificate`] and its [`Hello`].
 
 use super::frame::{self, FrameError};
 use super::quic::describe;
@@ -22,6 +25,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const MAX_MESSAGE_SIZE: usize = 1024;
+/// How long the server waits for the client to read a refusal and close the connection.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+// The frame kinds of the three messages.
 const HELLO: u8 = 1;
 const RESPONSE: u8 = 2;
 const CONFIRM: u8 = 3;
@@ -49,8 +56,10 @@ pub struct Hello {
     pub wall: WallTime,
 }
 
-/// A node's Raft log. When two logs of one cluster meet, these values decide which of them
-/// continues.
+/// A summary of a node's Raft log.
+///
+/// A forced recovery or a takeover starts a new log. When nodes with different logs connect, these
+/// values decide which log continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSummary {
     /// Identifies the log.
@@ -92,7 +101,7 @@ impl LocalLog {
     }
 }
 
-/// Whether a node is a member according to a log that it does not follow.
+/// The status of a refused node in the member list of the refusing node, which has another log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 pub enum Listing {
     /// It is a member.
@@ -111,7 +120,7 @@ pub enum Listing {
 pub struct PeerRefusal {
     /// The role in the member's certificate.
     pub role: Role,
-    /// The member's claim, which may be false.
+    /// The reason that the member has sent. It is not verified.
     pub reason: HandshakeRefusal,
 }
 
@@ -128,14 +137,16 @@ pub struct RefusedPeer {
     pub reason: HandshakeRefusal,
 }
 
+/// The server's response to the client's [`Hello`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Response {
     Accepted(Hello),
     Refused(HandshakeRefusal),
 }
 
-/// The reason for refusing a connection. Both nodes report it; `expected` is the value of the
-/// refusing node.
+/// The reason for refusing a connection, which both nodes report.
+///
+/// In each variant, `expected` is the value of the refusing node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum HandshakeRefusal {
@@ -231,12 +242,13 @@ impl PeerCertificate {
 pub struct Admission {
     me: NodeId,
     cluster: ClusterId,
+    /// This node's log, which a peer must follow too.
     pub log: LocalLog,
     members: BTreeMap<NodeId, Peer>,
     /// The highest admitted incarnation of each member.
     seen: BTreeMap<NodeId, u64>,
-    /// The last accepted certificate of each node. Entries outlast a removal, so that a node's role
-    /// can never change.
+    /// The last accepted certificate of each node. An entry outlasts the removal of its node, so
+    /// that the role of a node can never change.
     certificates: BTreeMap<NodeId, PeerCertificate>,
 }
 
@@ -350,22 +362,25 @@ impl Admission {
 
         let seen = self.seen.get(&node).copied().unwrap_or(0);
         let known = member.incarnation.max(seen);
-        let has_key = certificate.has_key(member.key);
         let is_stale = incarnation::is_stale(hello.incarnation, known);
-        match (has_key, is_stale) {
-            (true, false) => {}
-            (true, true) => {
-                return Err(HandshakeRefusal::Stale {
-                    node: name(),
-                    found: hello.incarnation,
-                    known,
-                });
-            }
-            (false, false) => return Err(HandshakeRefusal::Key(name())),
-            (false, true) => return Err(HandshakeRefusal::ReplacedKey(name())),
+        if !certificate.has_key(member.key) {
+            return Err(if is_stale {
+                HandshakeRefusal::ReplacedKey(name())
+            } else {
+                HandshakeRefusal::Key(name())
+            });
         }
 
-        // A witness that leads can put any role into the member list.
+        if is_stale {
+            return Err(HandshakeRefusal::Stale {
+                node: name(),
+                found: hello.incarnation,
+                known,
+            });
+        }
+
+        // The member list alone is not enough: a witness that is the Raft leader can put any role
+        // into it. The role must also equal that of the peer's previous certificate.
         let role_changed = self
             .certificate(node)
             .is_some_and(|last| last.role != certificate.role);
@@ -379,37 +394,42 @@ impl Admission {
         Ok(())
     }
 
-    /// A former sole voter is a quorum by its own log, and would replace the entries of the real
-    /// one.
+    /// Refuses the connection if either side runs from an old log in which it is the only voter.
+    ///
+    /// Such a node is a quorum by its own log, and would overwrite the entries of the real quorum.
     fn check_voters(
         &self,
         certificate: PeerCertificate,
         hello: &Hello,
     ) -> Result<(), HandshakeRefusal> {
-        let (Some(own), Some(other)) = (self.log.voters, hello.voters) else {
+        let (Some(local_voters), Some(peer_voters)) = (self.log.voters, hello.voters) else {
             return Ok(());
         };
 
-        if other.is_lost_vote(hello.node, own) {
+        if peer_voters.is_lost_vote(hello.node, local_voters) {
             return Err(HandshakeRefusal::FormerSoleVoter {
                 node: hello.node,
-                later: own,
+                later: local_voters,
             });
         }
 
-        // This refusal stops the local node. A reverted log also lacks the members that joined
-        // later.
+        // The next refusal stops the local node, so only a director of the cluster may cause it. An
+        // ID above `last_node` counts too, because an old log lacks the members that joined later.
         let is_member = self.is_registered(certificate) || certificate.node > self.log.last_node;
-        if is_member && certificate.role == Role::Director && own.is_lost_vote(self.me, other) {
+        if is_member
+            && certificate.role == Role::Director
+            && local_voters.is_lost_vote(self.me, peer_voters)
+        {
             return Err(HandshakeRefusal::FormerSoleVoter {
                 node: self.me,
-                later: other,
+                later: peer_voters,
             });
         }
 
         Ok(())
     }
 
+    /// Returns the status of the certificate's node in the local member list.
     fn listing(&self, certificate: PeerCertificate) -> Listing {
         if self.is_registered(certificate) {
             Listing::Member
@@ -470,19 +490,19 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
     admit: impl FnOnce(Hello) -> F,
 ) -> Result<Hello, HandshakeError> {
     let (mut send, mut recv) = connection.accept_bi().await?;
-    let read = read(&mut recv, HELLO).await;
-    if let Err(error @ HandshakeError::Malformed(_)) = &read {
+    let received = read(&mut recv, HELLO).await;
+    if let Err(error @ HandshakeError::Malformed(_)) = &received {
         // A peer of another version cannot decode a response, but it can report the close reason.
         connection.close(REFUSED, error.to_string().as_bytes());
     }
-    let hello: Hello = read?;
+    let hello: Hello = received?;
 
     if let Err(reason) = admit(hello).await {
         let response = HANDSHAKE.encode(FIRST_LEVEL, &Response::Refused(reason.clone()));
         frame::write_last(&mut send, RESPONSE, &response).await?;
 
         // Closing would discard the unsent response. The client closes once it has read it.
-        let closed = tokio::time::timeout(Duration::from_secs(1), connection.closed()).await;
+        let closed = tokio::time::timeout(REFUSAL_TIMEOUT, connection.closed()).await;
         if closed.is_err() {
             connection.close(REFUSED, reason.to_string().as_bytes());
         }
@@ -495,12 +515,13 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
     Ok(hello)
 }
 
+/// Reads and decodes a handshake message, which must have the frame kind `kind`.
 async fn read<T: serde::de::DeserializeOwned>(
     recv: &mut RecvStream,
     kind: u8,
 ) -> Result<T, HandshakeError> {
-    let (_, body) = frame::read(recv, frame::only(kind, MAX_MESSAGE_SIZE)).await?;
-    Ok(HANDSHAKE.decode(&body, MAX_MESSAGE_SIZE)?)
+    let message = frame::read(recv, frame::only(kind, MAX_MESSAGE_SIZE)).await?;
+    Ok(HANDSHAKE.decode(&message.body, MAX_MESSAGE_SIZE)?)
 }
 
 #[cfg(test)]

@@ -26,10 +26,15 @@ use tokio::sync::{mpsc, watch};
 
 /// The maximum payload of a datagram, in bytes.
 pub const DATAGRAM_LIMIT: usize = 512;
-/// Further incoming datagrams are dropped.
+/// The number of received datagrams that can be queued. Further ones are dropped.
 const RECEIVE_QUEUE_CAPACITY: usize = 1024;
-/// In bytes. Far more than lease traffic ever has in flight.
+/// The fixed congestion window in bytes, far more than lease traffic ever has in flight.
 const CONGESTION_WINDOW: u64 = 1 << 20;
+/// The size of quinn's buffer for received datagrams, in bytes.
+const RECEIVE_BUFFER_SIZE: usize = 1 << 16;
+/// The size of quinn's buffer for unsent datagrams, in bytes. It holds one datagram of maximum size
+/// with quinn's overhead, or a few short ones.
+const SEND_BUFFER_SIZE: usize = DATAGRAM_LIMIT + 64;
 
 /// A datagram received from a member.
 #[derive(Debug)]
@@ -57,12 +62,12 @@ pub enum SendError {
     TooLong,
 }
 
+/// Extends the common transport parameters with datagrams and a constant congestion window.
 fn transport(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
     let mut transport = quic::transport_config(timing)?;
     transport
-        .datagram_receive_buffer_size(Some(1 << 16))
-        // Room for one datagram of maximum size, plus quinn's overhead, or for a few short ones.
-        .datagram_send_buffer_size(DATAGRAM_LIMIT + 64)
+        .datagram_receive_buffer_size(Some(RECEIVE_BUFFER_SIZE))
+        .datagram_send_buffer_size(SEND_BUFFER_SIZE)
         .congestion_controller_factory(Arc::new(ConstantWindow));
     Ok(transport)
 }
@@ -74,9 +79,10 @@ pub struct LeaseEndpoint {
 }
 
 impl LeaseEndpoint {
-    /// Opens the endpoint at the [`lease_address`] of each link on the current runtime, and returns
-    /// it with the incoming datagrams. It refuses all connections until [`Self::set_peers`] is
-    /// called.
+    /// Opens the endpoint on the current runtime, and returns it with the incoming datagrams.
+    ///
+    /// It listens at the [`lease_address`] of each link, and refuses all connections until
+    /// [`Self::set_peers`] is called.
     pub fn bind(
         address: &MeshAddress,
         identity: Arc<Identity>,
@@ -147,6 +153,7 @@ pub fn lease_address(listen: SocketAddr) -> SocketAddr {
     SocketAddr::new(listen.ip(), listen.port().wrapping_add(1))
 }
 
+/// Forwards the datagrams of all connections to one queue.
 struct DatagramHandler {
     sender: mpsc::Sender<Datagram>,
 }

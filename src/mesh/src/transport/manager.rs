@@ -2,6 +2,13 @@
 //!
 //! Each pair of nodes has two connections, one dialed by each side. A node sends its requests on
 //! the one that it dialed, so simultaneous dials need no tie-break.
+//!
+//! One task per member dials it and reconnects (`maintain_outgoing`). Another task accepts incoming
+//! connections (`accept`). Both run the membership [`handshake`], and then pass the connection to
+//! the endpoint's [`ConnectionHandler`].
+//!
+//! A *clone* is a second process with a member's key, for example from a copied disk. An *alias* is
+//! the one address under which QUIC knows a member with several links; see [`PathTable`].
 
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 use super::handshake::{
@@ -65,6 +72,7 @@ pub(super) trait ConnectionHandler: Send + Sync + 'static {
     fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()>;
 }
 
+/// Whether this node has dialed a connection or accepted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
     Outgoing,
@@ -73,44 +81,100 @@ pub(super) enum Direction {
 
 /// The settings that differ between the mesh endpoint and the lease endpoint.
 pub(super) struct EndpointOptions {
+    /// The name of the endpoint in logs. The key for stateless resets also depends on it.
     pub label: &'static str,
     /// The protocol for members, followed by any protocols for non-members.
     pub alpn: &'static [&'static [u8]],
     pub timing: ConnectionTiming,
+    /// Builds the QUIC transport parameters.
     pub transport: fn(&ConnectionTiming) -> Result<TransportConfig, TlsError>,
     /// Maps a mesh address to the address of this kind of endpoint.
     pub address: fn(SocketAddr) -> SocketAddr,
 }
 
+/// A QUIC endpoint, and its connections to the other members.
 pub(super) struct ConnectionManager {
     pub endpoint: Endpoint,
     pub paths: Arc<SharedPaths>,
     identity: Arc<Identity>,
     incarnation: u64,
     options: EndpointOptions,
-    /// The timeout and configuration of successive connection attempts. The last one repeats.
-    attempts: Vec<(Duration, quinn::ClientConfig)>,
+    /// The settings of successive connection attempts. The last one repeats.
+    attempts: Vec<AttemptConfig>,
     handler: Arc<dyn ConnectionHandler>,
     /// The endpoint's runtime. Callers may run outside it.
     pub runtime: tokio::runtime::Handle,
     state: Mutex<State>,
+
+    /// The status of the connections to each other member.
     pub connectivity: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
     /// The members whose latest response to this node was a refusal.
     pub refused_by: watch::Sender<BTreeMap<NodeId, PeerRefusal>>,
     /// Notified when a member refuses this node as a non-member.
     pub refused_as_non_member: Notify,
-    /// The nodes that this one has refused. An entry requires a valid certificate, which bounds the
-    /// size.
+    /// The nodes that this node has refused. Only nodes with a valid certificate are listed, which
+    /// bounds the size of the map.
     pub refused: watch::Sender<BTreeMap<NodeId, RefusedPeer>>,
 }
 
+/// The members and their connections, which are changed under one lock.
 struct State {
     admission: Admission,
     dialers: BTreeMap<NodeId, Dialer>,
     outgoing: BTreeMap<NodeId, Connection>,
     incoming: BTreeMap<NodeId, Connection>,
-    /// The address and time of the last refused clone of each member.
-    clones: BTreeMap<NodeId, (SocketAddr, Instant)>,
+    /// The last refused clone of each member.
+    clones: BTreeMap<NodeId, RefusedClone>,
+}
+
+struct RefusedClone {
+    address: SocketAddr,
+    refused_at: Instant,
+}
+
+/// The settings of one connection attempt.
+struct AttemptConfig {
+    timeout: Duration,
+    client: quinn::ClientConfig,
+}
+
+/// The growing timeouts and delays of the attempts to connect to one member.
+struct Backoff {
+    timing: ConnectionTiming,
+    /// The number of attempts since the last reset.
+    attempts: usize,
+    /// The next delay, before jitter.
+    delay: Duration,
+}
+
+impl Backoff {
+    fn new(timing: ConnectionTiming) -> Self {
+        Self {
+            timing,
+            attempts: 0,
+            delay: timing.backoff_min,
+        }
+    }
+
+    /// Returns to the shortest timeout and delay.
+    fn reset(&mut self) {
+        *self = Self::new(self.timing);
+    }
+
+    /// Returns the next of `configs`, or the last one once all have been used.
+    fn next_attempt<'a>(&mut self, configs: &'a [AttemptConfig]) -> Option<&'a AttemptConfig> {
+        let config = configs.get(self.attempts).or(configs.last());
+        self.attempts = self.attempts.saturating_add(1);
+        config
+    }
+
+    /// Returns the delay before the next attempt, and doubles it for the following one.
+    fn next_delay(&mut self) -> Duration {
+        // Jitter keeps two nodes from retrying in lockstep.
+        let jittered = self.delay.mul_f64(0.5 + fastrand::f64() / 2.0);
+        self.delay = (self.delay * 2).min(self.timing.backoff_max);
+        jittered
+    }
 }
 
 /// The task that maintains the outgoing connection to one member.
@@ -125,24 +189,36 @@ struct Dialer {
     task: AbortHandle,
     /// The last connection ended because the member stopped cleanly.
     stopped: bool,
-    /// The incarnation that connects from another address, and since when the registered address
-    /// has been tried.
-    address_change: Option<(u64, Instant)>,
+    /// Set once the member has connected from an unregistered address.
+    address_change: Option<AddressChange>,
+}
+
+/// A process that connects from an unregistered address while the registered one is being tried.
+#[derive(Clone, Copy)]
+struct AddressChange {
+    incarnation: u64,
+    /// When the attempts to reach the registered address began.
+    since: Instant,
 }
 
 impl Dialer {
+    /// Whether this dialer is for the current address and key of `peer`.
     fn targets(&self, peer: &Peer) -> bool {
         self.address == peer.address.first().advertise && self.key == peer.key
     }
 }
 
+/// The close code for a connection that is no longer needed.
 const SHUTDOWN: VarInt = VarInt::from_u32(0);
+/// The close reason by which a peer recognises a clean stop.
 const STOP_REASON: &[u8] = b"this node is stopping";
+/// The close code for a connection that a newer one replaces.
 const SUPERSEDED: VarInt = VarInt::from_u32(3);
+/// How long [`ConnectionManager::close`] waits for the peers to be notified.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent incoming handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// The time limit for an incoming handshake, unless [`ConnectionTiming::connect_timeout`] is
-/// longer.
+/// The time limit for an incoming handshake. A longer connect timeout takes precedence.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The connect timeout doubles up to this multiple of its initial value.
 const MAX_TIMEOUT_FACTOR: u32 = 8;
@@ -206,8 +282,8 @@ impl ConnectionManager {
         Ok(manager)
     }
 
-    /// Connects to new members and disconnects from removed ones. Reconnects if an address or key
-    /// has changed.
+    /// Connects to new members, disconnects from removed ones, and reconnects to those whose
+    /// address or key has changed.
     pub fn set_members(self: &Arc<Self>, members: BTreeMap<NodeId, Peer>) {
         let me = self.identity.record.id;
         let mut state = self.state();
@@ -293,8 +369,8 @@ impl ConnectionManager {
         self.state().admission.log
     }
 
-    /// Sets the log for future handshakes. The members that follow another log learn of the change
-    /// at once.
+    /// Sets the log for future handshakes. Members that have refused this node for its log are
+    /// dialed again at once, so that they learn of the change.
     pub fn set_log(&self, log: LocalLog) {
         let mut state = self.state();
         if state.admission.log == log {
@@ -353,8 +429,8 @@ impl ConnectionManager {
         self.state().outgoing.get(&to).cloned()
     }
 
-    /// Returns the format level of the outgoing connection to a member, or the oldest level if
-    /// there is none.
+    /// Returns the format level of the outgoing connection to a member. Without a connection,
+    /// returns the oldest supported level.
     pub fn format_level(&self, to: NodeId) -> FormatLevel {
         let connection = self
             .connectivity
@@ -375,7 +451,7 @@ impl ConnectionManager {
         }
 
         self.endpoint.close(SHUTDOWN, STOP_REASON);
-        let drained = timeout(Duration::from_millis(500), self.endpoint.wait_idle()).await;
+        let drained = timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
         if drained.is_err() {
             tracing::debug!(
                 endpoint = self.options.label,
@@ -411,19 +487,20 @@ impl ConnectionManager {
         alias: SocketAddr,
         retry_now: Arc<Notify>,
     ) {
-        let timing = self.options.timing;
-        let mut backoff = timing.backoff_min;
-        let mut attempts = self.attempts.iter();
+        let mut backoff = Backoff::new(self.options.timing);
 
         loop {
-            let Some((limit, client)) = attempts.next().or(self.attempts.last()) else {
+            let Some(attempt) = backoff.next_attempt(&self.attempts) else {
                 return;
             };
+
+            // `retry_now` cancels an attempt with an extended timeout, but not the first attempt.
+            let is_extended = attempt.timeout > self.options.timing.connect_timeout;
+            let dial = self.dial(node, alias, &attempt.client);
             let result = tokio::select! {
-                result = timeout(*limit, self.dial(node, alias, client)) => result,
-                () = retry_now.notified(), if *limit > timing.connect_timeout => {
-                    backoff = timing.backoff_min;
-                    attempts = self.attempts.iter();
+                result = timeout(attempt.timeout, dial) => result,
+                () = retry_now.notified(), if is_extended => {
+                    backoff.reset();
                     continue;
                 }
             };
@@ -439,30 +516,30 @@ impl ConnectionManager {
                     else {
                         return;
                     };
-                    backoff = timing.backoff_min;
-                    attempts = self.attempts.iter();
+                    backoff.reset();
                     describe(&reason)
                 }
                 Ok(Err(ConnectError::Connect(quinn::ConnectError::EndpointStopping))) => return,
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            let error = match self.paths.read().to_network(alias) {
-                Some(address) => format!("{address}: {error}"),
-                None => format!(
-                    "{}: the name does not resolve to an address of this member",
-                    peer.address
-                ),
-            };
-            self.set_last_error(node, error);
+            self.set_last_error(node, self.describe_failure(&peer, alias, &error));
 
-            // Jitter keeps two nodes from retrying in lockstep.
-            let delay = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
-            backoff = (backoff * 2).min(timing.backoff_max);
-            if timeout(delay, retry_now.notified()).await.is_ok() {
-                backoff = timing.backoff_min;
-                attempts = self.attempts.iter();
+            let woken = timeout(backoff.next_delay(), retry_now.notified()).await;
+            if woken.is_ok() {
+                backoff.reset();
             }
+        }
+    }
+
+    /// Prefixes `error` with the dialed address, or reports that the member's name is unresolved.
+    fn describe_failure(&self, peer: &Peer, alias: SocketAddr, error: &str) -> String {
+        match self.paths.read().to_network(alias) {
+            Some(address) => format!("{address}: {error}"),
+            None => format!(
+                "{}: the name does not resolve to an address of this member",
+                peer.address
+            ),
         }
     }
 
@@ -503,6 +580,8 @@ impl ConnectionManager {
         Some(reason)
     }
 
+    /// Connects to `node` at `address`, runs both handshakes, and returns the peer's [`Hello`] with
+    /// the connection. A refusal is recorded in [`Self::refused_by`].
     async fn dial(
         &self,
         node: NodeId,
@@ -529,8 +608,8 @@ impl ConnectionManager {
                     self.refused_as_non_member.notify_waiters();
                 }
 
-                // A removed node still has a valid certificate, and must have no influence on this
-                // one.
+                // Only a member's refusal counts. A removed node still has a valid certificate, but
+                // must have no influence on this node.
                 let is_member = self.state().admission.is_registered(certificate);
                 let refusal = is_member.then(|| PeerRefusal {
                     role: certificate.role,
@@ -550,6 +629,7 @@ impl ConnectionManager {
         }
     }
 
+    /// Sets or clears the entry of `node` in [`Self::refused_by`].
     fn set_refusal(&self, node: NodeId, refusal: Option<PeerRefusal>) {
         self.refused_by.send_if_modified(|refusals| {
             let previous = match refusal.clone() {
@@ -560,6 +640,8 @@ impl ConnectionManager {
         });
     }
 
+    /// Accepts connections until the endpoint closes, with at most [`MAX_HANDSHAKES`] handshakes in
+    /// progress at a time.
     async fn accept(self: Arc<Self>) {
         let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
         while let Some(incoming) = self.endpoint.accept().await {
@@ -568,8 +650,8 @@ impl ConnectionManager {
                 continue;
             };
 
-            // Half of the slots are reserved for members' addresses. A QUIC Retry rules out a
-            // spoofed address.
+            // Half of the slots are reserved for members' addresses. A QUIC Retry first proves that
+            // the source address is not spoofed.
             if handshakes.available_permits() < MAX_HANDSHAKES / 2 {
                 if !incoming.remote_address_validated() {
                     // If the attempt already had a Retry token, this fails and drops it.
@@ -619,6 +701,8 @@ impl ConnectionManager {
         }
     }
 
+    /// Completes the TLS handshake. If the client uses the protocol for members, also runs
+    /// the membership handshake.
     async fn accept_connection(&self, incoming: quinn::Incoming) -> Result<Accepted, ConnectError> {
         let connection = incoming.accept()?.await?;
         let protocol = connection
@@ -641,7 +725,7 @@ impl ConnectionManager {
         })
         .await;
 
-        // The failure of a clone does not concern the connected original.
+        // While the member is connected, the failure may be a clone's, so it is not recorded.
         let connected = self
             .connectivity
             .borrow()
@@ -687,19 +771,7 @@ impl ConnectionManager {
             if let Some(old) = state.incoming.insert(node, connection.clone()) {
                 old.close(SUPERSEDED, b"superseded by a newer connection");
             }
-
-            // If the member has restarted, the outgoing connection still leads to its previous
-            // process.
-            let outgoing = self
-                .connectivity
-                .borrow()
-                .get(&node)
-                .and_then(|peer| peer.outgoing);
-            if outgoing.is_some_and(|info| info.incarnation < hello.incarnation)
-                && let Some(old) = state.outgoing.get(&node)
-            {
-                old.close(SUPERSEDED, b"superseded by a restart");
-            }
+            self.close_outgoing_if_restarted(&state, node, hello.incarnation);
         }
 
         connection.set_receive_window(quic::MEMBER_WINDOW);
@@ -721,43 +793,59 @@ impl ConnectionManager {
         }
     }
 
+    /// Closes the outgoing connection to `node` if it leads to a process before `incarnation`.
+    fn close_outgoing_if_restarted(&self, state: &State, node: NodeId, incarnation: u64) {
+        let outgoing = self
+            .connectivity
+            .borrow()
+            .get(&node)
+            .and_then(|peer| peer.outgoing);
+        if outgoing.is_some_and(|info| info.incarnation < incarnation)
+            && let Some(old) = state.outgoing.get(&node)
+        {
+            old.close(SUPERSEDED, b"superseded by a restart");
+        }
+    }
+
     /// The address of the most recently refused clone of each member.
     pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
         self.state()
             .clones
             .iter()
-            .filter(|(_, (_, refused_at))| refused_at.elapsed() < CLONE_REPORT_DURATION)
-            .map(|(node, (address, _))| (*node, *address))
+            .filter(|(_, clone)| clone.refused_at.elapsed() < CLONE_REPORT_DURATION)
+            .map(|(node, clone)| (*node, clone.address))
             .collect()
     }
 
-    /// Connects to this node's own identity at `address` until cancelled. A refusal appears in
-    /// [`Self::refused_by`].
+    /// Dials `address` until cancelled, in search of another process with this node's identity. A
+    /// refusal by that process appears in [`Self::refused_by`].
     pub async fn probe_own_identity(&self, address: SocketAddr) {
-        for (limit, client) in self.attempts.iter().cycle() {
-            drop(timeout(*limit, self.dial(self.identity.record.id, address, client)).await);
+        for attempt in self.attempts.iter().cycle() {
+            let dial = self.dial(self.identity.record.id, address, &attempt.client);
+            drop(timeout(attempt.timeout, dial).await);
             sleep(self.options.timing.backoff_min).await;
         }
     }
 
     /// Returns the other member whose certificate is presented at `address`.
     pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
-        let (limit, client) = self.attempts.last()?;
+        let attempt = self.attempts.last()?;
         let alias = self.paths.read().to_alias(address);
         let members: Vec<_> = self.state().dialers.keys().copied().collect();
 
-        let attempts = members.into_iter().map(|node| async move {
+        // TLS verifies the node name, so only the dial with the right member's name succeeds.
+        let dials = members.into_iter().map(|node| async move {
             let name = node_name(node, self.identity.record.cluster);
             let connecting = self
                 .endpoint
-                .connect_with(client.clone(), alias, &name)
+                .connect_with(attempt.client.clone(), alias, &name)
                 .ok()?;
-            let connection = timeout(*limit, connecting).await.ok()?.ok()?;
+            let connection = timeout(attempt.timeout, connecting).await.ok()?.ok()?;
             connection.close(SHUTDOWN, b"identified");
             Some(node)
         });
 
-        join_all(attempts).await.into_iter().flatten().next()
+        join_all(dials).await.into_iter().flatten().next()
     }
 
     /// Admits or refuses an incoming connection. The caller must apply a timeout.
@@ -772,13 +860,15 @@ impl ConnectionManager {
 
         let result = match origin {
             Origin::Registered => self.state().admission.admit(certificate, &hello),
-            // The original may only be unreachable from here. Recording this incarnation would lock
-            // it out.
+            // Do not record the incarnation. The process at the registered address may be running
+            // but unreachable from here, and would then be refused as stale.
             Origin::Moved => self.state().admission.check(certificate, &hello),
             Origin::Clone { original } => {
-                self.state()
-                    .clones
-                    .insert(certificate.node, (source, Instant::now()));
+                let clone = RefusedClone {
+                    address: source,
+                    refused_at: Instant::now(),
+                };
+                self.state().clones.insert(certificate.node, clone);
                 Err(HandshakeRefusal::Duplicate {
                     node: self.node_name(certificate.node),
                     original,
@@ -805,6 +895,7 @@ impl ConnectionManager {
         hello: &Hello,
         source: SocketAddr,
     ) -> Origin {
+        // The peer may be a clone of this node itself.
         if certificate.node == self.identity.record.id
             && self
                 .identity
@@ -819,54 +910,76 @@ impl ConnectionManager {
         let started = Instant::now();
         let mut previous_acks = None;
         loop {
-            {
-                let state = &mut *self.state();
-                let Some(dialer) = state
-                    .dialers
-                    .get_mut(&certificate.node)
-                    .filter(|dialer| certificate.has_key(dialer.key))
-                else {
-                    // Not a member, so the admission check refuses it.
-                    return Origin::Moved;
-                };
-                if source == dialer.alias || state.admission.is_known_process(hello) {
-                    return Origin::Registered;
-                }
-
-                match state.outgoing.get(&certificate.node) {
-                    // Packets of a process that was just killed may still be in flight.
-                    Some(connection) if started.elapsed() < connection.rtt() => {}
-                    // A running process acknowledges the next keep-alive.
-                    Some(connection) => {
-                        let acks = connection.stats().frame_rx.acks;
-                        if previous_acks.is_some_and(|before| before < acks) {
-                            let original = self.network_address(dialer.alias);
-                            return Origin::Clone { original };
-                        }
-                        previous_acks = Some(acks);
-                    }
-                    // A restart in place has no time to wait: its lease is running.
-                    None if dialer.stopped => return Origin::Moved,
-                    // The timeout spans handshakes, because a delay in each would make them all
-                    // fail on a slow link.
-                    None => match dialer.address_change {
-                        Some((incarnation, since)) if incarnation == hello.incarnation => {
-                            if since.elapsed() >= CLONE_CHECK_TIMEOUT {
-                                return Origin::Moved;
-                            }
-                        }
-                        Some(_) | None => {
-                            dialer.address_change = Some((hello.incarnation, Instant::now()));
-                            dialer.retry_now.notify_one();
-                        }
-                    },
-                }
+            let origin = self.poll_origin(certificate, hello, source, started, &mut previous_acks);
+            if let Some(origin) = origin {
+                return origin;
             }
 
             sleep(CLONE_CHECK_INTERVAL).await;
         }
     }
 
+    /// Performs one check for [`Self::find_origin`], and returns `None` if the origin is undecided.
+    ///
+    /// `started` is the time of the first check. `previous_acks` keeps the number of ACK frames on
+    /// the outgoing connection from one check to the next.
+    fn poll_origin(
+        &self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+        source: SocketAddr,
+        started: Instant,
+        previous_acks: &mut Option<u64>,
+    ) -> Option<Origin> {
+        let state = &mut *self.state();
+        let dialer = state.dialers.get_mut(&certificate.node);
+        let Some(dialer) = dialer.filter(|dialer| certificate.has_key(dialer.key)) else {
+            // Not a member, so the admission check refuses it.
+            return Some(Origin::Moved);
+        };
+        if source == dialer.alias || state.admission.is_known_process(hello) {
+            return Some(Origin::Registered);
+        }
+
+        if let Some(connection) = state.outgoing.get(&certificate.node) {
+            // Packets of a process that was just killed may still be in flight.
+            if started.elapsed() < connection.rtt() {
+                return None;
+            }
+
+            // A running process acknowledges the next keep-alive.
+            let acks = connection.stats().frame_rx.acks;
+            if previous_acks.is_some_and(|before| before < acks) {
+                let original = self.network_address(dialer.alias);
+                return Some(Origin::Clone { original });
+            }
+            *previous_acks = Some(acks);
+            return None;
+        }
+
+        // The previous process has stopped cleanly. Its successor cannot wait, because the lease
+        // keeps running during a restart in place.
+        if dialer.stopped {
+            return Some(Origin::Moved);
+        }
+
+        // The timeout spans handshakes. On a slow link, a delay in each would make them all fail.
+        match dialer.address_change {
+            Some(change) if change.incarnation == hello.incarnation => {
+                (change.since.elapsed() >= CLONE_CHECK_TIMEOUT).then_some(Origin::Moved)
+            }
+            Some(_) | None => {
+                dialer.address_change = Some(AddressChange {
+                    incarnation: hello.incarnation,
+                    since: Instant::now(),
+                });
+                dialer.retry_now.notify_one();
+                None
+            }
+        }
+    }
+
+    /// Admits or refuses the server of an outgoing connection.
     fn admit(
         &self,
         certificate: PeerCertificate,
@@ -877,6 +990,8 @@ impl ConnectionManager {
         self.record_result(certificate, address, result)
     }
 
+    /// Records the `result` of an admission check in [`Self::refused`], and returns it. A refusal
+    /// is logged only if its reason has changed.
     fn record_result(
         &self,
         certificate: PeerCertificate,
@@ -901,8 +1016,8 @@ impl ConnectionManager {
             return result;
         }
 
-        // Only a response to its own dial shows this node how the peer's log lists it. A former
-        // sole voter, in turn, reacts only to a dial.
+        // Dial the peer at once after these refusals. Only the peer's response shows whether its
+        // log lists this node as a member, and a former sole voter reacts only to being dialed.
         if matches!(
             result,
             Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. })
@@ -911,7 +1026,7 @@ impl ConnectionManager {
             dialer.retry_now.notify_one();
         }
 
-        // An unknown node is usually a new member, and the local member list is out of date.
+        // An unknown node is not logged: it is usually a new member that is not yet listed here.
         if let Err(reason) = &result
             && *reason != HandshakeRefusal::Unknown
         {
@@ -927,6 +1042,7 @@ impl ConnectionManager {
         result
     }
 
+    /// Publishes that a connection to `node` is established or, with `None`, closed.
     fn set_connection(&self, node: NodeId, direction: Direction, info: Option<ConnectionInfo>) {
         self.connectivity.send_if_modified(|connectivity| {
             let Some(entry) = connectivity.get_mut(&node) else {
@@ -960,6 +1076,7 @@ impl ConnectionManager {
     }
 }
 
+/// An incoming connection that has completed its handshakes.
 enum Accepted {
     Member {
         certificate: Box<PeerCertificate>,
@@ -979,18 +1096,21 @@ enum Origin {
     Clone { original: SocketAddr },
 }
 
-/// Returns the timeout and client configuration of successive connection attempts.
+/// Returns the settings of successive connection attempts, with a timeout that doubles each time.
 fn configure_attempts(
     identity: &Arc<Identity>,
     options: &EndpointOptions,
-) -> Result<Vec<(Duration, quinn::ClientConfig)>, BindError> {
+) -> Result<Vec<AttemptConfig>, BindError> {
     let alpn = options.alpn.first().copied().unwrap_or_default();
     let mut attempts = Vec::new();
     let mut timing = options.timing;
     while timing.connect_timeout <= options.timing.connect_timeout * MAX_TIMEOUT_FACTOR {
         let transport = Arc::new((options.transport)(&timing)?);
         let client = tls::client(identity, alpn, transport)?;
-        attempts.push((timing.connect_timeout, client));
+        attempts.push(AttemptConfig {
+            timeout: timing.connect_timeout,
+            client,
+        });
         timing.connect_timeout *= 2;
     }
 

@@ -3,6 +3,9 @@
 //! [`Mesh`] carries Raft, gossip and requests on streams. [`LeaseEndpoint`] carries lease datagrams
 //! on a separate port and thread, so that other traffic cannot delay a renewal. Both send every
 //! datagram on all of the node's links.
+//!
+//! Each endpoint has a `manager`, which keeps it connected to all members. The manager sends
+//! through `socket`, and admits a peer once it has passed the membership `handshake`.
 
 mod connectivity;
 pub(super) mod frame;
@@ -24,5 +27,5 @@ pub use handshake::{
 };
 pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError, lease_address};
 pub use manager::ConnectError;
-pub use rpc::{CallError, HandlerError, Mesh, MeshHandler};
-pub use socket::{BindError, bind_links};
+pub use rpc::{CallError, CertifiedPeer, HandlerError, Mesh, MeshHandler};
+pub use socket::{BindError, LinkBindError, bind_links};

@@ -1,8 +1,9 @@
 //! QUIC transport parameters, endpoint settings and sockets.
 
 use super::connectivity::ConnectionTiming;
-use crate::pki::authority::{PrivateKey, random};
+use crate::pki::authority::{AuthorityError, PrivateKey};
 use crate::pki::tls::TlsError;
+use hamesh_kernel::random;
 use quinn::{
     ConnectionError, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout,
     TransportConfig, VarInt,
@@ -14,8 +15,14 @@ use std::time::Duration;
 
 /// The receive window in bytes, until the peer is known to be a member.
 const UNAUTHENTICATED_WINDOW: VarInt = VarInt::from_u32(64 << 10);
+/// The receive window of a member's connection, in bytes.
 pub(crate) const MEMBER_WINDOW: VarInt = VarInt::from_u32(8 << 20);
+/// The receive window of each stream, in bytes.
+const STREAM_WINDOW: VarInt = VarInt::from_u32(1 << 20);
+/// The number of streams of each type that a peer may have open.
+const MAX_STREAMS: VarInt = VarInt::from_u32(256);
 
+/// Returns the transport parameters that all connections share.
 pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
     let mut transport = TransportConfig::default();
     transport
@@ -27,22 +34,23 @@ pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportCon
         // Every QUIC path carries 1200 bytes. MTU probes would saturate a slow link when all
         // members connect at once.
         .mtu_discovery_config(None)
-        .max_concurrent_bidi_streams(VarInt::from_u32(256))
-        .max_concurrent_uni_streams(VarInt::from_u32(256))
-        .stream_receive_window(VarInt::from_u32(1 << 20))
+        .max_concurrent_bidi_streams(MAX_STREAMS)
+        .max_concurrent_uni_streams(MAX_STREAMS)
+        .stream_receive_window(STREAM_WINDOW)
         .receive_window(UNAUTHENTICATED_WINDOW)
         .datagram_receive_buffer_size(None);
     Ok(transport)
 }
 
-/// Configures an endpoint to reset the connections of the previous process, so that peers detect a
-/// restart quickly.
+/// Configures an endpoint so that peers quickly detect a restart of this node.
 ///
-/// Stateless reset tokens are derived from `key` and therefore survive restarts. quinn's default
-/// connection IDs are signed per process, which would make it drop packets for old connections
-/// without a reset.
+/// The endpoint responds to packets for the previous process with a stateless reset. Its reset
+/// tokens are derived from `key` and `label`, so they survive a restart. quinn's default connection
+/// IDs are signed per process, which would make it drop those packets without a reset.
 pub(crate) fn endpoint_config(key: &PrivateKey, label: &str) -> Result<EndpointConfig, TlsError> {
-    let id_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &random::<32>()?);
+    let secret = random::bytes::<32>().map_err(AuthorityError::Random)?;
+    let id_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &secret);
+
     let mut config = EndpointConfig::new(Arc::new(key.derive(label)));
     config.cid_generator(move || {
         Box::new(OpaqueIdGenerator {
@@ -77,9 +85,17 @@ impl ConnectionIdGenerator for OpaqueIdGenerator {
     }
 }
 
-/// Binds a UDP socket with buffers large enough for bursts. With `freebind`, the host need not have
-/// the address.
-pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std::net::UdpSocket> {
+/// The addresses that a socket may be bound to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BindMode {
+    /// Only an address that the host has.
+    Assigned,
+    /// Also an address that the host does not have yet (`IP_FREEBIND`).
+    Free,
+}
+
+/// Binds a UDP socket with buffers large enough for bursts.
+pub(crate) fn bind_socket(listen: SocketAddr, mode: BindMode) -> io::Result<std::net::UdpSocket> {
     const BUFFER_SIZE: usize = 1 << 20;
 
     let domain = socket2::Domain::for_address(listen);
@@ -87,10 +103,11 @@ pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std:
     socket.set_recv_buffer_size(BUFFER_SIZE)?;
     socket.set_send_buffer_size(BUFFER_SIZE)?;
     socket.set_nonblocking(true)?;
-    match listen {
-        SocketAddr::V4(_) if freebind => socket.set_freebind_v4(true)?,
-        SocketAddr::V6(_) if freebind => socket.set_freebind_v6(true)?,
-        SocketAddr::V4(_) | SocketAddr::V6(_) => {}
+    if mode == BindMode::Free {
+        match listen {
+            SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
+            SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
+        }
     }
 
     socket.bind(&listen.into())?;

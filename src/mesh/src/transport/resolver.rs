@@ -14,9 +14,10 @@ use tokio::task::AbortHandle;
 /// The pause between two lookups of a name.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs one task per name, so that a slow lookup delays no other.
+/// Resolves host names periodically, with one task per name so that a slow lookup delays no other.
 #[derive(Default)]
 pub(super) struct Resolver {
+    /// The latest results, which the endpoints subscribe to.
     pub names: watch::Sender<ResolvedNames>,
     tasks: Mutex<BTreeMap<LinkAddress, AbortHandle>>,
 }
@@ -51,6 +52,8 @@ impl Resolver {
     }
 }
 
+/// Resolves `link` every [`LOOKUP_INTERVAL`], and publishes the result in `names`.
+///
 /// A failed lookup keeps the previous result, so that a DNS outage disconnects no member.
 async fn refresh(link: LinkAddress, names: watch::Sender<ResolvedNames>) {
     let mut is_failing = false;
@@ -88,8 +91,8 @@ pub(crate) async fn resolve(link: &LinkAddress) -> io::Result<SocketAddr> {
         DialAddress::Name(host, port) => (host.clone(), *port),
     };
 
-    // A runtime waits for its blocking tasks when it shuts down, and getaddrinfo cannot be
-    // cancelled.
+    // Use a plain thread. getaddrinfo cannot be cancelled, so as a blocking task it would delay the
+    // shutdown of the runtime.
     let (sender, result) = oneshot::channel();
     std::thread::Builder::new()
         .name("resolve".into())

@@ -1,8 +1,11 @@
 //! The mesh endpoint: calls, one-way messages and join requests, each on its own QUIC stream.
+//!
+//! [`Mesh`] sends on the connections that this node has dialed. `StreamHandler` reads the streams
+//! of incoming connections, and passes their contents to the application's [`MeshHandler`].
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::frame::{
-    self, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind,
+    self, Frame, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind,
 };
 use super::handshake::{LocalLog, PeerRefusal, RefusedPeer};
 use super::lease::LeaseEndpoint;
@@ -74,35 +77,49 @@ pub enum CallError {
     Remote(String),
 }
 
+/// The role and key in the certificate with which a peer has connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CertifiedPeer {
+    /// The role that the CA has certified.
+    pub role: Role,
+    /// SHA-256 of the peer's public key.
+    pub key: KeyHash,
+}
+
 /// A cloneable handle to the mesh endpoint, which runs until [`Mesh::close`].
 #[derive(Clone)]
 pub struct Mesh {
     manager: Arc<ConnectionManager>,
+    /// Limits the one-way messages that are being sent.
     message_slots: Arc<Semaphore>,
     resolver: Arc<Resolver>,
+    /// The paths of the lease endpoint, once [`Self::attach`] has been called.
     lease_paths: Arc<OnceLock<Arc<SharedPaths>>>,
 }
 
-/// Further one-way messages are dropped.
+/// The maximum number of one-way messages that are being sent. Further ones are dropped.
 const MAX_MESSAGES_IN_FLIGHT: usize = 256;
 /// The maximum number of concurrent unauthenticated connections.
 const MAX_NON_MEMBERS: usize = 32;
+/// The time that an unauthenticated client has to send its request.
 const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of join requests processed concurrently.
 const MAX_JOINS: usize = 4;
+/// The time limit for sending or receiving a one-way message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Covers the reachability probe, the Raft commit and signing the certificate.
+/// The time limit for handling a join: the reachability probe, the Raft commit and the response.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time limit for [`Mesh::probe_joiner`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The close code for a non-member's connection that receives no response.
 const REJECTED: VarInt = VarInt::from_u32(4);
-/// A body of this many bytes fits, with its headers, into one packet on any path (RFC 9000 section
-/// 14).
+/// The largest body that fits into one packet on any path, with its headers (RFC 9000 section 14).
 const SINGLE_PACKET_SIZE: usize = 1100;
 /// The reset code for the stream of a cancelled call.
 const CANCELLED: VarInt = VarInt::from_u32(3);
 
+// The frame kinds of a response. The body of an error is its text.
 const STATUS_OK: u8 = 0;
 const STATUS_ERROR: u8 = 1;
 
@@ -141,15 +158,16 @@ impl Mesh {
         })
     }
 
-    /// Resolves host names for the node's lease endpoint, whose thread must not block, and includes
-    /// that endpoint in [`Self::links`].
+    /// Shares this endpoint's name resolution with `lease`, whose thread must not block. Also
+    /// includes the lease endpoint in [`Self::links`].
     pub fn attach(&self, lease: &LeaseEndpoint) {
         lease.manager.follow_names(self.resolver.names.subscribe());
         self.lease_paths.get_or_init(|| lease.manager.paths.clone());
     }
 
-    /// The links to each other member, in the order of `node.listen`. A link is up if it works on
-    /// both ports.
+    /// Returns the links to each other member, in the order of `node.listen`.
+    ///
+    /// A link is up if it works on both the mesh port and the lease port.
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
         let mut links = self.manager.paths.links();
         let Some(lease_paths) = self.lease_paths.get() else {
@@ -190,17 +208,20 @@ impl Mesh {
     /// Returns the role and key in the certificate of a peer, or `None` if it has not connected
     /// since this node started.
     ///
-    /// Unlike the replicated state, these cannot be forged by a witness. The role of a peer never
-    /// changes.
-    pub fn certified(&self, peer: NodeId) -> Option<(Role, KeyHash)> {
+    /// A witness can forge the replicated state, but not these values. The role never changes.
+    pub fn certified(&self, peer: NodeId) -> Option<CertifiedPeer> {
         self.manager
             .peer_certificate(peer)
-            .map(|certificate| (certificate.role, certificate.keys.current))
+            .map(|certificate| CertifiedPeer {
+                role: certificate.role,
+                key: certificate.keys.current,
+            })
     }
 
     /// Whether `peer` has connected with a director's certificate. False for this node itself.
     pub fn is_director(&self, peer: NodeId) -> bool {
-        matches!(self.certified(peer), Some((Role::Director, _)))
+        self.certified(peer)
+            .is_some_and(|certified| certified.role == Role::Director)
     }
 
     /// Returns the format level for requests to a member: the highest that both nodes support.
@@ -238,9 +259,9 @@ impl Mesh {
         };
 
         match timeout(limit, call_on(&connection, kind, &body)).await {
-            Ok(Ok((STATUS_OK, response))) => Ok(response),
-            Ok(Ok((_, reason))) => Err(CallError::Remote(
-                String::from_utf8_lossy(&reason).into_owned(),
+            Ok(Ok(response)) if response.kind == STATUS_OK => Ok(response.body),
+            Ok(Ok(response)) => Err(CallError::Remote(
+                String::from_utf8_lossy(&response.body).into_owned(),
             )),
             Ok(Err(error)) => {
                 let reason = connection
@@ -311,9 +332,11 @@ impl Mesh {
         self.manager.recent_clones()
     }
 
-    /// Gives the members up to `limit` to refuse this process. Meanwhile it probes the `vacated`
-    /// addresses, at which this node is registered but no longer listens. Without any, it returns
-    /// once every member has accepted it.
+    /// Waits up to `limit`, so that the members have time to refuse this process.
+    ///
+    /// `vacated` are the addresses at which this node is registered but no longer listens. They are
+    /// probed for another process with this node's identity. If there are none, the wait ends as
+    /// soon as every member has accepted this process.
     ///
     /// The refusals appear in [`Self::refused_by`]. A refusal by a process at a vacated address is
     /// stored under this node's own ID.
@@ -329,8 +352,8 @@ impl Mesh {
             std::future::pending::<()>().await;
         };
 
-        // After an address change, the members probe too. Each needs the whole time to report a
-        // clone.
+        // After an address change, the members also probe the old address. They may need the whole
+        // time to report a clone.
         let may_end_early = vacated.is_empty();
         let all_accepted =
             connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some()));
@@ -355,11 +378,10 @@ impl Mesh {
         self.manager.refused.subscribe()
     }
 
-    /// Checks that a joining node with `key` is reachable at `address`, on the link with the index
-    /// `link`.
+    /// Checks that a joining node with `key` is reachable at `address`.
     ///
-    /// The probe uses that link's socket, so it passes the same routes and firewall rules as later
-    /// traffic.
+    /// The probe uses the socket of the link with the index `link`, so it passes the same routes
+    /// and firewall rules as later traffic.
     pub async fn probe_joiner(
         &self,
         link: usize,
@@ -369,7 +391,7 @@ impl Mesh {
         let transport = quic::transport_config(&ConnectionTiming::MESH)?;
         let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
 
-        // A node that repeats its join is already a member.
+        // A node that repeats its join is already a member, which QUIC knows under an alias.
         let address = self.manager.paths.read().to_alias(address);
         self.manager.paths.route_probe(address, link);
 
@@ -417,12 +439,12 @@ impl hamesh_gossip::GossipTransport for Mesh {
     }
 }
 
-/// Discards the unsent part of a cancelled request. On a slow link it would otherwise delay all
-/// later requests.
+/// The sending half of a call. Dropping it discards the unsent part of a cancelled request, which
+/// would otherwise delay all later requests on a slow link.
 struct RequestStream {
     send: SendStream,
-    /// False for a single packet, which has already been sent and is useful even if it arrives
-    /// late.
+    /// Whether to reset the stream. A request that fits into one packet is not reset, because it
+    /// has already been sent and is useful even if it arrives late.
     reset_on_drop: bool,
 }
 
@@ -435,11 +457,12 @@ impl Drop for RequestStream {
     }
 }
 
+/// Sends a request on a new stream and returns the response, whose kind is the status.
 pub(crate) async fn call_on(
     connection: &Connection,
     kind: MessageKind,
     body: &[u8],
-) -> Result<(u8, Vec<u8>), FrameError> {
+) -> Result<Frame, FrameError> {
     let (send, mut recv) = connection
         .open_bi()
         .await
@@ -453,18 +476,19 @@ pub(crate) async fn call_on(
 
     // A peer that rejects the request stops the stream, and explains the reason in its response.
     let sent = frame::write_last(send, kind.byte(), body).await;
-    let (status, response) = frame::read_last(&mut recv, |status| match status {
+    let response = frame::read_last(&mut recv, |status| match status {
         STATUS_OK | STATUS_ERROR => Ok(kind.limit()),
         other => Err(FrameError::Kind(other)),
     })
     .await?;
-    if status == STATUS_OK {
+    if response.kind == STATUS_OK {
         sent?;
     }
 
-    Ok((status, response))
+    Ok(response)
 }
 
+/// Sends a one-way message on a new stream.
 pub(crate) async fn send_on(
     connection: &Connection,
     kind: MessageKind,
@@ -478,9 +502,12 @@ pub(crate) async fn send_on(
     frame::write_last(&mut send, kind.byte(), body).await
 }
 
+/// Passes the streams of incoming connections to a [`MeshHandler`].
 struct StreamHandler {
     handler: Arc<dyn MeshHandler>,
+    /// Limits the connections to [`MAX_NON_MEMBERS`].
     non_member_slots: Arc<Semaphore>,
+    /// Limits the join requests in progress to [`MAX_JOINS`].
     join_slots: Arc<Semaphore>,
 }
 
@@ -493,8 +520,7 @@ impl ConnectionHandler for StreamHandler {
     ) -> BoxFuture<'static, ()> {
         let handler = self.handler.clone();
         Box::pin(async move {
-            // Peers open no streams on an outgoing connection, and each call reads its own
-            // response.
+            // An outgoing connection carries only this node's calls, and each reads its response.
             if direction == Direction::Incoming {
                 serve_member(member, &connection, &handler).await;
             }
@@ -545,6 +571,7 @@ impl ConnectionHandler for StreamHandler {
     }
 }
 
+/// Spawns a task for each stream that `member` opens, until the connection closes.
 pub(crate) async fn serve_member(
     member: NodeId,
     connection: &Connection,
@@ -575,10 +602,11 @@ async fn serve_message(member: NodeId, handler: Arc<dyn MeshHandler>, mut recv: 
 
 async fn read_message(recv: &mut RecvStream) -> Result<(MessageKind, Vec<u8>), FrameError> {
     let limit = |kind| MessageKind::from_byte(kind).map(MessageKind::limit);
-    let (kind, body) = frame::read_last(recv, limit).await?;
-    Ok((MessageKind::from_byte(kind)?, body))
+    let message = frame::read_last(recv, limit).await?;
+    Ok((MessageKind::from_byte(message.kind)?, message.body))
 }
 
+/// Reads a request, passes it to `handler`, and writes the response or the error.
 async fn serve_call(
     member: NodeId,
     handler: Arc<dyn MeshHandler>,
@@ -605,13 +633,14 @@ async fn serve_call(
     }
 }
 
+/// Reads a client's join request. Returns the stream for the response, and the request's body.
 async fn read_join_request(connection: &Connection) -> Result<(SendStream, Vec<u8>), FrameError> {
     let (send, mut recv) = connection
         .accept_bi()
         .await
         .map_err(quinn::WriteError::from)?;
-    let (_, body) = frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_REQUEST_LIMIT)).await?;
-    Ok((send, body))
+    let request = frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_REQUEST_LIMIT)).await?;
+    Ok((send, request.body))
 }
 
 async fn write_join_response(send: &mut SendStream, response: &[u8]) -> Result<(), FrameError> {

@@ -4,10 +4,9 @@
 //! 62439-3). QUIC discards the duplicates (RFC 9000 section 12.3) and sees one path. The failure of
 //! a link therefore loses no datagram, and needs neither detection nor failover.
 //!
-//! All datagrams are marked as network control, so that a flood of client traffic does not delay
-//! them.
+//! Datagrams are marked as network control, so that a flood of client traffic cannot delay them.
 
-use super::quic::bind_socket;
+use super::quic::{BindMode, bind_socket};
 use crate::pki::tls::TlsError;
 use hamesh_kernel::thread::lock;
 use hamesh_state::command::NodeId;
@@ -24,12 +23,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-/// Far more joining nodes than a director probes at once.
+/// The number of [`ProbeRoute`]s that are kept, far more than a director needs at once.
 const MAX_PROBE_ROUTES: usize = 64;
 /// DSCP CS6, the class of network control (RFC 4594 section 3.2).
 const TRAFFIC_CLASS: u32 = 0xc0;
-/// `TC_PRIO_INTERACTIVE`, the highest priority in the local transmit queues that needs no
-/// privilege.
+/// `TC_PRIO_INTERACTIVE`, the highest transmit priority that needs no privilege.
 const SOCKET_PRIORITY: u32 = 6;
 
 /// An error while opening an endpoint.
@@ -48,38 +46,56 @@ pub enum BindError {
     Tls(#[from] TlsError),
 }
 
-/// Binds a socket to each address. A socket whose address is missing starts to work when the
-/// address is assigned.
+/// An error from [`bind_links`].
+#[derive(Debug)]
+pub struct LinkBindError {
+    /// The address that could not be bound.
+    pub address: SocketAddr,
+    /// The cause.
+    pub source: io::Error,
+}
+
+/// Binds a socket to each address.
+///
+/// The host may lack some of the addresses. Such a socket starts to work once its address is
+/// assigned to an interface.
 ///
 /// # Errors
-/// Returns the address and the cause if a port is unavailable, or if the host has none of the
-/// addresses.
-pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAddr, io::Error)> {
+/// Fails if a port is unavailable, or if the host has none of the addresses.
+pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, LinkBindError> {
     let mut missing = 0;
     let mut sockets = Vec::new();
     for &address in addresses {
-        let result = match bind_socket(address, false) {
-            Err(error)
-                if error.kind() == ErrorKind::AddrNotAvailable && missing + 1 < addresses.len() =>
-            {
+        let may_be_missing = missing + 1 < addresses.len();
+        let result = match bind_socket(address, BindMode::Assigned) {
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable && may_be_missing => {
                 missing += 1;
-                bind_socket(address, true)
+                bind_socket(address, BindMode::Free)
             }
             result => result,
         };
-        sockets.push(result.map_err(|error| (address, error))?);
+        sockets.push(result.map_err(|source| LinkBindError { address, source })?);
     }
 
     Ok(sockets)
 }
 
-/// The [`PathTable`] of an endpoint, with its clock. Only a change of an address takes the write
-/// lock.
+/// The link on which a joining node is probed.
+#[derive(Debug)]
+struct ProbeRoute {
+    destination: SocketAddr,
+    link: usize,
+}
+
+/// The [`PathTable`] of an endpoint, which its socket and its connection manager share.
+///
+/// Only a change of an address takes the write lock.
 #[derive(Debug)]
 pub(super) struct SharedPaths {
     table: RwLock<PathTable>,
-    /// The destinations of the latest probes, each with its link. The newest is first.
-    probes: Mutex<VecDeque<(SocketAddr, usize)>>,
+    /// The routes of the latest probes, newest first.
+    probes: Mutex<VecDeque<ProbeRoute>>,
+    /// The origin of the times in `table`.
     created: Instant,
 }
 
@@ -103,15 +119,15 @@ impl SharedPaths {
     /// Selects the link for a connection to `destination`, which is not a member.
     pub fn route_probe(&self, destination: SocketAddr, link: usize) {
         let mut probes = lock(&self.probes);
-        probes.push_front((destination, link));
+        probes.push_front(ProbeRoute { destination, link });
         probes.truncate(MAX_PROBE_ROUTES);
     }
 
     fn probe_link(&self, destination: SocketAddr) -> Option<usize> {
         lock(&self.probes)
             .iter()
-            .find(|(probed, _)| *probed == destination)
-            .map(|(_, link)| *link)
+            .find(|route| route.destination == destination)
+            .map(|route| route.link)
     }
 
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
@@ -124,8 +140,8 @@ impl SharedPaths {
 struct LinkSocket {
     address: IpAddr,
     receiver: Arc<dyn AsyncUdpSocket>,
-    /// quinn overwrites the traffic class of each packet with its ECN bits, so sending bypasses it.
-    /// QUIC then detects that the path has no ECN (RFC 9000 section 13.4.2).
+    /// Sends without quinn's wrapper, which would overwrite the traffic class of each packet with
+    /// its ECN bits. QUIC then detects that the path has no ECN (RFC 9000 section 13.4.2).
     sender: UdpSocket,
 }
 
@@ -148,7 +164,8 @@ impl LinkSocket {
         })
     }
 
-    /// Drops the datagram after any error. Waiting for a full buffer would delay the other links.
+    /// Sends a datagram, or drops it after any error. Waiting for space in a full buffer would
+    /// delay the other links.
     fn send(&self, destination: SocketAddr, datagram: &[u8]) {
         if let Err(error) = self.sender.send_to(datagram, destination) {
             tracing::trace!(%destination, %error, "datagram not sent");
@@ -156,9 +173,10 @@ impl LinkSocket {
     }
 }
 
+/// The socket that quinn uses. It sends on all links, and receives from any of them.
 #[derive(Debug)]
 pub(super) struct RedundantSocket {
-    /// Never empty.
+    /// The sockets, in the order of `node.listen`. There is at least one.
     links: Vec<LinkSocket>,
     paths: Arc<SharedPaths>,
     /// The link to read first. It rotates, so that a flood on one link cannot starve the others.
@@ -169,7 +187,7 @@ impl RedundantSocket {
     /// Opens the sockets on the current runtime. `addresses` must not be empty.
     pub fn bind(addresses: &[SocketAddr], paths: Arc<SharedPaths>) -> Result<Self, BindError> {
         let sockets = bind_links(addresses)
-            .map_err(|(address, source)| BindError::Socket { address, source })?;
+            .map_err(|LinkBindError { address, source }| BindError::Socket { address, source })?;
         let links = addresses.iter().zip(sockets).map(|(&address, socket)| {
             LinkSocket::new(address.ip(), socket)
                 .map_err(|source| BindError::Socket { address, source })
@@ -201,7 +219,8 @@ impl AsyncUdpSocket for RedundantSocket {
             return Ok(());
         }
 
-        // A reply to any other address leaves on the link of the request.
+        // The destination is not a member. A reply leaves on the link of the request, a probe on
+        // its selected link, and anything else on the first link.
         let request_link = self
             .links
             .iter()
@@ -264,7 +283,7 @@ impl AsyncUdpSocket for RedundantSocket {
     }
 }
 
-/// Sending never blocks.
+/// A poller that is always ready, because [`LinkSocket::send`] never blocks.
 #[derive(Debug)]
 struct AlwaysWritable;
 

@@ -1,7 +1,7 @@
 //! Computes the commands that turn one IPVS table into another.
 
 use super::table::{
-    Endpoint, MAGLEV, MaglevLayout, RealServer, Service, ServiceKey, Settings, Table,
+    Endpoint, MAGLEV, MaglevEntry, MaglevLayout, RealServer, Service, ServiceKey, Settings, Table,
 };
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,10 +57,11 @@ impl Change {
                 };
 
                 let previous = service.servers_mut().insert(*endpoint, *server);
-                match (previous, &mut service.layout) {
-                    (None, Some(layout)) => layout.add(*endpoint, server.weight),
-                    (Some(_), Some(layout)) => layout.set_weight(*endpoint, server.weight),
-                    (_, None) => {}
+                if let Some(layout) = &mut service.layout {
+                    match previous {
+                        None => layout.add(*endpoint, server.weight),
+                        Some(_) => layout.set_weight(*endpoint, server.weight),
+                    }
                 }
             }
             Self::RemoveServer(key, endpoint) => {
@@ -77,7 +78,9 @@ impl Change {
     }
 }
 
-/// After a change to `mh`, the layout omits the existing servers, because their order is unknown.
+/// Replaces the settings of `service`, and gives it a layout if its scheduler is `mh`.
+///
+/// A new layout omits the existing servers, because their order is unknown.
 fn apply_settings(service: &mut Service, settings: &Settings) {
     service.settings.clone_from(settings);
     if settings.scheduler == MAGLEV {
@@ -102,7 +105,7 @@ pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
 
     for (&key, service) in desired {
         let old = current.get(&key);
-        // The comparison does not visit servers that are shared.
+        // Shared servers are not visited, because `Arc` compares pointers first.
         if old != Some(service) {
             diff_service(key, old, service, &mut changes);
         }
@@ -156,10 +159,11 @@ fn diff_service(
     }
 }
 
-/// Adds and updates `servers` so that they end up in `layout`.
+/// Returns the changes that add and update `servers` so that they end up in `layout`.
 ///
 /// The kernel can only append a server. The longest prefix of `layout` that is already in order
-/// stays in place.
+/// stays in place, and all later servers are removed and added again. A server is first given its
+/// `last_weight`, and then its actual weight if that differs.
 fn arrange_servers(
     key: ServiceKey,
     current: Option<&Service>,
@@ -172,7 +176,11 @@ fn arrange_servers(
         .into_iter()
         .flat_map(|layout| &layout.0);
 
-    for &(endpoint, last_weight) in &layout.0 {
+    for &MaglevEntry {
+        endpoint,
+        last_weight,
+    } in &layout.0
+    {
         let Some(&server) = servers.get(&endpoint) else {
             continue;
         };
@@ -185,8 +193,8 @@ fn arrange_servers(
         };
 
         // A failed search exhausts `remaining`, so all later servers are appended too.
-        match remaining.find(|(other, _)| *other == endpoint) {
-            Some((_, current_weight)) if *current_weight == last_weight => {}
+        match remaining.find(|entry| entry.endpoint == endpoint) {
+            Some(entry) if entry.last_weight == last_weight => {}
             Some(_) => {
                 changes.push(Change::SetServer(key, endpoint, weighted));
                 existing = Some(weighted);

@@ -134,21 +134,22 @@ pub struct Endpoint {
 pub struct Service {
     /// The scheduling options.
     pub settings: Settings,
-    /// The real servers. The desired table and the copy of the kernel's table share them while they
-    /// are equal.
+    /// The real servers. They are reference-counted, so that the desired table and the copy of the
+    /// kernel's table can share equal maps.
     pub servers: Arc<BTreeMap<Endpoint, RealServer>>,
-    /// In a copy of the kernel's table, this is set if the scheduler is `mh`. In a desired table,
-    /// `None` accepts any layout.
+    /// The order of the servers, for the `mh` scheduler. A copy of the kernel's table has it for
+    /// every `mh` service. In a desired table, `None` accepts any layout.
     pub layout: Option<MaglevLayout>,
-    /// Only a desired table has this. The kernel does not store it.
+    /// The clients to move to other servers. The kernel does not store this, so it is set only
+    /// in a desired table.
     pub eviction: Eviction,
 }
 
 /// Determines which clients must leave the servers that take no new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Eviction {
-    /// Whether the removal of a server must also end its flows. A UDP client would otherwise keep
-    /// using its flow.
+    /// Whether removing a server also ends its flows, which a UDP client would
+    /// otherwise keep using.
     pub expires_flows: bool,
     /// In a persistent service, the servers that have weight 0 because they failed. Their clients
     /// must leave.
@@ -166,11 +167,18 @@ pub struct Eviction {
 /// non-zero weight. Two kernels with the same servers and weights therefore select the same server
 /// for every client only if their layouts are equal too. See `ip_vs_mh_populate` in
 /// `net/netfilter/ipvs/ip_vs_mh.c`, and `__ip_vs_update_dest` in `ip_vs_ctl.c`.
-///
-/// The kernel does not report the last non-zero weight. It is 0 here if it is unknown, or if there
-/// was none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MaglevLayout(pub Vec<(Endpoint, u32)>);
+pub struct MaglevLayout(pub Vec<MaglevEntry>);
+
+/// A server in a [`MaglevLayout`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MaglevEntry {
+    /// The server.
+    pub endpoint: Endpoint,
+    /// The server's last non-zero weight. It is 0 if there was none, or if it is unknown because
+    /// the kernel reports only the current weight.
+    pub last_weight: u32,
+}
 
 /// The scheduling options of a virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -222,8 +230,8 @@ pub enum Granularity {
 pub struct RealServer {
     /// The forwarding method.
     pub forwarding: Forwarding,
-    /// At most [`MAX_WEIGHT`]. A server with weight 0 keeps its connections but receives no new
-    /// ones.
+    /// The relative share of connections, at most [`MAX_WEIGHT`]. A server with weight 0 keeps its
+    /// connections but receives no new ones.
     pub weight: u32,
     /// The connection count at which the server stops receiving new connections. 0 means unlimited.
     pub upper_threshold: u32,
@@ -320,32 +328,42 @@ pub type TableStats = BTreeMap<ServiceKey, ServiceStats>;
 pub struct ServiceStats {
     /// The total, including servers that have been removed.
     pub traffic: Traffic,
-    /// Sorted by endpoint. A map would take twice the memory.
-    servers: Vec<(Endpoint, Connections, Traffic)>,
+    /// The current servers, sorted by endpoint. A map would take twice the memory.
+    servers: Vec<ServerStats>,
+}
+
+/// The statistics of one real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServerStats {
+    /// The server.
+    pub endpoint: Endpoint,
+    /// Its current connections.
+    pub connections: Connections,
+    /// Its traffic since it was added.
+    pub traffic: Traffic,
 }
 
 impl ServiceStats {
     /// Combines the total of a service with the statistics of its current servers, in any order.
-    pub fn new(traffic: Traffic, mut servers: Vec<(Endpoint, Connections, Traffic)>) -> Self {
-        servers.sort_unstable_by_key(|(endpoint, ..)| *endpoint);
+    pub fn new(traffic: Traffic, mut servers: Vec<ServerStats>) -> Self {
+        servers.sort_unstable_by_key(|server| server.endpoint);
         Self { traffic, servers }
     }
 
     /// The statistics of a server, or `None` if it is not in the service.
-    pub fn server(&self, endpoint: Endpoint) -> Option<(Connections, Traffic)> {
+    pub fn server(&self, endpoint: Endpoint) -> Option<ServerStats> {
         let index = self
             .servers
-            .binary_search_by_key(&endpoint, |(endpoint, ..)| *endpoint)
+            .binary_search_by_key(&endpoint, |server| server.endpoint)
             .ok()?;
-        let (_, connections, traffic) = self.servers.get(index)?;
-        Some((*connections, *traffic))
+        self.servers.get(index).copied()
     }
 
     /// The established connections of all servers.
     pub fn active_connections(&self) -> u64 {
         self.servers
             .iter()
-            .map(|(_, connections, _)| u64::from(connections.active))
+            .map(|server| u64::from(server.connections.active))
             .sum()
     }
 }
@@ -429,34 +447,40 @@ impl Service {
 }
 
 impl MaglevLayout {
+    /// Appends a server, as the kernel does.
     pub(super) fn add(&mut self, endpoint: Endpoint, weight: u32) {
-        self.0.push((endpoint, weight));
+        self.0.push(MaglevEntry {
+            endpoint,
+            last_weight: weight,
+        });
     }
 
+    /// Records a change of weight. Weight 0 leaves the layout unchanged.
     pub(super) fn set_weight(&mut self, endpoint: Endpoint, weight: u32) {
         if weight == 0 {
             return;
         }
 
-        let entry = self.0.iter_mut().find(|(other, _)| *other == endpoint);
-        if let Some((_, last_weight)) = entry {
-            *last_weight = weight;
+        if let Some(entry) = self.0.iter_mut().find(|entry| entry.endpoint == endpoint) {
+            entry.last_weight = weight;
         }
     }
 
     pub(super) fn remove(&mut self, endpoint: Endpoint) {
-        self.0.retain(|(other, _)| *other != endpoint);
+        self.0.retain(|entry| entry.endpoint != endpoint);
     }
 
-    /// Completes a layout that was read from the kernel with the weights that `previous` has
-    /// recorded.
+    /// Fills in the unknown weights of a layout that was read from the kernel, from `previous`.
     pub fn restore_weights(&mut self, previous: &Self) {
-        for (endpoint, weight) in self.0.iter_mut().filter(|(_, weight)| *weight == 0) {
-            *weight = previous
-                .0
-                .iter()
-                .find(|(other, _)| other == endpoint)
-                .map_or(0, |(_, weight)| *weight);
+        for entry in &mut self.0 {
+            if entry.last_weight == 0
+                && let Some(known) = previous
+                    .0
+                    .iter()
+                    .find(|known| known.endpoint == entry.endpoint)
+            {
+                entry.last_weight = known.last_weight;
+            }
         }
     }
 }
