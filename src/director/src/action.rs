@@ -1,4 +1,8 @@
 //! The outputs of the director.
+//!
+//! The director performs no I/O, so it describes each effect as an [`Action`]. Changes to the gate
+//! and the lease record are [`FenceOp`]s, which the caller performs synchronously. Slow kernel work
+//! is an [`Operation`], whose result returns later as an event.
 
 use super::peer_links::PeerLinkState;
 use hamesh_config::{Config, UpDownDelays};
@@ -50,18 +54,19 @@ pub enum Action {
         /// The host to probe.
         target: Probe,
     },
-    /// Reply with `Event::Conflict`, unless the MAC address belongs to this host.
+    /// Check whether the suspected MAC address belongs to this host. If it does not,
+    /// reply with `Event::Conflict`.
     VerifyConflict(SuspectedConflict),
-    /// Reply with `Event::ProbeTargets`.
+    /// List the hosts to probe on each LAN, and reply with `Event::ProbeTargets`.
     ScanNeighbours,
-    /// Reply with `Event::KeepalivedAdverts`.
+    /// Read the guarded keepalived's advertisements, and reply with `Event::KeepalivedAdverts`.
     PollKeepalived,
 
     /// Send a lease message to these nodes, which may include this one.
     Send(BTreeSet<NodeId>, Message),
     /// Propose a command to the Raft leader. The director retries until it sees the effect.
     Propose(Command),
-    /// Gossip the link state of an instance, or retract it.
+    /// Gossip the link state of an instance, or retract it with `None`.
     Publish(InstanceName, Option<PeerLinkState>),
     /// Refresh and restore addresses until this time, as after a [`FenceOp::Arm`]. The gate does
     /// not change.
@@ -71,9 +76,9 @@ pub enum Action {
     Notify(event::Event),
     /// Inform the notifier, which delivers MASTER notifications only under a valid lease.
     LeaseChanged(LeaseEvent),
-    /// Store the address lists for the next run.
+    /// Store the address lists that each instance advertises or has learned, for the next run.
     SaveAddressLists(BTreeMap<InstanceName, AddressLists>),
-    /// Store the verdicts for the next run, also across a reboot.
+    /// Store which LANs this director is not on, for the next run and across a reboot.
     SaveOffLan(OffLanVerdicts),
     /// The result of the oldest unanswered `Event::Reload`.
     ReloadFinished(Result<(), ReloadError>),
@@ -84,8 +89,9 @@ pub enum Action {
     },
 }
 
-/// The VRRP instances whose LAN this director is not on. Maps the lowest VIP of each to a director
-/// on that LAN.
+/// The VRRP instances whose LAN this director is not connected to.
+///
+/// The key is the lowest VIP of the instance, and the value is a director that is on its LAN.
 pub type OffLanVerdicts = BTreeMap<IpAddr, NodeId>;
 
 /// A synchronous change to the gate or the lease record.
@@ -112,10 +118,11 @@ pub enum FenceOp {
     Configure(Vec<Arc<Config>>),
     /// Attach the gate to interfaces that have appeared, and detach it from those that are gone.
     RefreshInterfaces,
-    /// Drop packets for these addresses even while they are open (Accept_Mode, RFC 9568 section
-    /// 6.1).
+    /// Drop packets for these addresses even while their group is open. This implements Accept_Mode
+    /// (RFC 9568 section 6.1).
     SetNoAccept(Vec<IpAddr>),
-    /// Pass packets for these addresses from these directors even while they are closed.
+    /// Pass packets for these addresses even while their group is closed, if they come from these
+    /// MAC addresses. The other directors can then use this host as a real server.
     SetLocalnode(Vec<IpAddr>, Vec<Mac>),
 }
 
@@ -124,7 +131,7 @@ pub enum FenceOp {
 pub struct Hold {
     /// The group.
     pub group: GroupName,
-    /// The token of its lease.
+    /// The fencing token of the group's lease.
     pub token: FencingToken,
     /// One definition per instance.
     pub definitions: Vec<GroupDefinition>,
@@ -146,9 +153,10 @@ pub enum Operation {
     ReplayConnections(Vec<ServiceGroup>),
     /// Remove all IPVS services and stop the synchronization daemons.
     ShutDownIpvs,
-    /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not
-    /// a failure. Nor is a rejected address, unless all are; report those with `Event::Rejections`
-    /// first.
+    /// Add or update the addresses with this lifetime, then add the routes.
+    ///
+    /// The operation fails only if the kernel rejects all addresses. If it rejects some, report
+    /// them with `Event::Rejections` before the result. Rejected routes are tolerated.
     AddAddresses(AddressSet, Duration),
     /// Remove the routes, then the addresses. Missing ones are ignored.
     RemoveAddresses(AddressSet),
@@ -229,9 +237,9 @@ impl AddressSet {
 /// The sockets and settings that an interface needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkSpec {
-    /// The parent and MAC address, if this is a virtual MAC device that hamesh creates. Its sockets
-    /// only send.
-    pub vmac: Option<(String, Mac)>,
+    /// Set if this is a virtual MAC device that hamesh creates. The sockets of such a
+    /// device only send.
+    pub vmac: Option<VmacSpec>,
     /// The families that need an ARP or NDP socket.
     pub families: BTreeSet<Family>,
     /// The multicast groups of its VRRP instances. Each of their families needs a VRRP socket.
@@ -242,10 +250,19 @@ pub struct LinkSpec {
     pub localnode: bool,
 }
 
+/// The settings of a virtual MAC device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VmacSpec {
+    /// The name of the underlying interface.
+    pub parent: String,
+    /// The virtual router's MAC address.
+    pub mac: Mac,
+}
+
 /// The interfaces to monitor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkWatchSet {
-    /// Their names.
+    /// The names of the interfaces.
     pub names: BTreeSet<String>,
     /// Addresses that do not count as an interface's own.
     pub vips: BTreeSet<IpAddr>,
@@ -258,7 +275,7 @@ pub struct LinkWatchSet {
 pub struct Advertisement {
     /// The outgoing interface.
     pub interface: String,
-    /// Its addresses and TTL.
+    /// The source, destination and TTL of the IP packet.
     pub header: IpHeader,
     /// True if `bytes` is a complete IPv4 packet with an authentication header.
     pub ah: bool,

@@ -1,7 +1,8 @@
 //! The claim and release sequence of a group.
 //!
 //! ```text
-//! claim:    (lease record) -> IPVS services -> addresses -> open the gate -> advertise and announce
+//! claim:    (lease record) -> IPVS services -> addresses -> open the gate
+//!           -> advertise and announce
 //! release:  close the gate -> IPVS services -> priority-0 advertisement
 //!           -> (lease record, Release) -> addresses
 //! ```
@@ -25,37 +26,52 @@ use hamesh_state::command::{FencingToken, GroupDefinition, GroupName};
 use hamesh_vrrp::router;
 use std::collections::BTreeMap;
 
-/// The token of an anycast group that is served without a lease. It is lower than any granted
-/// token.
+/// The token of an anycast group that is served without a lease. Every granted token is higher.
 pub(super) const UNFENCED_TOKEN: FencingToken = FencingToken(0);
 
+/// Tracks each group through its claim and release, and tracks the deadline of the gate.
 #[derive(Default)]
 pub(super) struct Activations {
-    /// A group without an entry is idle.
+    /// The groups that are being claimed, served or released. Any other group is idle.
     groups: BTreeMap<GroupName, Activation>,
-    /// Set when a claim advances or ends, so that other rounds need not search for ready groups.
+    /// Set when a stage changes, so that [`Self::open_ready`] need not search in every round.
     may_open: bool,
-    failures: BTreeMap<GroupName, (LeaseInstant, ClaimError)>,
+    /// The last failed claim of each group, until a claim succeeds.
+    failures: BTreeMap<GroupName, FailedClaim>,
+    /// The deadline until which the gate passes the traffic of open groups.
     armed_until: LeaseInstant,
+    /// Why the last attempt to extend that deadline failed, if it did.
     arm_error: Option<HostError>,
 }
 
+struct FailedClaim {
+    at: LeaseInstant,
+    error: ClaimError,
+}
+
+/// The progress of one group under one grant.
 struct Activation {
     token: FencingToken,
     stage: Stage,
-    /// True before [`Stage::Active`] if the previous process left the gate open.
+    /// Whether the gate is open for the group. This is true before [`Stage::Active`] only if the
+    /// group was already being served, for example by the previous process.
     gate_open: bool,
 }
 
+/// The steps of a claim and a release, in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// Inherited from the previous process. The holder has yet to claim or release the group.
     Resumed,
+    /// Waiting for this operation to program the IPVS services.
     ProgrammingIpvs(OperationId),
+    /// Waiting for this operation to add the addresses and routes.
     AddingAddresses(OperationId),
     /// Only the gate remains to be opened.
     Ready,
+    /// The claim is complete, and the group is being served.
     Active,
+    /// Waiting for the gate to close.
     Releasing,
     /// Releasing because a step of the claim failed.
     Failed,
@@ -134,6 +150,7 @@ impl Activations {
             Some(cx.start(Operation::EnableServices(services)))
         };
 
+        // A group whose gate is still open already has its services, so it need not wait for them.
         let stage = match programming {
             Some(id) if !self.is_open(group) => Stage::ProgrammingIpvs(id),
             Some(_) | None => Self::add_addresses(cx, instances, addresses, group),
@@ -186,12 +203,15 @@ impl Activations {
         self.set_stage(group, token, next);
     }
 
-    /// Claim, step 3: opens the gate. A gate transaction is expensive, so groups that are adding
-    /// addresses at the same time share one. The holder limits their number.
+    /// Claim, step 3: opens the gate for all groups that are ready.
+    ///
+    /// A gate transaction is expensive, so this waits until no group is still adding addresses. The
+    /// holder limits the number of concurrent claims.
     pub(super) fn open_ready(&mut self, cx: &mut Context, instances: &Instances) {
-        if !std::mem::take(&mut self.may_open) {
+        if !self.may_open {
             return;
         }
+        self.may_open = false;
 
         let is_adding =
             |activation: &Activation| matches!(activation.stage, Stage::AddingAddresses(_));
@@ -246,6 +266,7 @@ impl Activations {
         cx.push_holder_event(holder::Event::Claimed(group, token));
     }
 
+    /// Records why a claim has failed, and starts releasing the group.
     fn fail(
         &mut self,
         cx: &mut Context,
@@ -255,13 +276,19 @@ impl Activations {
         error: ClaimError,
     ) {
         tracing::error!(%group, %token, %error, "claim failed");
-        self.failures.insert(group.to_owned(), (cx.now(), error));
+        self.failures.insert(
+            group.to_owned(),
+            FailedClaim {
+                at: cx.now(),
+                error,
+            },
+        );
         self.release(cx, instances, group, token);
         self.set_stage(group, token, Stage::Failed);
     }
 
-    /// Releases the group if its claim is still in progress. The holder would wait for the claim,
-    /// and the kernel may hang.
+    /// Releases the group if its claim is still in progress. Otherwise the holder would wait for
+    /// the claim to finish, which never happens if the kernel hangs.
     pub(super) fn cancel_claim(&mut self, cx: &mut Context, instances: &Instances, group: &str) {
         if let Some(entry) = self.groups.get(group)
             && entry.stage.is_claiming()
@@ -355,6 +382,7 @@ impl Activations {
         cx.fence(FenceOp::Arm(deadline));
     }
 
+    /// Handles the result of [`Self::arm`], and refreshes the addresses if it succeeded.
     pub(super) fn on_armed(
         &mut self,
         cx: &mut Context,
@@ -389,7 +417,8 @@ impl Activations {
         cx.fence(FenceOp::CloseAll);
     }
 
-    /// Follows a reload that gave an instance its first IPVS service, or removed its last.
+    /// Enables or disables the IPVS services of `instance`, after a reload has added its first
+    /// service or removed its last.
     pub(super) fn update_services(
         &self,
         cx: &mut Context,
@@ -421,10 +450,12 @@ impl Activations {
         self.groups.keys().cloned().collect()
     }
 
+    /// Whether the group is being claimed, served or released.
     pub(super) fn contains(&self, group: &str) -> bool {
         self.groups.contains_key(group)
     }
 
+    /// Whether the gate is open for the group.
     pub(super) fn is_open(&self, group: &str) -> bool {
         self.groups
             .get(group)
@@ -441,6 +472,7 @@ impl Activations {
         Some(hold(instances, group, activation.token))
     }
 
+    /// Reports a failure to extend the gate's deadline, and the recent failed claims.
     pub(super) fn problems(
         &self,
         now: LeaseInstant,
@@ -451,8 +483,8 @@ impl Activations {
             problems.push(DirectorProblem::ArmFailed(error.clone()));
         }
 
-        for (group, (failed_at, error)) in &self.failures {
-            let is_recent = now.since(*failed_at) < holder::MAX_PREEMPTION_BACKOFF;
+        for (group, FailedClaim { at, error }) in &self.failures {
+            let is_recent = now.since(*at) < holder::MAX_PREEMPTION_BACKOFF;
             if is_recent && instances.in_group(group).next().is_some() {
                 problems.push(DirectorProblem::ClaimFailed(group.clone(), error.clone()));
             }
@@ -462,12 +494,13 @@ impl Activations {
     }
 }
 
-/// Whether `hold` is an anycast group without a lease. The gate must not hold it, because a reload
-/// may make its addresses exclusive.
+/// Whether `hold` is for an anycast group without a lease. Such a group is never added to the gate,
+/// because a reload may make its addresses exclusive.
 pub(super) fn bypasses_gate(hold: &Hold) -> bool {
     hold.token == UNFENCED_TOKEN
 }
 
+/// Builds the gate's entry for `group` from its running instances.
 fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {
     let definitions = instances
         .in_group(group)

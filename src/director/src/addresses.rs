@@ -13,28 +13,37 @@ use hamesh_model::address::{Interface, Vip};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Safe with any lease, because the kernel layer adds one second to each lifetime.
+/// The shortest time between two refreshes of the addresses. This is safe with any lease duration,
+/// because the kernel layer adds one second to each lifetime.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that each installed address contributes to the lifetime, behind a persistent gate.
+///
 /// Addresses normally live for one lease, because any process can flush the gate of a killed
-/// daemon. Refreshing thousands that often is expensive, so behind a persistent gate the lifetime
-/// grows with their number.
+/// daemon. A persistent gate cannot be flushed. The lifetime can then grow with the number of
+/// addresses, which saves refreshing thousands of them every lease.
 const LIFETIME_PER_ADDRESS: Duration = Duration::from_millis(15);
+/// The limit of the lifetime that [`LIFETIME_PER_ADDRESS`] can add up to.
 const MAX_LIFETIME: Duration = Duration::from_secs(60);
+/// The delay before a failed removal is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Limits how long a new claim waits behind removals.
+/// The number of removals that run at a time. It limits how long a new claim waits behind them.
 const MAX_CONCURRENT_REMOVALS: usize = 32;
 
+/// The addresses and routes that this director has installed, or has yet to remove.
 pub(super) struct Addresses {
     /// The configured lease duration.
     lease_duration: Duration,
     /// The time by which the current lease is longer. It adds to each lifetime, but not to the
     /// refresh interval.
     lease_extension: Duration,
+    /// True if other processes cannot change the gate.
     persistent_gate: bool,
+    /// The addresses and routes of each instance that should be on the host.
     installed: BTreeMap<InstanceName, AddressSet>,
-    /// The installed instances whose addresses are announced as routes. They attract traffic until
-    /// they expire.
+    /// The installed instances whose addresses are announced as routes. Such addresses attract
+    /// traffic until they expire, so their lifetime must stay short.
     announced: BTreeSet<InstanceName>,
+    /// The removals that are queued, running or waiting for a retry.
     removals: Vec<Removal>,
     /// Interfaces on which another process may have deleted an address.
     unverified: BTreeSet<String>,
@@ -42,15 +51,21 @@ pub(super) struct Addresses {
     refresh_after: LeaseInstant,
     /// The shortest lifetime assigned since the last refresh.
     shortest_lifetime: Duration,
+    /// The running [`Operation::RefreshAddresses`], if there is one.
     refresh: Option<OperationId>,
+    /// The running [`Operation::RestoreAddresses`], if there is one.
     restore: Option<OperationId>,
 }
 
+/// Addresses or routes of one instance that must be removed from the host.
 struct Removal {
     instance: InstanceName,
     set: AddressSet,
+    /// The attempt that is running.
     operation: Option<OperationId>,
+    /// When to try again, after a failure.
     retry_at: Option<LeaseInstant>,
+    /// Why the last attempt failed.
     error: Option<HostError>,
 }
 
@@ -76,8 +91,8 @@ impl Addresses {
         self.lease_extension = ttl.saturating_sub(self.lease_duration);
     }
 
-    /// Records the instance's addresses as installed, so they are refreshed and later removed. Does
-    /// not add them.
+    /// Records the instance's addresses as installed, without adding them. They are then refreshed,
+    /// and later removed.
     pub(super) fn adopt(&mut self, instance: &Instance) {
         self.installed
             .insert(instance.name().clone(), instance.address_set());
@@ -86,6 +101,7 @@ impl Addresses {
         }
     }
 
+    /// Starts one operation that adds the addresses and routes of all `instances`.
     pub(super) fn add<'a>(
         &mut self,
         cx: &mut Context,
@@ -102,6 +118,7 @@ impl Addresses {
         cx.start(Operation::AddAddresses(all, self.assign_lifetime(cx)))
     }
 
+    /// Queues the removal of an instance's addresses and routes, if they are installed.
     pub(super) fn remove(&mut self, name: &str) {
         self.announced.remove(name);
         if let Some(set) = self.installed.remove(name) {
@@ -121,21 +138,7 @@ impl Addresses {
         }
         let mut old = std::mem::replace(installed, new.clone());
 
-        // The kernel cannot change the prefix or peer of an IPv6 address, and rejects a second
-        // route to a destination.
-        let mut conflicting = old.clone();
-        retain_addresses(&mut conflicting, |interface, old| {
-            let differs = |new: &Vip| {
-                (new.prefix_len, new.attributes.peer) != (old.prefix_len, old.attributes.peer)
-            };
-            old.address.is_ipv6() && find(&new, interface, old).is_some_and(differs)
-        });
-
-        // Deleting an address silently clears the source of its routes, so in that case all routes
-        // are replaced.
-        if conflicting.placements.is_empty() {
-            subtract(&mut conflicting, &new);
-        }
+        let conflicting = find_conflicting(&old, &new);
         if !conflicting.is_empty() {
             cx.start(Operation::RemoveAddresses(conflicting));
         }
@@ -145,9 +148,10 @@ impl Addresses {
         self.queue_removal(instance.name(), old);
     }
 
+    /// Queues the removal of `removed`, unless an identical removal is waiting for a retry.
     fn queue_removal(&mut self, name: &str, removed: AddressSet) {
-        // Routes are queued separately, because only a remaining address has to stay behind the
-        // gate.
+        // Routes and addresses are removed separately. Only an address that cannot be removed has
+        // to stay behind the gate, so a stuck route must not count as one.
         let routes = AddressSet {
             routing: removed.routing,
             placements: Vec::new(),
@@ -189,8 +193,10 @@ impl Addresses {
         lifetime + self.lease_extension
     }
 
-    /// Refreshes the addresses when due. `after_gap` is true if the gate had expired, which may
-    /// have aborted a refresh.
+    /// Refreshes the lifetime of the addresses if that is due. Call this after each renewal.
+    ///
+    /// `after_gap` is true if the gate's deadline had passed. That may have aborted a refresh, so
+    /// the next one is then due immediately.
     pub(super) fn on_renewed(&mut self, cx: &mut Context, after_gap: bool) {
         if after_gap {
             self.refresh_after = cx.now();
@@ -220,6 +226,7 @@ impl Addresses {
         self.unverified.insert(interface);
     }
 
+    /// Records the result of operation `id`, and schedules a retry if it was a failed removal.
     pub(super) fn on_completed(
         &mut self,
         cx: &Context,
@@ -258,6 +265,7 @@ impl Addresses {
         earliest(self.removals.iter().map(|removal| removal.retry_at))
     }
 
+    /// Starts the pending check for deleted addresses, and the removals that are due.
     pub(super) fn poll(&mut self, cx: &mut Context) {
         if !self.unverified.is_empty() && self.restore.is_none() {
             self.restore(cx);
@@ -266,6 +274,7 @@ impl Addresses {
         self.start_removals(cx);
     }
 
+    /// Starts queued removals up to [`MAX_CONCURRENT_REMOVALS`], and drops obsolete ones.
     fn start_removals(&mut self, cx: &mut Context) {
         let mut running = self
             .removals
@@ -296,6 +305,8 @@ impl Addresses {
         });
     }
 
+    /// Starts an operation that adds missing addresses on the unverified interfaces, and
+    /// any missing routes.
     fn restore(&mut self, cx: &mut Context) {
         let unverified = std::mem::take(&mut self.unverified);
 
@@ -312,8 +323,8 @@ impl Addresses {
             }
         }
 
-        // The kernel sends no event when it drops a route together with the address that reached
-        // its gateway.
+        // All routes are checked, because the kernel sends no event when it drops a route together
+        // with the address that reached its gateway.
         let routing = self
             .installed
             .values()
@@ -338,8 +349,8 @@ impl Addresses {
         }
     }
 
-    /// The result of removing the addresses, or `None` until each queued removal has been
-    /// attempted.
+    /// Returns `None` until each queued removal has succeeded or failed once. After that, returns
+    /// an error if an address remains. Remaining routes do not count.
     pub(super) fn removal_result(&self) -> Option<Result<(), HostError>> {
         if self.removals.iter().any(|removal| removal.error.is_none()) {
             return None;
@@ -353,6 +364,7 @@ impl Addresses {
         Some(error.map_or(Ok(()), Err))
     }
 
+    /// The number of the instance's addresses whose removal has failed.
     pub(super) fn failed_removals(&self, name: &str) -> usize {
         let failed = self
             .removals
@@ -362,6 +374,33 @@ impl Addresses {
     }
 }
 
+/// Returns the part of `old` that must be removed before `new` can be added.
+///
+/// The kernel cannot change the prefix length or the peer of an IPv6 address, and rejects a second
+/// route to a destination.
+fn find_conflicting(old: &AddressSet, new: &AddressSet) -> AddressSet {
+    let mut conflicting = old.clone();
+    retain_addresses(&mut conflicting, |interface, old_vip| {
+        if !old_vip.address.is_ipv6() {
+            return false;
+        }
+        let Some(new_vip) = find(new, interface, old_vip) else {
+            return false;
+        };
+
+        new_vip.prefix_len != old_vip.prefix_len
+            || new_vip.attributes.peer != old_vip.attributes.peer
+    });
+
+    // Deleting an address silently clears the source of its routes. Unchanged routes can therefore
+    // only stay if no address is deleted.
+    if conflicting.placements.is_empty() {
+        subtract(&mut conflicting, new);
+    }
+
+    conflicting
+}
+
 fn count_addresses(set: &AddressSet) -> usize {
     set.placements
         .iter()
@@ -369,6 +408,7 @@ fn count_addresses(set: &AddressSet) -> usize {
         .sum()
 }
 
+/// Looks up the entry of `set` that has the address of `vip` on `interface`.
 fn find<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a Vip> {
     let placement = set
         .placements
@@ -380,6 +420,7 @@ fn find<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a
         .find(|other| other.is_same_address(vip))
 }
 
+/// Keeps only the addresses for which `keep` is true, and drops interfaces that have none left.
 fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> bool) {
     set.placements.retain_mut(|Placement { interface, vips }| {
         vips.retain(|vip| keep(interface, vip));
@@ -387,6 +428,7 @@ fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> boo
     });
 }
 
+/// Removes the addresses, routes and rules of `other` from `set`.
 fn subtract(set: &mut AddressSet, other: &AddressSet) {
     retain_addresses(set, |interface, vip| find(other, interface, vip).is_none());
     set.routing.retain_mut(|routing| {

@@ -11,14 +11,24 @@ use hamesh_vrrp::hmac::{HmacAuthenticator, Timestamp};
 use hamesh_vrrp::{Auth, TTL};
 use std::net::IpAddr;
 
+/// The VRRP authentication type of a packet without an authentication header (RFC 2338).
+const AUTH_TYPE_NONE: u8 = 0;
+/// The VRRP authentication type of a packet with an IPsec authentication header.
+const AUTH_TYPE_AH: u8 = 2;
+
+/// Converts between one instance's advertisements and packets, and holds its authentication state.
 pub(super) struct AdvertChannel {
     codec: AdvertCodec,
+    /// Set if the instance uses the IPsec authentication header.
     ah: Option<AhAuthenticator>,
+    /// Set if the instance uses HMAC authentication.
     hmac: Option<HmacAuthenticator>,
+    /// The address lists that routers outside the cluster may expect in an advertisement.
     address_lists: AddressLists,
 }
 
 impl AdvertChannel {
+    /// Creates the channel. `saved_lists` are the address lists of the previous process.
     pub(super) fn new(
         cx: &Context,
         config: &InstanceConfig,
@@ -66,6 +76,7 @@ impl AdvertChannel {
         self.address_lists.record_peer(cx.now(), &advert.addresses)
     }
 
+    /// Authenticates and decodes a received packet, or returns the reason to discard it.
     pub(super) fn decode(
         &mut self,
         cx: &Context,
@@ -79,25 +90,31 @@ impl AdvertChannel {
             return Err(Discard::Destination);
         }
 
-        // This precedes authentication, so that a routed copy cannot use up the sequence number of
-        // the original.
+        // The header is checked before authentication, so that a routed copy of a packet cannot use
+        // up the sequence number of the original.
         self.codec.validate_header(header)?;
 
-        match (&mut self.ah, &packet.ah_ip_header, &mut self.hmac) {
-            (Some(ah), Some(ip_header), _) => {
-                let message = ah.verify(ip_header, payload, header)?;
-                self.codec.decode(message, header)
-            }
-            (Some(_), None, _) => Err(Discard::AuthType(0)),
-            (None, Some(_), _) => Err(Discard::AuthType(2)),
-            (None, None, Some(hmac)) => {
-                let message = hmac.verify(Timestamp::at(cx.unix_time()), payload, header)?;
-                self.codec.decode(&message, header)
-            }
-            (None, None, None) => self.codec.decode(payload, header),
+        if let Some(ah) = &mut self.ah {
+            let Some(ip_header) = &packet.ah_ip_header else {
+                return Err(Discard::AuthType(AUTH_TYPE_NONE));
+            };
+            let message = ah.verify(ip_header, payload, header)?;
+            return self.codec.decode(message, header);
         }
+
+        if packet.ah_ip_header.is_some() {
+            return Err(Discard::AuthType(AUTH_TYPE_AH));
+        }
+
+        if let Some(hmac) = &mut self.hmac {
+            let message = hmac.verify(Timestamp::at(cx.unix_time()), payload, header)?;
+            return self.codec.decode(&message, header);
+        }
+
+        self.codec.decode(payload, header)
     }
 
+    /// Sends an advertisement to the multicast group, or to each unicast peer.
     pub(super) fn send(
         &mut self,
         cx: &mut Context,
@@ -119,7 +136,7 @@ impl AdvertChannel {
             return self.send_to(cx, config, interface, header, priority);
         };
 
-        // All peers receive the same sequence numbers.
+        // The AH state is reset for each peer, so that all peers receive the same sequence numbers.
         let ah = self.ah.clone();
         for destination in unicast.destinations(source) {
             self.ah.clone_from(&ah);
@@ -132,6 +149,7 @@ impl AdvertChannel {
         }
     }
 
+    /// Encodes, signs and emits the packets of one advertisement for one destination.
     fn send_to(
         &mut self,
         cx: &mut Context,

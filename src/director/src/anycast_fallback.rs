@@ -1,8 +1,10 @@
 //! Serves anycast instances without a lease: `quorum_loss = "serve"`.
 //!
-//! Such an instance uses its lease like any other while there is a quorum. When the session ends,
-//! the director keeps its addresses and services, until the next grant replaces the fallback in the
-//! same way. The gate ignores these addresses, so this module never opens or arms it, and cannot
+//! While there is a quorum, such an instance uses its lease like any other. When the session ends,
+//! the fallback takes the group over, and its addresses and services stay in place. The next grant
+//! returns the group to the holder, again without an interruption.
+//!
+//! The gate ignores these addresses. This module therefore never opens or arms the gate, and cannot
 //! affect an exclusive group.
 
 use super::action::Action;
@@ -19,12 +21,14 @@ use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// How often the fallback claims groups and extends their validity.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long after a poll addresses may be refreshed, and MASTER scripts may start.
 const VALIDITY: Duration = Duration::from_secs(1);
-/// A starting director waits this long for a lease, because its state may be too old to show that
-/// it is drained.
+/// How long a starting director waits for a lease before it serves without one. Its replicated
+/// state may be too old to show that the node is drained.
 const START_DELAY: Duration = Duration::from_secs(1);
+/// The delay after a failed claim.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The parts of the director that the fallback acts on.
@@ -39,9 +43,11 @@ pub(super) struct Parts<'a> {
     pub(super) is_stopping: bool,
 }
 
+/// Claims and releases anycast groups in place of the holder while there is no lease.
 pub(super) struct AnycastFallback {
     /// The groups that are served without a lease.
     groups: BTreeSet<GroupName>,
+    /// The time of the next periodic poll. `None` if no group uses the fallback.
     poll_at: Option<LeaseInstant>,
     /// No group is claimed before this time.
     claim_after: LeaseInstant,
@@ -60,8 +66,9 @@ impl AnycastFallback {
         self.poll_at
     }
 
-    /// Takes over a group that the holder unclaims, if that is because its session has ended.
-    /// Returns true if so.
+    /// Keeps serving a group that the holder is releasing because its session has ended.
+    ///
+    /// Returns false if the group does not qualify, in which case the caller must release it.
     pub(super) fn take_over(&mut self, parts: &mut Parts<'_>, group: &str) -> bool {
         let is_announced = |instance: &Instance| instance.route_stage() == RouteStage::Serving;
         let takes_over = parts.holder.is_closing_gate()
@@ -96,6 +103,7 @@ impl AnycastFallback {
         }
     }
 
+    /// Records that a group without a lease has been released.
     pub(super) fn on_released(&mut self, cx: &Context, group: &str, outcome: ReleaseOutcome) {
         self.groups.remove(group);
         if outcome == ReleaseOutcome::ClaimFailed {
@@ -103,11 +111,13 @@ impl AnycastFallback {
         }
     }
 
+    /// Releases groups that may no longer be served, and claims those that have no lease.
     pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
         self.release_unwanted(parts);
 
         let now = parts.cx.now();
-        if parts.cx.has_actions() || self.poll_at.is_some_and(|at| !now.reached(at)) {
+        let is_due = self.poll_at.is_none_or(|at| now.reached(at));
+        if parts.cx.has_actions() || !is_due {
             return;
         }
 
@@ -127,14 +137,24 @@ impl AnycastFallback {
             }
         }
 
-        // The addresses must outlast the renewals, even before the session has ended.
+        self.extend_validity(parts, &configured);
+    }
+
+    /// Does what a lease renewal would do: keeps the addresses alive, and lets MASTER scripts run.
+    fn extend_validity(&self, parts: &mut Parts<'_>, configured: &BTreeSet<GroupName>) {
+        let now = parts.cx.now();
+
+        // This also covers groups that still have a lease, because their addresses must not expire
+        // between the last renewal and the end of the session.
         let is_claimed = |group: &GroupName| parts.activations.contains(group);
         if configured.iter().any(is_claimed) {
             parts.cx.emit(Action::AllowRefresh(now + VALIDITY));
-            parts.addresses.on_renewed(parts.cx, false);
+            let after_gap = false;
+            parts.addresses.on_renewed(parts.cx, after_gap);
         }
 
-        // This deadline applies to the scripts of all groups.
+        // The deadline for scripts is shared by all groups, so it may only be extended if none of
+        // them depends on a lease.
         let is_unfenced = |group: &GroupName| self.groups.contains(group);
         if !self.groups.is_empty() && parts.activations.groups().iter().all(is_unfenced) {
             parts
@@ -143,6 +163,7 @@ impl AnycastFallback {
         }
     }
 
+    /// Starts the claim sequence for `group` with [`UNFENCED_TOKEN`] in place of a grant.
     fn claim(&mut self, parts: &mut Parts<'_>, group: &str) {
         let Some(instance) = parts.instances.in_group(group).next() else {
             return;
@@ -162,7 +183,8 @@ impl AnycastFallback {
     }
 }
 
-/// Whether the instance is healthy, and the last known state gives no reason to refuse it a grant.
+/// Whether the anycast `group` may be served without a lease: its instance is healthy, and the last
+/// known replicated state gives no reason to refuse it a grant.
 fn may_serve(parts: &Parts<'_>, group: &str) -> bool {
     let Parts {
         instances,
@@ -194,6 +216,7 @@ fn may_serve(parts: &Parts<'_>, group: &str) -> bool {
         return false;
     }
 
+    // No exclusive group may hold one of the addresses.
     let holders = cluster.held_addresses();
     let mut addresses = instance.definition().addresses.iter();
     addresses.all(|address| {

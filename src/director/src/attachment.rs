@@ -14,6 +14,7 @@ use std::net::IpAddr;
 pub(super) struct Attachment {
     /// The primary interface. Its last addresses are kept while it is missing.
     pub(super) link: Link,
+    /// Whether the primary interface, and the virtual MAC device if there is one, can be used.
     pub(super) status: InterfaceStatus,
     /// The source address of advertisements.
     pub(super) primary_address: Option<IpAddr>,
@@ -22,6 +23,7 @@ pub(super) struct Attachment {
     pub(super) probe_address: Option<IpAddr>,
     /// Tracked secondary interfaces that are down or missing.
     pub(super) unavailable: Vec<String>,
+    /// The usable interfaces that have VIPs.
     ports: Vec<Port>,
 }
 
@@ -29,7 +31,9 @@ pub(super) struct Attachment {
 #[derive(Clone, PartialEq, Eq)]
 struct Port {
     placement: Placement,
+    /// The MAC address to announce for the VIPs.
     mac: Option<Mac>,
+    /// Whether neighbour advertisements set the Router flag.
     forwards_ipv6: bool,
     /// The interface name in the configuration. For the instance's virtual MAC device, this is its
     /// parent.
@@ -37,6 +41,9 @@ struct Port {
 }
 
 impl Port {
+    /// Places the VIPs that are configured on the interface `name` on `device`.
+    ///
+    /// `is_vmac` is true if `device` is a macvlan that hamesh has created.
     fn new(config: &InstanceConfig, name: &str, device: &Link, is_vmac: bool) -> Self {
         let vips = config.addresses_on(name).map(|vip| {
             if is_vmac {
@@ -58,6 +65,8 @@ impl Port {
         }
     }
 
+    /// Builds a burst for the port's VIPs of `family`. Returns `None` if there are no such VIPs, or
+    /// if the port has no MAC address.
     fn announcement(
         &self,
         config: &InstanceConfig,
@@ -92,6 +101,8 @@ impl Port {
 }
 
 impl Attachment {
+    /// Computes the attachment from the current `links`. `last_link` is the previous state of the
+    /// primary interface, and is used while that interface is missing.
     pub(super) fn new(
         config: &InstanceConfig,
         guard_mode: bool,
@@ -104,11 +115,13 @@ impl Attachment {
             ..last_link.clone()
         });
 
+        // In guard mode keepalived creates the virtual MAC device.
         let vmac = if guard_mode {
             None
         } else {
             config.virtual_mac.as_ref()
         };
+        // The VIPs go on the virtual MAC device, which is useless without its parent.
         let device = primary.and(links.usable(vmac.unwrap_or(&config.interface)));
         let primary_address = if config.uses_vrrp() {
             primary_address(config, &link)
@@ -118,10 +131,14 @@ impl Attachment {
         let has_source = primary_address.is_some() || !config.uses_vrrp();
 
         let status = match device {
-            Some(device) if has_source && ((link.up && device.up) || !config.track_primary) => {
-                InterfaceStatus::Up
+            Some(device) => {
+                let has_carrier = link.up && device.up;
+                if has_source && (has_carrier || !config.track_primary) {
+                    InterfaceStatus::Up
+                } else {
+                    InterfaceStatus::Down
+                }
             }
-            Some(_) => InterfaceStatus::Down,
             None => InterfaceStatus::Absent,
         };
 
@@ -134,22 +151,10 @@ impl Attachment {
             });
         }
 
-        let mut unavailable = Vec::new();
-        let is_up = |name| links.usable(name).is_some_and(|link| link.up);
         for name in config.secondary_interfaces() {
-            let parent = config
-                .macvlans()
-                .into_iter()
-                .find(|device| device.name == name)
-                .map(|device| device.parent);
             if let Some(device) = links.usable(name) {
-                ports.push(Port::new(config, name, device, parent.is_some()));
-            }
-
-            // Some drivers do not propagate a carrier loss to their macvlan devices.
-            let up = is_up(name) && parent.is_none_or(is_up);
-            if !up && !config.is_untracked_interface(name) {
-                unavailable.push(name.to_owned());
+                let is_vmac = macvlan_parent(config, name).is_some();
+                ports.push(Port::new(config, name, device, is_vmac));
             }
         }
         ports.retain(|port| !port.placement.vips.is_empty());
@@ -164,11 +169,12 @@ impl Attachment {
             status,
             primary_address,
             probe_address,
-            unavailable,
+            unavailable: unavailable_interfaces(config, links),
             ports,
         }
     }
 
+    /// Whether all interfaces that the instance tracks can be used.
     pub(super) fn is_up(&self) -> bool {
         self.status == InterfaceStatus::Up && self.unavailable.is_empty()
     }
@@ -180,7 +186,7 @@ impl Attachment {
             .collect()
     }
 
-    /// True if hosts may have cached an outdated MAC address for a VIP.
+    /// Whether the MAC addresses have changed, so that hosts may have cached an outdated one.
     pub(super) fn mac_differs_from(&self, previous: &Self) -> bool {
         let macs = |attachment: &Self| {
             attachment
@@ -192,7 +198,7 @@ impl Attachment {
         macs(self) != macs(previous)
     }
 
-    /// One burst per interface and address family.
+    /// Builds one burst of announcements for each interface and address family.
     pub(super) fn announcements(&self, config: &InstanceConfig, rounds: u8) -> Vec<Announcement> {
         if rounds == 0 {
             return Vec::new();
@@ -208,8 +214,31 @@ impl Attachment {
     }
 }
 
-/// Prefers the configured source, then this node's entry in the unicast peer list, then the
-/// interface's first address.
+/// Lists the tracked secondary interfaces that are down or missing.
+fn unavailable_interfaces(config: &InstanceConfig, links: &Links) -> Vec<String> {
+    let is_up = |name| links.usable(name).is_some_and(|link| link.up);
+
+    let mut unavailable = Vec::new();
+    for name in config.secondary_interfaces() {
+        // Some drivers do not propagate a carrier loss to their macvlan devices.
+        let up = is_up(name) && macvlan_parent(config, name).is_none_or(is_up);
+        if !up && !config.is_untracked_interface(name) {
+            unavailable.push(name.to_owned());
+        }
+    }
+
+    unavailable
+}
+
+/// Returns the parent of the interface `name`, if that is one of the instance's macvlans.
+fn macvlan_parent<'a>(config: &'a InstanceConfig, name: &str) -> Option<&'a str> {
+    let mut macvlans = config.macvlans().into_iter();
+    let macvlan = macvlans.find(|macvlan| macvlan.name == name)?;
+    Some(macvlan.parent)
+}
+
+/// Chooses the source address of advertisements: the configured `source`, or else this node's entry
+/// in the unicast peer list, or else the interface's first address.
 fn primary_address(config: &InstanceConfig, link: &Link) -> Option<IpAddr> {
     if let Some(source) = config.source {
         let is_usable = !config.track_src_ip || link.own_addresses.contains(&source);

@@ -2,6 +2,9 @@
 //!
 //! A switch does not show a MASTER the replies that another host sends to clients. The MASTER
 //! therefore probes its own VIPs in turn, and announces them again if another host replies.
+//!
+//! A packet that maps a VIP to an unknown MAC address makes its sender a *suspect*. The host first
+//! verifies that the MAC address is not one of its own, and [`Conflicts::defend`] then reacts.
 
 use super::action::{Action, SuspectedConflict};
 use super::context::Context;
@@ -24,16 +27,24 @@ const PASS_DURATION: Duration = Duration::from_millis(500);
 /// The minimum time between two probes, and between two verifications of a suspect.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Probes the VIPs of MASTER instances, and defends them against other hosts.
 #[derive(Default)]
 pub(super) struct Conflicts {
     detector: ConflictDetector,
     /// The VIPs that remain to be probed in this pass.
-    pass: Vec<(InstanceName, IpAddr)>,
+    pass: Vec<ProbedVip>,
+    /// The time between two probes of this pass.
     interval: Duration,
     probe_at: Option<LeaseInstant>,
-    /// Only the latest suspect is verified, which bounds the cost of a flood.
+    /// The suspect to verify at `verify_at`. Keeping only the latest bounds the cost of a flood.
     suspect: Option<SuspectedConflict>,
     verify_at: Option<LeaseInstant>,
+}
+
+/// A VIP that is waiting for its probe.
+struct ProbedVip {
+    instance: InstanceName,
+    address: IpAddr,
 }
 
 impl Conflicts {
@@ -42,6 +53,7 @@ impl Conflicts {
         self.probe_at.get_or_insert(cx.now() + MIN_INTERVAL);
     }
 
+    /// Records a suspect if `packet` maps a VIP of a MASTER instance to an unknown MAC address.
     pub(super) fn receive(
         &mut self,
         cx: &Context,
@@ -72,6 +84,7 @@ impl Conflicts {
         self.verify_at.get_or_insert(cx.now() + MIN_INTERVAL);
     }
 
+    /// Handles a verified conflict: records it, and announces the VIPs again.
     pub(super) fn defend(
         &mut self,
         cx: &mut Context,
@@ -88,7 +101,9 @@ impl Conflicts {
         if peers.is_member_mac(&instance, mac) {
             return;
         }
-        if !self.detector.record(cx.now(), &instance, address, mac) {
+
+        let should_defend = self.detector.record(cx.now(), &instance, address, mac);
+        if !should_defend {
             return;
         }
 
@@ -117,9 +132,10 @@ impl Conflicts {
         [self.probe_at, self.verify_at]
     }
 
+    /// Requests the verification of the suspect, and sends the next probe, if they are due.
     pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances) {
-        // Linux answers ARP for a local address on every interface, so the suspect may be this
-        // host.
+        // Linux answers ARP for a local address on every interface, so the suspect may be another
+        // interface of this host.
         if cx.take_expired(&mut self.verify_at)
             && let Some(suspect) = self.suspect.take()
         {
@@ -131,6 +147,7 @@ impl Conflicts {
         }
     }
 
+    /// Lists the VIPs to probe, and spreads their probes over [`PASS_DURATION`].
     fn start_pass(&mut self, instances: &Instances) {
         for instance in instances.iter() {
             let config = instance.config();
@@ -140,7 +157,10 @@ impl Conflicts {
 
             for vip in config.addresses_on(&config.interface) {
                 if Family::of(vip.address) == config.family {
-                    self.pass.push((instance.name().clone(), vip.address));
+                    self.pass.push(ProbedVip {
+                        instance: instance.name().clone(),
+                        address: vip.address,
+                    });
                 }
             }
         }
@@ -149,17 +169,18 @@ impl Conflicts {
         self.interval = MIN_INTERVAL.max(PASS_DURATION / count.max(1));
     }
 
+    /// Probes the next VIP, unless its instance has left MASTER since the pass started.
     fn probe_next(&mut self, cx: &mut Context, instances: &Instances) {
         if self.pass.is_empty() {
             self.start_pass(instances);
         }
 
-        let Some((name, address)) = self.pass.pop() else {
+        let Some(vip) = self.pass.pop() else {
             return;
         };
         self.probe_at = Some(cx.now() + self.interval);
 
-        if let Some(instance) = instances.get(&name)
+        if let Some(instance) = instances.get(&vip.instance)
             && instance.is_master()
             && let Some(mac) = instance.attachment().link.mac
             && let Some(source) = instance.attachment().probe_address
@@ -169,7 +190,10 @@ impl Conflicts {
                 interface,
                 mac,
                 source,
-                target: Probe { address, mac: None },
+                target: Probe {
+                    address: vip.address,
+                    mac: None,
+                },
             });
         }
     }

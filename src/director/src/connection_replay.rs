@@ -16,7 +16,10 @@ use std::collections::BTreeMap;
 
 /// The replays that planned moves are waiting for.
 #[derive(Default)]
-pub(super) struct ConnectionReplays(BTreeMap<OperationId, GroupName>);
+pub(super) struct ConnectionReplays {
+    /// The group that waits for each running replay.
+    waiting: BTreeMap<OperationId, GroupName>,
+}
 
 impl ConnectionReplays {
     /// Starts the replay for a group that is about to move.
@@ -27,21 +30,25 @@ impl ConnectionReplays {
         }
 
         let id = cx.start(Operation::ReplayConnections(services));
-        // A configured delay is tuned to the routers, so the replay must not change it.
+        // A configured withdrawal delay is tuned to the routers. Only a group without one lets the
+        // end of the replay end its withdrawal.
         if instances.configured_withdrawal_delay(group).is_zero() {
-            self.0.insert(id, group.to_owned());
+            self.waiting.insert(id, group.to_owned());
         }
     }
 
+    /// Lets a planned move continue, if it was waiting for operation `id`.
     pub(super) fn on_completed(&mut self, cx: &mut Context, id: OperationId) {
-        if let Some(group) = self.0.remove(&id) {
+        if let Some(group) = self.waiting.remove(&id) {
             cx.push_holder_event(holder::Event::Withdrawn(group));
         }
     }
 }
 
-/// Replays the connections of all open groups if a director other than `node` has a new session in
-/// `after`.
+/// Replays the connections of all open groups if another director has started.
+///
+/// That is the case if a node other than the local `node` has a session in `after` that is
+/// not in `before`.
 pub(super) fn replay_to_new_directors(
     cx: &mut Context,
     instances: &Instances,

@@ -8,14 +8,25 @@ use hamesh_vrrp::router;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+/// The state that is passed to every part of the director.
+///
+/// The parts queue their output here: actions for the caller, and events for the holder and the
+/// routers. The director delivers them in the phases of its next round.
 #[derive(Default)]
 pub(super) struct Context {
     now: LeaseInstant,
     unix_time: Duration,
+    /// The number in the most recent [`OperationId`].
     last_operation: u64,
     actions: VecDeque<Action>,
     holder_events: VecDeque<holder::Event>,
-    router_events: VecDeque<(InstanceName, router::Event)>,
+    router_events: VecDeque<RouterEvent>,
+}
+
+/// An event that is queued for the router of one instance.
+pub(super) struct RouterEvent {
+    pub(super) instance: InstanceName,
+    pub(super) event: router::Event,
 }
 
 impl Context {
@@ -28,26 +39,29 @@ impl Context {
         self.now
     }
 
-    /// Used only for the sequence numbers of authenticated advertisements.
+    /// The wall clock, which is used only for the sequence numbers of authenticated advertisements.
     pub(super) fn unix_time(&self) -> Duration {
         self.unix_time
     }
 
-    /// Clears `timer` and returns true if it has expired.
+    /// Returns true if `timer` has expired, and in that case clears it.
     pub(super) fn take_expired(&self, timer: &mut Option<LeaseInstant>) -> bool {
         timer
             .take_if(|deadline| self.now.reached(*deadline))
             .is_some()
     }
 
+    /// Queues an action for the caller of the director.
     pub(super) fn emit(&mut self, action: Action) {
         self.actions.push_back(action);
     }
 
+    /// Queues a change to the gate or the lease record.
     pub(super) fn fence(&mut self, op: FenceOp) {
         self.emit(Action::Fence(op));
     }
 
+    /// Queues a slow kernel operation, and returns the identifier that its result will carry.
     pub(super) fn start(&mut self, operation: Operation) -> OperationId {
         self.last_operation += 1;
         let id = OperationId(self.last_operation);
@@ -63,6 +77,7 @@ impl Context {
         self.actions.pop_front()
     }
 
+    /// Queues an event for the lease holder. A fencing failure overtakes all other events.
     pub(super) fn push_holder_event(&mut self, event: holder::Event) {
         if matches!(event, holder::Event::FencingFailed) {
             // An acknowledgement that is already queued must not extend the lease.
@@ -99,23 +114,27 @@ impl Context {
     }
 
     pub(super) fn push_router_event(&mut self, instance: &str, event: router::Event) {
-        self.router_events.push_back((instance.to_owned(), event));
+        self.router_events.push_back(RouterEvent {
+            instance: instance.to_owned(),
+            event,
+        });
     }
 
     pub(super) fn has_router_events(&self) -> bool {
         !self.router_events.is_empty()
     }
 
+    /// The instances whose routers have queued events, once per event.
     pub(super) fn busy_routers(&self) -> impl Iterator<Item = &InstanceName> {
-        self.router_events.iter().map(|(name, _)| name)
+        self.router_events.iter().map(|queued| &queued.instance)
     }
 
-    pub(super) fn pop_router_event(&mut self) -> Option<(InstanceName, router::Event)> {
+    pub(super) fn pop_router_event(&mut self) -> Option<RouterEvent> {
         self.router_events.pop_front()
     }
 }
 
-/// The first of the timers that are running.
+/// Returns the earliest deadline among `timers`, ignoring those that are not set.
 pub(super) fn earliest(
     timers: impl IntoIterator<Item = Option<LeaseInstant>>,
 ) -> Option<LeaseInstant> {

@@ -21,15 +21,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Identifies a LAN by interface name and address family.
-pub type LanId = (String, Family);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LanId {
+    /// The name of the local interface.
+    pub interface: String,
+    /// The address family, which selects ARP or NDP.
+    pub family: Family,
+}
 
-/// The newest revision of `cluster.toml` whose text this node has seen, or has given up waiting
-/// for.
+/// The newest revision of `cluster.toml` that this node has dealt with: it has either seen the
+/// text, or given up waiting for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownRevision {
-    /// Its number, or 0.
+    /// The number of the revision, or 0 if there is none.
     pub number: u64,
-    /// The running instances that its text lacks.
+    /// The running instances that the revision's text no longer contains.
     pub removed: BTreeSet<InstanceName>,
 }
 
@@ -40,14 +46,14 @@ pub enum Event {
     Tick,
     /// An operation has finished.
     Completed(OperationId, Result<(), HostError>),
-    /// The kernel has rejected these addresses or, where there is no error, has accepted them after
-    /// all.
+    /// The set of addresses that the kernel rejects has changed. An address with an error is now
+    /// rejected, and one with `None` has been accepted after an earlier rejection.
     Rejections(BTreeMap<IpAddr, Option<HostError>>),
 
-    /// The last applied log index, the replicated state at that index, and the effective
-    /// membership.
+    /// The replicated state has changed. Holds the last applied log index, the state at that index,
+    /// and the effective membership.
     Applied(u64, Arc<State>, Membership),
-    /// A lease message for the holder.
+    /// A lease message has arrived from this node.
     Message(NodeId, Message),
     /// The gossiped link states of all live directors.
     Peers(PeerLinks),
@@ -71,8 +77,8 @@ pub enum Event {
     /// True if this director reaches far fewer of an instance's real servers than other directors
     /// do.
     PathDegraded(InstanceName, bool),
-    /// The services of an anycast instance equal those of the other directors, so the instance may
-    /// be announced.
+    /// An anycast instance's services now equal those of the other directors. The instance may
+    /// therefore be announced.
     ServicesReady(InstanceName),
     /// Switch to this configuration.
     Reload(Arc<Config>),
@@ -88,7 +94,7 @@ pub enum Event {
 pub struct VrrpPacket {
     /// The incoming interface.
     pub interface: Arc<str>,
-    /// Its addresses and TTL.
+    /// The source, destination and TTL of the IP packet.
     pub header: IpHeader,
     /// The raw IP header, if the payload starts with an authentication header that covers it.
     pub ah_ip_header: Option<Vec<u8>>,

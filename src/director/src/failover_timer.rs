@@ -8,13 +8,16 @@
 use super::status::FailoverDurations;
 use hamesh_fencing::clock::LeaseInstant;
 
-/// The evidence that one instance has of another member's time as MASTER.
+/// The start of the failover measurement for one instance: the previous holder's last packet.
 #[derive(Clone, Copy, Default)]
 pub(super) enum FailoverTimer {
-    /// No member has been MASTER since this node or an external router was.
+    /// There is nothing to measure: no other member has been MASTER since this node or an external
+    /// router last was.
     #[default]
     Idle,
+    /// Another member last advertised as MASTER at this time.
     Advertised(LeaseInstant),
+    /// Another member reported at this time that it had stopped serving.
     Resigned(LeaseInstant),
 }
 
@@ -27,7 +30,7 @@ impl FailoverTimer {
         }
     }
 
-    /// Call this on entering MASTER.
+    /// Records the duration of the failover, and resets the timer. Call this on entering MASTER.
     pub(super) fn finish(&mut self, now: LeaseInstant, durations: &mut FailoverDurations) {
         match std::mem::take(self) {
             Self::Idle => {}

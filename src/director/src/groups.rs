@@ -1,5 +1,7 @@
 //! Derives groups from a configuration. A group is the unit of a lease: a sync group, or an
 //! instance outside any.
+//!
+//! The `resum*` functions tell a new process what it may keep from the session of its predecessor.
 
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::holder::MAX_LENGTHENED_TTL;
@@ -17,15 +19,17 @@ pub(super) fn local_instances(config: &Config, group: &str) -> Vec<InstanceName>
     names
 }
 
-/// The definition under which this node requests the lease of `group`, or `None` if it is not a
-/// candidate.
+/// Returns the definition with which this node requests the lease of `group`.
+///
+/// Returns `None` if no instance of the group has a priority on this node.
 pub fn lease_definition(config: &Config, group: &str) -> Option<GroupDefinition> {
     let names = config.instances_of(group);
     let instances = names.iter().filter_map(|name| config.local_instance(name));
     merge_definitions(instances.map(InstanceConfig::definition))
 }
 
-/// Combines the family and VRID of the first instance with the addresses of all.
+/// Merges the definitions of a group's instances: the family and VRID of the first, with the sorted
+/// addresses of all. Returns `None` if there are none.
 pub(super) fn merge_definitions(
     definitions: impl IntoIterator<Item = GroupDefinition>,
 ) -> Option<GroupDefinition> {
@@ -49,11 +53,11 @@ pub fn localnode_addresses(config: &Config) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Decides whether a new process may resume the session in `record`, behind the existing gate
-/// `gate`.
+/// Decides whether a new process may resume the session in `record` behind the existing `gate`.
 ///
-/// Returns the definitions of the recorded groups' instances. The caller must check that the gate
-/// holds nothing else, because the director can only close addresses that are in its configuration.
+/// If so, returns the definitions of the recorded groups' instances. The caller must check
+/// that the gate holds nothing else, because the director can only close addresses that are
+/// in its own configuration.
 pub fn resumable(
     config: &Config,
     record: &LeaseRecord,
@@ -64,6 +68,8 @@ pub fn resumable(
         .iter()
         .map(|(group, _)| config.instances_of(group))
         .collect();
+
+    // The holder may have lengthened the lease beyond the configured duration.
     let possible_ttls = config.lease.ttl..=config.lease.ttl.max(MAX_LENGTHENED_TTL);
     if record.gate != gate
         || !possible_ttls.contains(&record.ttl)
@@ -72,6 +78,7 @@ pub fn resumable(
         return None;
     }
 
+    // Every instance of the recorded groups must still have a priority on this node.
     groups
         .iter()
         .flatten()
@@ -79,9 +86,10 @@ pub fn resumable(
         .collect()
 }
 
-/// The VIPs that the session in `record` keeps, as pairs of device name and address. A copy on
-/// another device belongs to an earlier configuration. The caller must remove it, because the
-/// director does not know about it.
+/// Returns the VIPs that the session in `record` keeps, as pairs of device name and address.
+///
+/// The same address on another device belongs to an earlier configuration. The caller must remove
+/// that copy, because the director does not know about it.
 pub fn resumed_addresses<'a>(
     config: &'a Config,
     record: &LeaseRecord,
@@ -111,6 +119,7 @@ pub fn resumed_services(config: &Config, record: &LeaseRecord) -> BTreeSet<Servi
         .grants
         .iter()
         .flat_map(|(group, _)| config.instances_of(group));
+    // Standalone services need only a session, not a grant.
     let standalone = config
         .standalone_services()
         .next()

@@ -42,17 +42,20 @@ pub(super) fn withdraw(
 /// The instances that this director announces because it is their successor.
 #[derive(Default)]
 pub(super) struct IncomingRoutes {
+    /// The token of the pending grant for each announced instance.
     tokens: BTreeMap<InstanceName, FencingToken>,
+    /// True if the replicated state has changed since it was last searched for new transfers.
     state_changed: bool,
 }
 
 impl IncomingRoutes {
-    /// Call this when the applied state has changed.
+    /// Schedules a search for new transfers. Call this when the replicated state has changed.
     pub(super) fn invalidate(&mut self) {
         self.state_changed = true;
     }
 
-    /// Announces new transfers to `session`, and withdraws those that have ended without a claim.
+    /// Announces the instances that are being transferred to this director's `session`, and
+    /// withdraws those whose transfer has ended without a claim.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context,
@@ -64,9 +67,10 @@ impl IncomingRoutes {
     ) {
         self.withdraw_ended(instances, addresses, activations, state, session);
 
-        if !std::mem::take(&mut self.state_changed) {
+        if !self.state_changed {
             return;
         }
+        self.state_changed = false;
 
         for (group, entry) in &state.groups {
             let Some(grant) = &entry.successor else {
@@ -74,11 +78,13 @@ impl IncomingRoutes {
             };
 
             for name in instances.names_in_group(group) {
-                if !self.tokens.contains_key(&name)
-                    && !activations.contains(group)
-                    && may_claim(instances, &name, grant, session)
-                    && let Some(instance) = instances.set_route_stage(&name, RouteStage::Incoming)
-                {
+                let is_announced = self.tokens.contains_key(&name) || activations.contains(group);
+                if is_announced || !may_claim(instances, &name, grant, session) {
+                    continue;
+                }
+
+                let incoming = instances.set_route_stage(&name, RouteStage::Incoming);
+                if let Some(instance) = incoming {
                     tracing::info!(instance = %name, "host routes announced for a planned move");
                     addresses.add(cx, [instance].into_iter());
                     self.tokens.insert(name, grant.token);
@@ -87,6 +93,7 @@ impl IncomingRoutes {
         }
     }
 
+    /// Forgets the transfers that have ended, and removes their addresses unless a claim followed.
     fn withdraw_ended(
         &mut self,
         instances: &Instances,
@@ -100,6 +107,7 @@ impl IncomingRoutes {
                 addresses.remove(name);
                 return false;
             };
+            // The claim has taken over the addresses.
             if activations.contains(group) {
                 return false;
             }
@@ -118,14 +126,19 @@ impl IncomingRoutes {
     }
 }
 
-/// Whether `grant` is for `session`, and the instance is ready to serve it and has not done so yet.
+/// Whether `grant` is for `session`, and the instance `name` is ready to claim it for
+/// the first time.
 fn may_claim(instances: &Instances, name: &str, grant: &Grant, session: Option<SessionId>) -> bool {
+    if Some(grant.sid) != session || instances.retiring().contains(name) {
+        return false;
+    }
+    let Some(instance) = instances.get(name) else {
+        return false;
+    };
+
+    let was_claimed = instance.token() == Some(grant.token);
     let is_granted = |address| grant.definition.addresses.binary_search(address).is_ok();
-    Some(grant.sid) == session
-        && !instances.retiring().contains(name)
-        && instances.get(name).is_some_and(|instance| {
-            instance.is_available()
-                && instance.token() != Some(grant.token)
-                && instance.definition().addresses.iter().all(is_granted)
-        })
+    instance.is_available()
+        && !was_claimed
+        && instance.definition().addresses.iter().all(is_granted)
 }

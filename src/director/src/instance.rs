@@ -1,4 +1,8 @@
 //! One VRRP instance: its router state machine, effective priority and notifications.
+//!
+//! [`Instance`] wraps the [`Router`] of RFC 9568. It validates packets before the router sees them,
+//! derives the router's priority from the trackers, and turns the router's actions into packets and
+//! notifications. Decisions that concern a whole group are made in `instances.rs`.
 
 use super::action::{Action, AddressSet, HostError};
 use super::adverts::AdvertChannel;
@@ -29,33 +33,49 @@ use hamesh_vrrp::router::{self, ExternalMaster, Parameters, Router, State};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+/// The priority that is advertised while this director reaches too few real servers.
+const DEGRADED_PRIORITY: u8 = 1;
+
+/// A running instance that has a priority on this node.
 pub(super) struct Instance {
+    // The configuration.
     name: InstanceName,
     config: InstanceConfig,
+    /// The instance's share of its group's lease definition, derived from `config`.
     definition: GroupDefinition,
     /// The instances of its group when it was created, including itself.
     group_members: Vec<InstanceName>,
+
+    // The VRRP protocol.
     router: Router,
     adverts: AdvertChannel,
+    received: ReceiveHistory,
+
+    // The connection to the network.
     attachment: Attachment,
-    /// Allows a final priority-0 advertisement after the primary address has been removed.
+    /// The most recent source address of advertisements. It allows a final priority-0
+    /// advertisement after the address has been removed from the interface.
     last_source: Option<IpAddr>,
-    /// A director on the VIPs' LAN, if this one is known to be on another.
+    /// A director on the VIPs' LAN, if this director is known to be on another LAN.
     off_lan: Option<NodeId>,
-    /// The addresses that the kernel rejected when they were last added. A standby keeps them until
-    /// its link changes.
+    /// The addresses that the kernel rejected when they were last added. A standby remembers them
+    /// until its link changes.
     rejected: BTreeMap<IpAddr, HostError>,
-    /// True if another candidate can add more of the group's addresses, or has not tried yet.
-    yields: bool,
+
+    // The candidacy for the lease.
     tracking: Tracking,
-    /// The availability of its group as last passed to the router, or `None` before the router has
-    /// started.
+    /// True if the instance gives way to a director that reports fewer rejected addresses.
+    yields: bool,
+    /// Whether the group is out of FAULT, as last passed to the router. `None` until the router
+    /// has been started.
     available: Option<bool>,
     /// The token of the latest claim.
     token: Option<FencingToken>,
     stage: RouteStage,
+
+    // Notifications and statistics.
+    /// The state of the most recent notification.
     notified_state: Option<EventKind>,
-    received: ReceiveHistory,
     transitions: TransitionCounts,
     failover_timer: FailoverTimer,
 }
@@ -66,6 +86,7 @@ pub(super) struct Instance {
 pub(super) enum RouteStage {
     /// Announced behind the closed gate, before the claim.
     Incoming,
+    /// No move is in progress.
     Serving,
     /// No longer announced, but still served.
     Withdrawn,
@@ -73,28 +94,36 @@ pub(super) enum RouteStage {
 
 /// The inputs to the effective priority.
 struct Tracking {
+    /// The configured priority, adjusted by the weights of the trackers.
     priority: u8,
+    /// True if a tracker puts the instance into FAULT.
     fault: bool,
-    /// True until the trackers have a first result. The instance is then in FAULT, but that is not
-    /// notified.
+    /// True until the trackers have a first result. The instance is in FAULT meanwhile, without a
+    /// notification of that state.
     pending: bool,
     /// True until the anycast services equal those of the other directors. Like `pending`, this is
     /// a silent FAULT.
     services_pending: bool,
+    /// True if this director reaches far fewer real servers than the other directors do.
     path_degraded: bool,
     /// Whether the guarded keepalived is MASTER, once that is known.
     keepalived_master: Option<bool>,
 }
 
+/// What an instance remembers about the packets that it has received.
 #[derive(Default)]
 struct ReceiveHistory {
+    /// When a member of the cluster last advertised. Cleared when this director claims the group.
     last_member_advert: Option<LeaseInstant>,
     /// The last advertisement that another host has sent as MASTER.
     last_remote_advert: Option<LeaseInstant>,
+    /// When [`EventKind::MasterRxLowerPri`] was last notified.
     last_lower_priority_notification: Option<LeaseInstant>,
+    /// The number of discarded packets for each reason.
     discard_counts: BTreeMap<&'static str, u64>,
     recent_discards: RecentSenders<Discard>,
     external_masters: RecentSenders<ExternalMaster>,
+    /// Limits warnings for each sender and kind of warning.
     log_limiter: LogLimiter<(IpAddr, &'static str)>,
 }
 
@@ -104,28 +133,31 @@ pub(super) struct Inherited {
     /// The previous process held the lease, and the gate is still open.
     pub(super) resumed: bool,
     pub(super) mode: StartMode,
+    /// The address lists that the previous process has saved.
     pub(super) address_lists: Option<AddressLists>,
     /// The instance of the same name before a reload.
     pub(super) replaced: Option<Instance>,
 }
 
-/// The reason for the start of a VRRP instance, which decides how long it waits before it requests
-/// a lease.
+/// Why a VRRP instance is started, which decides how long it waits before requesting a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StartMode {
-    /// It waits for `startup_delay`, and then listens for other routers.
+    /// A normal start. The instance waits for `startup_delay`, then listens for other routers.
     #[default]
     Cold,
-    /// After a restart in place or a reload, it only listens.
+    /// A restart in place or a reload. The instance listens, but skips `startup_delay`.
     InPlace,
-    /// The previous process has already listened, and has then taken over from its peer.
+    /// A restart after taking over from the peer. The previous process has already listened, so the
+    /// instance skips both waits.
     Takeover,
 }
 
 /// The consequences of a router event beyond the instance itself.
 #[derive(Default)]
 pub(super) struct RouterEffects {
+    /// The router requests its group's lease.
     pub(super) campaign: bool,
+    /// The router releases the lease, or withdraws its request.
     pub(super) release_lease: bool,
     /// A router outside the cluster advertised, and this instance remains MASTER.
     pub(super) defended: bool,
@@ -134,7 +166,7 @@ pub(super) struct RouterEffects {
 }
 
 impl Instance {
-    /// Returns `None` if the instance has no priority on this node.
+    /// Creates the instance `name`. Returns `None` if it has no priority on this node.
     pub(super) fn new(
         cx: &Context,
         name: &str,
@@ -191,22 +223,32 @@ impl Instance {
             failover_timer: FailoverTimer::Idle,
         };
 
-        if inherited.mode != StartMode::Cold {
-            instance.router.skip_startup_delay();
-        }
-        if inherited.mode == StartMode::Takeover {
-            instance.router.skip_listening(cx.now());
-        }
-
+        instance.skip_waits(cx, inherited.mode);
         if let Some(replaced) = inherited.replaced {
-            instance.tracking.path_degraded = replaced.tracking.path_degraded;
-            instance.router.set_priority(instance.priority());
-            instance.router.inherit_counters(&replaced.router.status());
-            instance.received.discard_counts = replaced.received.discard_counts;
-            instance.transitions = replaced.transitions;
+            instance.inherit_from(replaced);
         }
 
         Some(instance)
+    }
+
+    /// Skips the router's initial waits that `mode` makes unnecessary.
+    fn skip_waits(&mut self, cx: &Context, mode: StartMode) {
+        if mode != StartMode::Cold {
+            self.router.skip_startup_delay();
+        }
+        if mode == StartMode::Takeover {
+            self.router.skip_listening(cx.now());
+        }
+    }
+
+    /// Takes over the counters and the path state of the instance that a reload has replaced.
+    fn inherit_from(&mut self, replaced: Self) {
+        self.tracking.path_degraded = replaced.tracking.path_degraded;
+        self.router.set_priority(self.priority());
+
+        self.router.inherit_counters(&replaced.router.status());
+        self.received.discard_counts = replaced.received.discard_counts;
+        self.transitions = replaced.transitions;
     }
 
     /// Applies a configuration for the same virtual router. The VRRP state is kept.
@@ -327,7 +369,9 @@ impl Instance {
         self.stage = stage;
     }
 
-    /// `transfer_ready_at` is the arrival of the previous holder's `TransferReady` for this token.
+    /// Resets the state of the previous claim, and records the new `token`.
+    ///
+    /// `transfer_ready_at` is when the previous holder's `TransferReady` for this token arrived.
     pub(super) fn begin_claim(
         &mut self,
         token: FencingToken,
@@ -343,7 +387,7 @@ impl Instance {
         self.received.last_member_advert = None;
     }
 
-    /// Returns true if the attachment has changed.
+    /// Recomputes the attachment from `links`. Returns true if it has changed.
     pub(super) fn update_links(&mut self, cx: &mut Context, links: &Links) -> bool {
         let attachment =
             Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
@@ -359,7 +403,8 @@ impl Instance {
         let changed = attachment != self.attachment;
         self.attachment = attachment;
 
-        // A director that has the addresses retries them with each refresh.
+        // A standby forgets its rejected addresses, because the changed link may accept them. A
+        // director that serves the group instead retries them with each refresh.
         let is_standby = matches!(
             self.router.state(),
             State::Backup { .. } | State::Fault { .. }
@@ -371,7 +416,8 @@ impl Instance {
         changed
     }
 
-    /// Applies those `changes` that concern this instance's addresses.
+    /// Applies an `Event::Rejections` to this instance's addresses, and ignores
+    /// all other addresses.
     pub(super) fn record_rejections(&mut self, changes: &BTreeMap<IpAddr, Option<HostError>>) {
         for address in &self.definition.addresses {
             match changes.get(address) {
@@ -414,15 +460,17 @@ impl Instance {
 
     /// The reason why this instance puts its group into FAULT, if it does.
     pub(super) fn fault_reason(&self) -> Option<Fault> {
-        let faults = [
-            (!self.attachment.is_up(), Fault::LinkDown),
-            (self.off_lan.is_some(), Fault::OffLan),
-            (self.tracking.fault, Fault::Tracker),
-            (self.tracking.services_pending, Fault::ServicesPending),
-        ];
-        faults
-            .into_iter()
-            .find_map(|(applies, reason)| applies.then_some(reason))
+        if !self.attachment.is_up() {
+            Some(Fault::LinkDown)
+        } else if self.off_lan.is_some() {
+            Some(Fault::OffLan)
+        } else if self.tracking.fault {
+            Some(Fault::Tracker)
+        } else if self.tracking.services_pending {
+            Some(Fault::ServicesPending)
+        } else {
+            None
+        }
     }
 
     /// Whether a VIP on the primary interface is in one of that interface's own subnets.
@@ -444,7 +492,7 @@ impl Instance {
         self.available == Some(true)
     }
 
-    /// Returns the previous value, which is `None` the first time.
+    /// Records whether the group is out of FAULT. Returns the previous value, if there was one.
     pub(super) fn set_available(&mut self, available: bool) -> Option<bool> {
         self.available.replace(available)
     }
@@ -457,14 +505,15 @@ impl Instance {
             ..
         } = self.tracking;
         if path_degraded && priority != OWNER_PRIORITY {
-            1
+            DEGRADED_PRIORITY
         } else {
             priority
         }
     }
 
-    /// The priority as a candidate for the lease. With 0 the leader moves the lease even if no
-    /// candidate preempts.
+    /// The priority with which this director competes for the lease.
+    ///
+    /// Priority 0 makes the leader move the lease away even if no other candidate would preempt.
     pub(super) fn candidate_priority(&self) -> u8 {
         if self.tracking.path_degraded || self.yields {
             0
@@ -473,6 +522,7 @@ impl Instance {
         }
     }
 
+    /// Whether the instance is still waiting for its trackers or its anycast services.
     pub(super) fn is_tracking_pending(&self) -> bool {
         self.tracking.pending || self.tracking.services_pending
     }
@@ -485,6 +535,7 @@ impl Instance {
         self.update_tracking(cx, |tracking| tracking.path_degraded = degraded);
     }
 
+    /// Applies the combined result of the instance's trackers to its priority and FAULT state.
     pub(super) fn apply_track_effect(&mut self, cx: &mut Context, effect: TrackEffect) {
         // A provisional result must not lower the priority of a resumed MASTER.
         if self.config.track.is_empty()
@@ -508,6 +559,7 @@ impl Instance {
         );
     }
 
+    /// Applies `update`, passes the new priority to the router, and notifies a change of priority.
     fn update_tracking(&mut self, cx: &mut Context, update: impl FnOnce(&mut Tracking)) {
         let previous = self.priority();
         update(&mut self.tracking);
@@ -523,25 +575,15 @@ impl Instance {
         }
     }
 
-    /// Adopts the state and priority of the guarded keepalived. Returns true if the priority has
-    /// changed.
+    /// Adopts the state and priority of the guarded keepalived from its recent advertisements.
+    ///
+    /// Returns true if the priority has changed.
     pub(super) fn follow_keepalived(
         &mut self,
         cx: &mut Context,
         adverts: &[ObservedAdvertisement],
     ) -> bool {
-        let config = &self.config;
-        let own = adverts.iter().filter(|advert| {
-            (advert.family, advert.vrid) == (config.family, config.vrid)
-                && (advert.device == config.interface
-                    || Some(&advert.device) == config.virtual_mac.as_ref())
-        });
-
-        // The extra interval lets another keepalived become MASTER before this host stops serving.
-        let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
-        let master = own
-            .min_by_key(|advert| advert.age)
-            .filter(|advert| advert.age < timeout && advert.priority > 0);
+        let master = keepalived_master_advert(&self.config, adverts);
 
         let is_master = master.is_some();
         if self.tracking.keepalived_master != Some(is_master) {
@@ -552,14 +594,16 @@ impl Instance {
         let previous = self.tracking.priority;
         self.tracking.priority = master
             .map(|advert| advert.priority)
-            .or(config.priority)
+            .or(self.config.priority)
             .unwrap_or(previous);
         self.router.set_priority(self.priority());
         self.tracking.priority != previous
     }
 
-    /// Validates a packet and queues it for the router. Returns true if it has a new address list
-    /// to save.
+    /// Validates a packet and queues it for the router.
+    ///
+    /// `from_member` is true if the sender is a director of this cluster. Returns true if the
+    /// packet carried a new address list, which the caller should save.
     pub(super) fn receive(
         &mut self,
         cx: &mut Context,
@@ -605,6 +649,7 @@ impl Instance {
         learned
     }
 
+    /// Decodes `packet`, and also discards it if an external router advertises none of the VIPs.
     fn decode(
         &mut self,
         cx: &Context,
@@ -621,7 +666,8 @@ impl Instance {
         Ok(advert)
     }
 
-    /// Drops the records of senders that were taken for external routers, and are members.
+    /// Drops the records of senders that were taken for external routers, but turned out
+    /// to be members.
     pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
         let is_member = |source| peers.is_member_source(&self.name, source);
         let received = &mut self.received;
@@ -635,6 +681,7 @@ impl Instance {
             .retain(|source, reason| *reason != Discard::DisjointAddresses || !is_member(source));
     }
 
+    /// Counts a discarded packet, and logs it at a limited rate.
     fn record_discard(&mut self, now: LeaseInstant, source: IpAddr, reason: Discard) {
         let received = &mut self.received;
         *received.discard_counts.entry(reason.name()).or_default() += 1;
@@ -650,6 +697,7 @@ impl Instance {
         }
     }
 
+    /// Updates the times of the last advertisements, and the start of the failover measurement.
     fn record_advert(
         &mut self,
         now: LeaseInstant,
@@ -670,12 +718,16 @@ impl Instance {
         if priority > 0 {
             self.received.last_remote_advert = Some(now);
         }
-        if !self.is_master() {
-            match (from_member, priority) {
-                (true, 0) => self.failover_timer.on_resigned(now),
-                (true, 1..) => self.failover_timer = FailoverTimer::Advertised(now),
-                (false, _) => self.failover_timer = FailoverTimer::Idle,
-            }
+        if self.is_master() {
+            return;
+        }
+
+        if !from_member {
+            self.failover_timer = FailoverTimer::Idle;
+        } else if priority == 0 {
+            self.failover_timer.on_resigned(now);
+        } else {
+            self.failover_timer = FailoverTimer::Advertised(now);
         }
     }
 
@@ -686,16 +738,7 @@ impl Instance {
         event: router::Event,
         failovers: &mut FailoverDurations,
     ) -> RouterEffects {
-        let external_source = if let router::Event::AdvertisementReceived {
-            advert,
-            source,
-            member: false,
-        } = &event
-        {
-            (advert.priority > 0).then_some(*source)
-        } else {
-            None
-        };
+        let external_source = external_master_source(&event);
 
         let before = self.router.state();
         let was_master = self.is_master();
@@ -722,26 +765,32 @@ impl Instance {
         }
 
         for action in actions {
-            match action {
-                router::Action::RequestLease => effects.campaign = true,
-                router::Action::WithdrawRequest | router::Action::ReleaseLease => {
-                    effects.release_lease = true;
-                }
-                router::Action::SendAdvert => {
-                    self.advertise(cx, self.attachment.primary_address, self.priority());
-                }
-                router::Action::SendPriorityZero => self.advertise(cx, self.last_source, 0),
-                router::Action::Announce(rounds) => {
-                    for announcement in self.attachment.announcements(&self.config, rounds) {
-                        cx.emit(Action::Announce(announcement));
-                    }
-                }
-            }
+            self.perform(cx, action, &mut effects);
         }
 
         effects
     }
 
+    /// Performs an action of the router, or records it in `effects` if it concerns the group.
+    fn perform(&mut self, cx: &mut Context, action: router::Action, effects: &mut RouterEffects) {
+        match action {
+            router::Action::RequestLease => effects.campaign = true,
+            router::Action::WithdrawRequest | router::Action::ReleaseLease => {
+                effects.release_lease = true;
+            }
+            router::Action::SendAdvert => {
+                self.advertise(cx, self.attachment.primary_address, self.priority());
+            }
+            router::Action::SendPriorityZero => self.advertise(cx, self.last_source, 0),
+            router::Action::Announce(rounds) => {
+                for announcement in self.attachment.announcements(&self.config, rounds) {
+                    cx.emit(Action::Announce(announcement));
+                }
+            }
+        }
+    }
+
+    /// Counts the entry into `state`. Entering MASTER also ends the failover measurement.
     fn count_transition(
         &mut self,
         now: LeaseInstant,
@@ -759,6 +808,7 @@ impl Instance {
         }
     }
 
+    /// Sends an advertisement, unless there is no source address or the link is down.
     fn advertise(&mut self, cx: &mut Context, source: Option<IpAddr>, priority: u8) {
         if let Some(source) = source
             && self.attachment.link.up
@@ -767,6 +817,7 @@ impl Instance {
         }
     }
 
+    /// Records that `source` advertises as MASTER, and warns if this instance was MASTER too.
     fn record_external_master(&mut self, cx: &mut Context, source: IpAddr, was_master: bool) {
         let Some(external) = self.router.status().external_master else {
             return;
@@ -786,7 +837,7 @@ impl Instance {
             );
         }
 
-        // A flood causes about one notification per advertisement interval.
+        // Limits the notifications to about one per advertisement interval, even in a flood.
         let last = self.received.last_lower_priority_notification;
         let due = last.is_none_or(|last| now.since(last) >= self.config.interval * 9 / 10);
         if was_master && self.is_master() && external.accepted && due {
@@ -803,6 +854,7 @@ impl Instance {
         notification_kind(self.router.state()) != self.notified_state
     }
 
+    /// Emits a notification if the router's state has changed since the last one.
     pub(super) fn notify_state(&mut self, cx: &mut Context) {
         if let Some(kind) = notification_kind(self.router.state())
             && self.notified_state != Some(kind)
@@ -817,6 +869,7 @@ impl Instance {
         self.notify_for(cx, subject, kind, self.priority());
     }
 
+    /// Emits a notification about `subject`, with the token of this instance's latest claim.
     pub(super) fn notify_for(
         &self,
         cx: &mut Context,
@@ -853,7 +906,41 @@ impl Instance {
     }
 }
 
-/// keepalived has no CLAIMING state, so scripts see it as BACKUP.
+/// Returns the sender, if `event` is an advertisement of a MASTER outside the cluster.
+fn external_master_source(event: &router::Event) -> Option<IpAddr> {
+    if let router::Event::AdvertisementReceived {
+        advert,
+        source,
+        member,
+    } = event
+        && !member
+        && advert.priority > 0
+    {
+        return Some(*source);
+    }
+
+    None
+}
+
+/// Returns the guarded keepalived's latest advertisement for `config`, if it shows a live MASTER.
+fn keepalived_master_advert<'a>(
+    config: &InstanceConfig,
+    adverts: &'a [ObservedAdvertisement],
+) -> Option<&'a ObservedAdvertisement> {
+    let for_instance = adverts.iter().filter(|advert| {
+        let is_on_device = advert.device == config.interface
+            || Some(&advert.device) == config.virtual_mac.as_ref();
+        advert.family == config.family && advert.vrid == config.vrid && is_on_device
+    });
+    let latest = for_instance.min_by_key(|advert| advert.age)?;
+
+    // The extra interval lets another keepalived become MASTER before this host stops serving.
+    let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
+    let is_master = latest.age < timeout && latest.priority > 0;
+    is_master.then_some(latest)
+}
+
+/// The notification for `state`. keepalived has no CLAIMING state, so scripts see it as BACKUP.
 fn notification_kind(state: State) -> Option<EventKind> {
     match state {
         State::Init => None,
@@ -863,7 +950,10 @@ fn notification_kind(state: State) -> Option<EventKind> {
     }
 }
 
-/// An instance without a source address is in FAULT, so the unspecified address is never sent.
+/// Builds the router's parameters. Returns `None` if the instance has no priority on this node.
+///
+/// A missing `source` becomes the unspecified address. That address is never sent, because an
+/// instance without a source is in FAULT.
 fn router_parameters(config: &InstanceConfig, source: Option<IpAddr>) -> Option<Parameters> {
     config.router_parameters(source.unwrap_or(match config.family {
         Family::V4 => Ipv4Addr::UNSPECIFIED.into(),

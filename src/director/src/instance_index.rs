@@ -7,18 +7,24 @@ use hamesh_state::command::{Family, GroupName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+/// Lookup tables over the running instances. An instance must be removed with the configuration
+/// with which it was inserted.
 #[derive(Default)]
 pub(super) struct InstanceIndex {
+    /// The instances of each group, in configuration order.
     groups: BTreeMap<GroupName, Vec<InstanceName>>,
     interfaces: BTreeMap<String, InterfaceIndex>,
+    /// The anycast groups with `quorum_loss = "serve"`.
     served_without_quorum: BTreeSet<GroupName>,
 }
 
+/// The instances on one interface.
 #[derive(Default)]
 struct InterfaceIndex {
+    /// All instances that depend on the interface.
     users: BTreeSet<InstanceName>,
-    /// Only for instances whose primary interface this is. If two share a key during a reload, the
-    /// newer one owns it.
+    /// The instance that receives the packets with each key. Only instances whose primary interface
+    /// this is are listed. If two share a key during a reload, the newer one owns it.
     owners: BTreeMap<Key, InstanceName>,
 }
 
@@ -35,16 +41,7 @@ impl InstanceIndex {
         let config = instance.config();
 
         let members = self.groups.entry(instance.group().to_owned()).or_default();
-        // The order matters, because the first instance determines the VRID of the group's lease.
-        let predecessors: BTreeSet<_> = instance
-            .group_members()
-            .iter()
-            .take_while(|member| *member != name)
-            .collect();
-        let position = members
-            .iter()
-            .rposition(|member| predecessors.contains(member))
-            .map_or(0, |last| last + 1);
+        let position = position_in_group(members, instance);
         members.insert(position, name.clone());
 
         for interface in interfaces(config) {
@@ -105,6 +102,7 @@ impl InstanceIndex {
             .unwrap_or_default()
     }
 
+    /// Returns the instance that receives the packets with `key` on `interface`.
     pub(super) fn find(&self, interface: &str, key: Key) -> Option<&InstanceName> {
         self.interfaces.get(interface)?.owners.get(&key)
     }
@@ -114,6 +112,26 @@ impl InstanceIndex {
     }
 }
 
+/// Returns the index at which `instance` belongs among the `members` that are already listed.
+///
+/// The order matters, because the first instance determines the VRID of the group's lease.
+fn position_in_group(members: &[InstanceName], instance: &Instance) -> usize {
+    let predecessors: BTreeSet<_> = instance
+        .group_members()
+        .iter()
+        .take_while(|member| *member != instance.name())
+        .collect();
+
+    match members
+        .iter()
+        .rposition(|member| predecessors.contains(member))
+    {
+        Some(last_predecessor) => last_predecessor + 1,
+        None => 0,
+    }
+}
+
+/// The interfaces that an instance depends on, including its macvlans.
 fn interfaces(config: &InstanceConfig) -> impl Iterator<Item = &str> {
     config
         .macvlans()
@@ -122,6 +140,7 @@ fn interfaces(config: &InstanceConfig) -> impl Iterator<Item = &str> {
         .chain(config.required_interfaces())
 }
 
+/// The VRID and the VIPs by which packets on the primary interface refer to an instance.
 fn keys(config: &InstanceConfig) -> Vec<Key> {
     if !config.uses_vrrp() {
         return Vec::new();

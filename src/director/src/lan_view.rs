@@ -1,4 +1,6 @@
 //! The facts about the LANs that the [tie-breaker](hamesh_fencing::tie_breaker) needs.
+//!
+//! The tie-breaker only applies to a cluster of two directors. "The peer" is the other director.
 
 use super::event::NeighbourPacket;
 use super::instance::Instance;
@@ -14,7 +16,7 @@ use std::net::IpAddr;
 pub struct LanPort {
     /// The name of the interface.
     pub interface: String,
-    /// Its MAC address.
+    /// The MAC address of the interface.
     pub mac: Mac,
     /// The source address of probes.
     pub source: IpAddr,
@@ -28,18 +30,19 @@ pub struct LanView<'a> {
 }
 
 impl<'a> LanView<'a> {
-    /// Whether an instance is MASTER.
+    /// Whether any instance is MASTER.
     pub fn is_serving(self) -> bool {
         self.instances.iter().any(Instance::is_master)
     }
 
-    /// Whether an instance is not in FAULT.
+    /// Whether any instance is out of FAULT.
     pub fn has_available_instance(self) -> bool {
         self.instances.iter().any(Instance::is_available)
     }
 
-    /// Returns the port on the LAN of a VRRP instance that has `host`. A link-local host is on the
-    /// first IPv6 LAN.
+    /// Returns the port through which `host` can be probed, if it is on the LAN of a VRRP instance.
+    ///
+    /// A link-local host is assumed to be on the first IPv6 LAN.
     pub fn port_to(self, host: IpAddr) -> Option<LanPort> {
         let has_host = |instance: &&Instance| {
             let config = instance.config();
@@ -50,7 +53,8 @@ impl<'a> LanView<'a> {
         self.vrrp_instances().filter(has_host).find_map(port_of)
     }
 
-    /// Returns a VIP and its port. Successive values of `turn` go through all VRRP instances.
+    /// Returns a VIP and the port through which to probe it. Successive values of `turn` cycle
+    /// through all VRRP instances.
     pub fn vip_to_probe(self, turn: usize) -> Option<(IpAddr, LanPort)> {
         let index = turn.checked_rem(self.vrrp_instances().count())?;
         let instance = self.vrrp_instances().nth(index)?;
@@ -70,38 +74,42 @@ impl<'a> LanView<'a> {
             return false;
         };
 
-        let is_known = self
+        let is_peer_mac_known = self
             .peers
             .others(instance)
             .any(|(_, peer)| peer.mac.is_some());
-        !is_known
-            || self
-                .peers
-                .director_macs(instance)
-                .any(|mac| mac == packet.mac)
+        if !is_peer_mac_known {
+            return true;
+        }
+
+        let mut peer_macs = self.peers.director_macs(instance);
+        peer_macs.any(|mac| mac == packet.mac)
     }
 
     /// The time of the peer's last advertisement. While its address is unknown, any router may be
     /// the peer.
     pub fn peer_advertised_at(self) -> Option<LeaseInstant> {
-        // The source address of a guarded keepalived may differ from the published one.
-        let is_guard = self.instances.config().node.guard;
-        let advertised_at = |instance: &Instance| {
-            let is_known = !is_guard
-                && self
-                    .peers
-                    .others(instance)
-                    .any(|(_, peer)| peer.address.is_some());
-            if is_known {
-                instance.last_member_advert()
-            } else {
-                instance.last_remote_advert()
-            }
-        };
-
         self.vrrp_instances()
-            .filter_map(advertised_at)
+            .filter_map(|instance| self.last_peer_advert(instance))
             .reduce(LeaseInstant::later)
+    }
+
+    /// The time of the last advertisement for `instance` that may have come from the peer.
+    fn last_peer_advert(self, instance: &Instance) -> Option<LeaseInstant> {
+        // The source address of a guarded keepalived may differ from the published one.
+        if self.instances.config().node.guard {
+            return instance.last_remote_advert();
+        }
+
+        let is_peer_address_known = self
+            .peers
+            .others(instance)
+            .any(|(_, peer)| peer.address.is_some());
+        if is_peer_address_known {
+            instance.last_member_advert()
+        } else {
+            instance.last_remote_advert()
+        }
     }
 
     fn vrrp_instances(self) -> impl Iterator<Item = &'a Instance> {
@@ -111,6 +119,7 @@ impl<'a> LanView<'a> {
     }
 }
 
+/// The instance's primary interface, if that has a MAC address and a source for probes.
 fn port_of(instance: &Instance) -> Option<LanPort> {
     let attachment = instance.attachment();
     Some(LanPort {

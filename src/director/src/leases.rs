@@ -1,4 +1,8 @@
 //! Runs the lease holder, and cancels its remaining actions when a fencing step fails.
+//!
+//! A fencing step is a write of the lease record or a change of the gate. [`Leases`] passes queued
+//! events to the [`Holder`] in batches, and keeps the resulting actions in an [`ActionSequence`]
+//! until the director has performed them one by one.
 
 use super::action::{Action, HostError};
 use super::context::Context;
@@ -22,7 +26,9 @@ const HOLDER_QUERY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ActionSequence {
     actions: VecDeque<holder::Action>,
+    /// True once a write of the lease record has failed.
     record_failed: bool,
+    /// True once the gate has failed to close.
     gate_failed: bool,
 }
 
@@ -41,15 +47,17 @@ impl ActionSequence {
         holder::Event::FencingFailed
     }
 
-    /// Notes that the gate could not be closed for a group or an address. Returns the event for the
-    /// holder.
+    /// Notes that the gate could not be closed for a group or an address, and returns the event to
+    /// pass to the holder.
     pub fn on_close_failed(&mut self) -> holder::Event {
         self.gate_failed = true;
         holder::Event::FencingFailed
     }
 
-    /// The event that confirms `CloseGate`. There is none while the old record exists, so the
-    /// holder repeats both steps.
+    /// Returns the event that confirms `CloseGate` to the holder.
+    ///
+    /// Returns `None` if the old lease record could not be replaced. Without a confirmation, the
+    /// holder repeats both the write and the closing.
     pub fn on_gate_closed(&self) -> Option<holder::Event> {
         (!self.record_failed).then_some(holder::Event::GateClosed)
     }
@@ -79,12 +87,16 @@ impl Iterator for ActionSequence {
     }
 }
 
+/// The lease holder, with its pending actions and its timers.
 pub(super) struct Leases {
     holder: Holder,
+    /// The actions of the current batch that have not been performed yet.
     sequence: ActionSequence,
     /// The groups that resigned in the current batch.
     resigned: Vec<GroupName>,
+    /// The holder's next deadline.
     tick_at: Option<LeaseInstant>,
+    /// When to query the voters about the holders of other groups.
     query_at: Option<LeaseInstant>,
 }
 
@@ -111,8 +123,8 @@ impl Leases {
         self.query_at
     }
 
-    /// Passes the queued events to the holder. One batch costs one pass over all groups and one
-    /// write of the record.
+    /// Passes the queued events to the holder in one batch. A batch costs one pass over all groups
+    /// and one write of the lease record, regardless of its size.
     pub(super) fn run_batch(&mut self, cx: &mut Context) {
         let mut events = cx.take_holder_batch();
         if cx.take_expired(&mut self.tick_at) {
@@ -136,8 +148,8 @@ impl Leases {
         self.sequence.next()
     }
 
-    /// Takes the [`holder::Action::Unclaim`]s that are next in line, so that they can share a gate
-    /// transaction.
+    /// Takes the [`holder::Action::Unclaim`]s at the front of the sequence, so that the caller can
+    /// close their groups in one gate transaction.
     pub(super) fn next_unclaims(&mut self) -> impl Iterator<Item = (GroupName, FencingToken)> {
         std::iter::from_fn(|| {
             let holder::Action::Unclaim(group, token) = self.sequence.actions.front()?.clone()
@@ -172,14 +184,14 @@ impl Leases {
         }
     }
 
-    /// Call this when a router starts waiting for an advertisement, or a group may have a new
-    /// holder.
+    /// Schedules a query of the voters. Call this when a router starts waiting for an
+    /// advertisement, or when a group may have a new holder.
     pub(super) fn schedule_holder_query(&mut self, cx: &Context) {
         self.query_at.get_or_insert(cx.now());
     }
 
-    /// Queries the voters about the holders of groups whose routers are waiting for an
-    /// advertisement.
+    /// Queries the voters about the holder of each group whose router is waiting for an
+    /// advertisement. A confirmed holder ends that wait early.
     pub(super) fn poll_holder_query(&mut self, cx: &mut Context, instances: &Instances) {
         if !cx.take_expired(&mut self.query_at) {
             return;
@@ -189,13 +201,13 @@ impl Leases {
             .iter()
             .filter(|instance| instance.router().state().awaits_member());
         let groups = waiting.map(|instance| instance.group());
-        for (voters, query) in self.holder.holder_queries(groups) {
+        for holder::HolderQuery { voters, query } in self.holder.holder_queries(groups) {
             self.query_at = Some(cx.now() + HOLDER_QUERY_INTERVAL);
             cx.emit(Action::Send(voters, Message::SessionQuery(query)));
         }
     }
 
-    /// Ends the wait of each router whose holder the report confirms.
+    /// Passes a voter's `report` on to each waiting router whose holder it confirms.
     pub(super) fn confirm_holders(
         &self,
         cx: &mut Context,

@@ -46,7 +46,7 @@ mod timer_queue;
 pub use action::{
     Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec,
     LinkWatchSet, OffLanVerdicts, Operation, OperationId, Placement, ReloadError,
-    SuspectedConflict,
+    SuspectedConflict, VmacSpec,
 };
 pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{
@@ -128,40 +128,56 @@ pub struct Setup {
 /// Queue inputs with [`Self::handle_event`], then call [`Self::poll_action`] until it returns
 /// `None`. Send [`Event::Tick`] at [`Self::next_deadline`].
 pub struct Director {
+    // The event loop.
     node: NodeId,
+    /// The last applied replicated state.
     cluster: Arc<State>,
     inputs: VecDeque<Event>,
     phase: Phase,
     cx: Context,
-    /// A guard has to poll, because the gate has no notification for the advertisements that it
-    /// records.
-    poll_keepalived_at: Option<LeaseInstant>,
 
+    // Which groups are served.
     instances: Instances,
     leases: Leases,
     activations: Activations,
+    outdated: OutdatedGroups,
+    anycast_fallback: AnycastFallback,
+
+    // The objects on the host.
     standalone: StandaloneServices,
     addresses: Addresses,
     incoming_routes: IncomingRoutes,
     replays: ConnectionReplays,
     links: Links,
+    gate_options: GateOptions,
+
+    // The other hosts on the LANs, and the guarded keepalived.
     peers: Peers,
     conflicts: Conflicts,
-    gate_options: GateOptions,
+    /// In guard mode, when to read keepalived's advertisements from the gate. The gate records
+    /// them without a notification, so it has to be polled.
+    poll_keepalived_at: Option<LeaseInstant>,
+
+    // Reloads and the stop.
     reconfiguration: Reconfiguration,
-    outdated: OutdatedGroups,
-    anycast_fallback: AnycastFallback,
+    /// `None` until a stop has been requested.
     shutdown: Option<Shutdown>,
 }
 
 /// The director works in rounds, each of which runs these phases in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
+    /// The previous round is complete.
     Idle,
+    /// Dispatches the queued inputs, then passes a batch of events to the holder.
     Inputs,
+    /// Performs the holder's actions.
     Holder,
+    /// Opens the gate for the groups that are ready, and fires the routers' timers.
     OpenGate,
+    /// Delivers at most `budget` more events to the routers.
     Routers { budget: usize },
+    /// Polls the remaining parts.
     Maintenance,
 }
 
@@ -306,6 +322,7 @@ impl Director {
         }
     }
 
+    /// Finishes the release of one group, and reports the outcome to the holder or the fallback.
     fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
         let Self {
             cx,
@@ -353,8 +370,8 @@ impl Director {
         earliest(timers)
     }
 
-    /// When the lease next needs attention. A caller that limits its CPU use must still poll by
-    /// then.
+    /// The time by which the holder must run to keep the lease. A caller that limits its CPU use
+    /// must still poll by then.
     pub fn lease_deadline(&self) -> Option<LeaseInstant> {
         let is_urgent =
             |event: &Event| !matches!(event, Event::Tick | Event::Packet(_) | Event::Neighbour(_));
@@ -420,6 +437,7 @@ impl Director {
         }
     }
 
+    /// Whether the round is complete and no work is queued, or the director has stopped.
     fn is_idle(&self) -> bool {
         let has_work =
             !self.inputs.is_empty() || self.cx.has_holder_events() || self.cx.has_router_events();
@@ -456,30 +474,34 @@ impl Director {
             }
             Phase::Routers { budget: 0 } => Phase::Maintenance,
             Phase::Routers { budget } => {
-                let Some((name, event)) = self.cx.pop_router_event() else {
+                let Some(queued) = self.cx.pop_router_event() else {
                     return Phase::Maintenance;
                 };
-                self.run_router(&name, event);
+                self.run_router(&queued.instance, queued.event);
                 Phase::Routers { budget: budget - 1 }
             }
-            Phase::Maintenance => {
-                // Each task can create work for the others, so they repeat until none has an
-                // action.
-                let tasks = [
-                    Self::poll_host,
-                    Self::poll_reload,
-                    Self::poll_anycast,
-                    Self::poll_lan,
-                ];
-                for task in tasks {
-                    task(self);
-                    if self.cx.has_actions() {
-                        return Phase::Maintenance;
-                    }
-                }
-                Phase::Idle
+            Phase::Maintenance => self.run_maintenance(),
+        }
+    }
+
+    /// Runs the maintenance tasks until one emits an action, and returns the next phase.
+    ///
+    /// Each task can create work for the others, so the phase repeats until none has an action.
+    fn run_maintenance(&mut self) -> Phase {
+        let tasks = [
+            Self::poll_host,
+            Self::poll_reload,
+            Self::poll_anycast,
+            Self::poll_lan,
+        ];
+        for task in tasks {
+            task(self);
+            if self.cx.has_actions() {
+                return Phase::Maintenance;
             }
         }
+
+        Phase::Idle
     }
 
     /// Cancels the unfinished claims of the groups that have resigned, or of all groups at a stop.
@@ -497,6 +519,7 @@ impl Director {
         }
     }
 
+    /// Passes an input to the parts that handle it.
     fn dispatch(&mut self, event: Event) {
         let Self {
             cx,
@@ -550,6 +573,7 @@ impl Director {
         }
     }
 
+    /// Offers the result of an operation to every part. Those that did not start it ignore it.
     fn on_completed(&mut self, id: OperationId, result: &Result<(), HostError>) {
         let Self {
             cx,
@@ -571,6 +595,7 @@ impl Director {
         }
     }
 
+    /// Adopts a new replicated state. This runs before the holder receives that state.
     fn on_applied(&mut self, state: &Arc<State>) {
         let Self {
             cx,
@@ -594,6 +619,7 @@ impl Director {
         self.cluster = state.clone();
     }
 
+    /// Handles a lease message. Those for the voter, the grantor or the lease port are ignored.
     fn on_message(&mut self, from: NodeId, message: Message) {
         let Self { cx, instances, .. } = self;
         match message {
@@ -614,6 +640,7 @@ impl Director {
         }
     }
 
+    /// Updates the instances that use `interface`, and checks that their addresses still exist.
     fn on_link_changed(&mut self, interface: String) {
         let changed = self
             .instances
@@ -624,6 +651,7 @@ impl Director {
         self.addresses.verify(interface);
     }
 
+    /// Performs one action of the holder.
     fn perform(&mut self, action: holder::Action) {
         let Self {
             cx,
@@ -682,6 +710,7 @@ impl Director {
         }
     }
 
+    /// Releases `groups`, except for those that the anycast fallback keeps serving.
     fn unclaim(&mut self, groups: Vec<(GroupName, FencingToken)>) {
         let mut released = Vec::new();
         for (group, token) in groups {
@@ -697,6 +726,7 @@ impl Director {
         }
     }
 
+    /// Delivers one event to the router of the instance `name`, and applies its side effects.
     fn run_router(&mut self, name: &str, event: router::Event) {
         let Self { cx, instances, .. } = self;
         if matches!(event, router::Event::Granted) {
@@ -715,6 +745,7 @@ impl Director {
         }
     }
 
+    /// Advances the changes to host routes, addresses and interfaces.
     fn poll_host(&mut self) {
         let Self {
             cx,
@@ -745,6 +776,7 @@ impl Director {
         self.links.poll(&mut self.cx);
     }
 
+    /// Advances the stop if one was requested, and otherwise the reload.
     fn poll_reload(&mut self) {
         if let Some(shutdown) = &mut self.shutdown {
             self.reconfiguration.stop(&mut self.cx);
@@ -758,6 +790,7 @@ impl Director {
         self.with_anycast(AnycastFallback::poll);
     }
 
+    /// Runs the tasks that depend on other hosts: gate options, queries, probes and guard mode.
     fn poll_lan(&mut self) {
         let Self {
             cx,
@@ -782,6 +815,7 @@ impl Director {
         }
     }
 
+    /// Calls `step` with the anycast fallback and the parts that it acts on.
     fn with_anycast<T>(
         &mut self,
         step: impl FnOnce(&mut AnycastFallback, &mut anycast_fallback::Parts<'_>) -> T,
@@ -799,6 +833,7 @@ impl Director {
         step(&mut self.anycast_fallback, &mut parts)
     }
 
+    /// Calls `step` with the state of the reload and the parts that it acts on.
     fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {
         let mut parts = Parts {
             cx: &mut self.cx,

@@ -5,62 +5,108 @@
 //! Other interfaces skip the first step. An interface that reappears with another index starts
 //! over.
 
-use super::action::{Action, FenceOp, HostError, LinkSpec, LinkWatchSet, Operation, OperationId};
+use super::action::{
+    Action, FenceOp, HostError, LinkSpec, LinkWatchSet, Operation, OperationId, VmacSpec,
+};
 use super::context::{Context, earliest};
 use hamesh_config::{Config, InstanceConfig, TrackTarget};
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::address::Interface;
 use hamesh_model::link::Link;
 use hamesh_state::command::Family;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The delay before a failed step is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The interfaces that the instances need, each with its progress towards being usable.
 #[derive(Default)]
 pub(super) struct Links {
     entries: BTreeMap<String, Entry>,
+    /// The interfaces that the link monitor currently watches.
     watched: LinkWatchSet,
     /// True if the gate is still attached to an interface that has been removed.
     gate_stale: bool,
     next_poll: Option<LeaseInstant>,
 }
 
+/// One required interface, or a virtual MAC device that has yet to be deleted.
 #[derive(Default)]
 struct Entry {
     spec: LinkSpec,
     /// True once the link monitor has reported whether the interface exists.
     reported: bool,
+    /// The last reported state, or `None` if the interface does not exist.
     link: Option<Link>,
-    /// Stays true while the sockets are replaced for a new `spec`.
+    /// True once the interface is attached to the gate and has sockets. It stays true while the
+    /// sockets are replaced for a new `spec`.
     usable: bool,
     /// True for a virtual MAC device that is no longer configured.
     obsolete: bool,
     stage: Stage,
     retry_at: Option<LeaseInstant>,
+    /// Why the last step failed. Repeated failures are logged only once.
     error: Option<HostError>,
 }
 
+/// The step that an interface has reached.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Stage {
+    /// No step is running. The entry may be waiting for its interface, its parent or a retry.
     #[default]
     Idle,
+    /// The virtual MAC device is being created.
     Creating(OperationId),
     /// Waiting for the link monitor to report the new device.
     Created,
+    /// Waiting for [`FenceOp::RefreshInterfaces`].
     AttachingGate,
+    /// The sockets are being opened.
     Opening(OperationId),
+    /// The interface is set up according to its `spec`.
     Open,
+    /// The obsolete virtual MAC device is being deleted.
     Deleting(OperationId),
 }
 
 impl Entry {
+    /// Makes the next poll start again from the first step.
     fn restart(&mut self) {
         self.stage = Stage::Idle;
         self.retry_at = None;
         self.error = None;
     }
 
+    /// Starts the next step, unless a retry is not yet due.
+    ///
+    /// `parent` is the parent of a virtual MAC device, if that parent is usable.
+    fn advance(&mut self, cx: &mut Context, name: String, parent: Option<Interface>) {
+        cx.take_expired(&mut self.retry_at);
+        if self.stage == Stage::Created && self.link.is_some() {
+            self.stage = Stage::AttachingGate;
+            self.retry_at = None;
+            return;
+        }
+        if self.retry_at.is_some() {
+            return;
+        }
+
+        self.stage = if self.obsolete {
+            Stage::Deleting(cx.start(Operation::DeleteVmac(name)))
+        } else if let Some(VmacSpec { mac, .. }) = self.spec.vmac
+            && let Some(parent) = parent
+        {
+            Stage::Creating(cx.start(Operation::CreateVmac { name, parent, mac }))
+        } else if self.spec.vmac.is_none() && self.link.is_some() {
+            Stage::AttachingGate
+        } else {
+            Stage::Idle
+        };
+    }
+
+    /// Records a failed step, and schedules a retry from the first step.
     fn fail(&mut self, now: LeaseInstant, name: &str, error: &HostError) {
         if self.error.is_none() {
             tracing::error!(interface = name, %error, "interface change failed; retrying");
@@ -73,7 +119,8 @@ impl Entry {
 }
 
 impl Links {
-    /// `open` lists the interfaces that the caller has already set up according to [`link_specs`].
+    /// Requires the interfaces of `config`. `open` lists those that the caller has already set up
+    /// according to [`link_specs`].
     pub(super) fn new(cx: &mut Context, config: &Config, open: Vec<Link>) -> Self {
         let mut links = Self::default();
         links.require(cx, &[config], config.instances.values());
@@ -99,8 +146,10 @@ impl Links {
         }
     }
 
-    /// Sets the required interfaces: those that `configs` expect to exist, and the virtual MAC
-    /// devices of `running`.
+    /// Sets the required interfaces, and updates the link monitor.
+    ///
+    /// Existing interfaces are required for all of `configs`. Virtual MAC devices are only created
+    /// for the `running` instances.
     pub(super) fn require<'a>(
         &mut self,
         cx: &mut Context,
@@ -147,6 +196,7 @@ impl Links {
         self.set_specs(cx, BTreeMap::new());
     }
 
+    /// Replaces the required interfaces. Virtual MAC devices that are left over become obsolete.
     fn set_specs(&mut self, cx: &mut Context, specs: BTreeMap<String, LinkSpec>) {
         self.entries.retain(|name, entry| {
             if !specs.contains_key(name) && !entry.obsolete {
@@ -180,6 +230,7 @@ impl Links {
             return;
         };
 
+        // An interface that comes back with another index counts as removed.
         let index = |link: &Option<Link>| link.as_ref().map(|link| link.interface.index);
         let removed = entry.link.is_some() && index(&entry.link) != index(&link);
         if removed || entry.stage != Stage::Open {
@@ -193,11 +244,16 @@ impl Links {
         }
 
         self.gate_stale |= entry.usable;
-        for (other, entry) in &mut self.entries {
+        self.restart_with_children(cx, name);
+    }
+
+    /// Closes the sockets of a removed interface and of its virtual MAC devices, and starts over.
+    fn restart_with_children(&mut self, cx: &mut Context, removed: &str) {
+        for (name, entry) in &mut self.entries {
             let vmac = entry.spec.vmac.as_ref();
-            let is_child = vmac.is_some_and(|(parent, _)| parent == name);
-            if !entry.obsolete && (other == name || is_child) {
-                cx.emit(Action::CloseSockets(other.clone()));
+            let is_child = vmac.is_some_and(|vmac| vmac.parent == removed);
+            if !entry.obsolete && (name == removed || is_child) {
+                cx.emit(Action::CloseSockets(name.clone()));
                 entry.usable = false;
                 entry.restart();
             }
@@ -214,36 +270,16 @@ impl Links {
             return;
         }
 
-        let waiting = self
+        let waiting: Vec<_> = self
             .entries
             .iter()
-            .filter(|(_, entry)| matches!(entry.stage, Stage::Idle | Stage::Created));
-        let parent_of = |entry: &Entry| {
-            let (parent, _) = entry.spec.vmac.as_ref()?;
-            Some(self.usable(parent)?.interface.clone())
-        };
-        let waiting: Vec<_> = waiting
-            .map(|(name, entry)| (name.clone(), parent_of(entry)))
+            .filter(|(_, entry)| matches!(entry.stage, Stage::Idle | Stage::Created))
+            .map(|(name, _)| name.clone())
             .collect();
-
-        for (name, parent) in waiting {
-            let Some(entry) = self.entries.get_mut(&name) else {
-                continue;
-            };
-
-            cx.take_expired(&mut entry.retry_at);
-            if entry.stage == Stage::Created && entry.link.is_some() {
-                entry.stage = Stage::AttachingGate;
-                entry.retry_at = None;
-            } else if entry.retry_at.is_none() {
-                entry.stage = match (&entry.spec.vmac, parent) {
-                    _ if entry.obsolete => Stage::Deleting(cx.start(Operation::DeleteVmac(name))),
-                    (&Some((_, mac)), Some(parent)) => {
-                        Stage::Creating(cx.start(Operation::CreateVmac { name, parent, mac }))
-                    }
-                    (None, _) if entry.link.is_some() => Stage::AttachingGate,
-                    _ => Stage::Idle,
-                };
+        for name in waiting {
+            let parent = self.usable_parent(&name);
+            if let Some(entry) = self.entries.get_mut(&name) {
+                entry.advance(cx, name, parent);
             }
         }
 
@@ -256,6 +292,14 @@ impl Links {
         self.next_poll = earliest(self.entries.values().map(|entry| entry.retry_at));
     }
 
+    /// The parent of the virtual MAC device `name`, if that parent is usable.
+    fn usable_parent(&self, name: &str) -> Option<Interface> {
+        let vmac = self.entries.get(name)?.spec.vmac.as_ref()?;
+        let parent = self.usable(&vmac.parent)?;
+        Some(parent.interface.clone())
+    }
+
+    /// Opens the sockets of the interfaces that were waiting for the gate, unless it has failed.
     pub(super) fn on_gate_refreshed(&mut self, cx: &mut Context, result: &Result<(), HostError>) {
         for (name, entry) in &mut self.entries {
             if entry.stage != Stage::AttachingGate {
@@ -272,7 +316,8 @@ impl Links {
         }
     }
 
-    /// Returns the name of the interface if it has become usable.
+    /// Advances the interface that was waiting for operation `id`, if there is one. Returns its
+    /// name if it has become usable.
     pub(super) fn on_completed(
         &mut self,
         cx: &Context,
@@ -290,7 +335,7 @@ impl Links {
         if let Err(error) = result {
             entry.fail(cx.now(), &name, error);
         } else if entry.stage == Stage::Creating(id) {
-            // The device may be deleted again before the link monitor sees it.
+            // The retry covers a device that is deleted again before the link monitor reports it.
             entry.stage = Stage::Created;
             entry.retry_at = Some(cx.now() + RETRY_INTERVAL);
         } else if entry.stage == Stage::Deleting(id) {
@@ -305,8 +350,7 @@ impl Links {
         None
     }
 
-    /// The result of opening those interfaces of `config` that exist, or `None` while that is in
-    /// progress.
+    /// The result of opening the existing interfaces of `config`. `None` while it is in progress.
     pub(super) fn open_result(&self, config: &Config) -> Option<Result<(), HostError>> {
         let names = config
             .instances
@@ -318,13 +362,14 @@ impl Links {
         }))
     }
 
-    /// The result of deleting the obsolete virtual MAC devices, or `None` while that is in
-    /// progress.
+    /// The result of deleting the obsolete virtual MAC devices. `None` while it is in progress.
     pub(super) fn delete_result(&self) -> Option<Result<(), HostError>> {
         outcome(self.entries.values().filter(|entry| entry.obsolete))
     }
 }
 
+/// Returns success if no entry is `unfinished`. Otherwise returns the error of the first one, or
+/// `None` if that entry has not failed.
 fn outcome<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Option<Result<(), HostError>> {
     match unfinished.next() {
         Some(entry) => entry.error.clone().map(Err),
@@ -337,6 +382,7 @@ pub fn link_specs(config: &Config) -> BTreeMap<String, LinkSpec> {
     specs_of(config.instances.values(), config.node.guard)
 }
 
+/// Combines the needs of all `instances` into one spec per interface.
 fn specs_of<'a>(
     instances: impl Iterator<Item = &'a InstanceConfig>,
     guard_mode: bool,
@@ -346,40 +392,8 @@ fn specs_of<'a>(
         for name in instance.required_interfaces() {
             specs.entry(name).or_default();
         }
-        if instance.priority.is_none() || !instance.uses_vrrp() {
-            continue;
-        }
-
-        // In guard mode keepalived creates the devices.
-        if !guard_mode {
-            for device in instance.macvlans() {
-                let spec = specs.entry(device.name).or_default();
-                spec.vmac = Some((device.parent.to_owned(), device.mac));
-            }
-        }
-
-        let families_on = |name| {
-            instance
-                .addresses_on(name)
-                .map(|vip| Family::of(vip.address))
-        };
-        for name in instance.secondary_interfaces() {
-            let spec = specs.entry(name).or_default();
-            spec.families.extend(families_on(name));
-        }
-
-        let vmac = if guard_mode {
-            None
-        } else {
-            instance.virtual_mac.as_ref()
-        };
-        for name in vmac.into_iter().chain([&instance.interface]) {
-            let spec = specs.entry(name).or_default();
-            spec.families
-                .extend(families_on(&instance.interface).chain([instance.family]));
-            spec.multicast_groups.insert(instance.multicast_group());
-            spec.ah |= matches!(instance.auth, Auth::Ah(_));
-            spec.localnode |= instance.localnode && *name == instance.interface;
+        if instance.priority.is_some() && instance.uses_vrrp() {
+            add_vrrp_needs(&mut specs, instance, guard_mode);
         }
     }
 
@@ -387,4 +401,48 @@ fn specs_of<'a>(
         .into_iter()
         .map(|(name, spec)| (name.to_owned(), spec))
         .collect()
+}
+
+/// Adds the virtual MAC devices and the sockets of one VRRP instance to `specs`.
+fn add_vrrp_needs<'a>(
+    specs: &mut BTreeMap<&'a str, LinkSpec>,
+    instance: &'a InstanceConfig,
+    guard_mode: bool,
+) {
+    // In guard mode keepalived creates the devices.
+    if !guard_mode {
+        for device in instance.macvlans() {
+            let spec = specs.entry(device.name).or_default();
+            spec.vmac = Some(VmacSpec {
+                parent: device.parent.to_owned(),
+                mac: device.mac,
+            });
+        }
+    }
+
+    // Secondary interfaces only announce their VIPs.
+    let families_on = |name| {
+        instance
+            .addresses_on(name)
+            .map(|vip| Family::of(vip.address))
+    };
+    for name in instance.secondary_interfaces() {
+        let spec = specs.entry(name).or_default();
+        spec.families.extend(families_on(name));
+    }
+
+    // The primary interface and its virtual MAC device also carry advertisements.
+    let vmac = if guard_mode {
+        None
+    } else {
+        instance.virtual_mac.as_ref()
+    };
+    for name in vmac.into_iter().chain([&instance.interface]) {
+        let spec = specs.entry(name).or_default();
+        spec.families
+            .extend(families_on(&instance.interface).chain([instance.family]));
+        spec.multicast_groups.insert(instance.multicast_group());
+        spec.ah |= matches!(instance.auth, Auth::Ah(_));
+        spec.localnode |= instance.localnode && *name == instance.interface;
+    }
 }

@@ -1,9 +1,9 @@
-//! Keeps a director with an outdated `cluster.toml` from bringing back a VIP that the cluster has
-//! removed.
+//! Keeps a director with an outdated `cluster.toml` from bringing back a removed VIP.
 //!
-//! Until the director has the text of the current revision, it requests no group that lacks a
-//! holder. A group with a holder still exists, so the director remains its standby. Once it has the
-//! text, it only omits the removed groups, even if it cannot install that text.
+//! To *withhold* a group is to stop requesting its lease. Until the director has the text of the
+//! current revision, it withholds every group that has no holder. A group that has a holder
+//! evidently still exists, so the director remains its standby. Once the director has the text, it
+//! withholds only the removed groups, even if it cannot install that text.
 
 use super::context::Context;
 use super::event::KnownRevision;
@@ -14,10 +14,12 @@ use hamesh_state::command::GroupName;
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 
+/// Decides which groups are withheld.
 #[derive(Default)]
 pub(super) struct OutdatedGroups {
-    /// `None` on a node that does not follow revisions.
+    /// The newest revision that the node knows. `None` if the node does not follow revisions.
     known: Option<KnownRevision>,
+    /// True if the cluster had a newer revision than `known` at the last update.
     is_behind: bool,
 }
 
@@ -26,7 +28,7 @@ impl OutdatedGroups {
         self.known = Some(known);
     }
 
-    /// Call this before the holder receives `state`.
+    /// Recomputes the withheld groups. Call this before the holder receives `state`.
     pub(super) fn update(
         &mut self,
         cx: &mut Context,
@@ -42,11 +44,11 @@ impl OutdatedGroups {
             .current()
             .is_some_and(|current| current.number > known.number);
 
-        // Without a session the log may be replaying, so a holder in an earlier state proves
-        // nothing.
         let mut withheld = if !self.is_behind {
             removed_groups(instances, &known.removed)
         } else if was_behind && holder.live_session().is_some() {
+            // A group that has had a holder since the node fell behind stays allowed. This
+            // needs a session: without one, the log may be replaying old holders.
             instances.withheld().clone()
         } else {
             instances
@@ -54,6 +56,7 @@ impl OutdatedGroups {
                 .map(|instance| instance.group().to_owned())
                 .collect()
         };
+
         withheld.retain(|group| state.holder(group).is_none() && !holder.has_claim(group));
         instances.set_withheld(cx, withheld);
     }

@@ -23,21 +23,22 @@ pub struct PeerLinkState {
     pub probe_address: Option<IpAddr>,
     /// The MAC address of the interface.
     pub mac: Option<Mac>,
-    /// Whether a VIP is in a subnet of the interface. `None` if the interface has no carrier or the
-    /// director has failed.
+    /// Whether a VIP is in a subnet of the interface. `None` if that is unknown, because the
+    /// interface has no carrier or the director has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_vip_subnet: Option<bool>,
-    /// The hosts that it reaches on the LAN.
+    /// Which hosts the director reaches on the LAN.
     pub reachability: LanReachability,
     /// The instance's sync group, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<GroupName>,
-    /// The number of the instance's addresses that its kernel has rejected.
+    /// The number of the instance's addresses that the director's kernel has rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rejected: Option<NonZeroUsize>,
 }
 
 impl PeerLinkState {
+    /// Whether the instance is out of FAULT, and the director reaches its holder on the LAN.
     pub(super) fn reaches_holder(&self) -> bool {
         self.up && self.reachability == LanReachability::Holder
     }
@@ -57,8 +58,8 @@ impl PeerLinks {
         states.insert(node, state);
     }
 
-    /// Each director's reachability by group, for the grantor. In a sync group the worst LAN
-    /// counts.
+    /// Returns each director's reachability by group, for the grantor. A sync group can span
+    /// several LANs, in which case the worst one counts.
     pub fn lan_reports(&self) -> BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>> {
         let mut reports: BTreeMap<_, BTreeMap<_, LanReachability>> = BTreeMap::new();
         for (instance, states) in &self.groups {
@@ -109,6 +110,7 @@ impl PeerLinks {
             .any(|(_, state)| state.mac == Some(mac))
     }
 
+    /// The link states of all directors for `instance`.
     pub(super) fn of_instance(
         &self,
         instance: &str,
@@ -120,8 +122,10 @@ impl PeerLinks {
             .map(|(node, state)| (*node, state))
     }
 
-    /// Fills in addresses from `previous`. Gossip forgets a node that fails or restarts, but its
-    /// advertisements must still be recognised as a member's.
+    /// Fills in missing addresses from `previous`, and keeps missing directors as down.
+    ///
+    /// Gossip forgets a node that fails or restarts, but that node's advertisements must still be
+    /// recognised as a member's.
     pub(super) fn with_addresses_from(mut self, previous: &Self) -> Self {
         for (instance, states) in &previous.groups {
             let current = self.groups.entry(instance.clone()).or_default();

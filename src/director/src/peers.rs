@@ -1,4 +1,15 @@
 //! Probes the other directors on each LAN, and publishes this director's link states.
+//!
+//! A LAN is an interface together with an address family. Its [`ReachabilityMonitor`] probes the
+//! other directors by ARP or NDP. Each director publishes one [`PeerLinkState`] per instance by
+//! gossip, from which the leader learns which candidates can reach the LAN.
+//!
+//! The states of the other directors lead to two local decisions. A director is *off the LAN* if
+//! its interface is connected to another network than the VIPs are, which puts the instance into
+//! FAULT. An instance *yields*, by becoming a candidate with priority 0, if its kernel rejects
+//! addresses that another director may be able to add.
+//!
+//! Inputs only mark these results as stale. [`Peers::poll`] recomputes them at a limited rate.
 
 use super::action::{Action, OffLanVerdicts};
 use super::context::{Context, earliest};
@@ -18,30 +29,73 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
 
+/// This director's knowledge of the other directors, and of its own connection to each LAN.
 pub(super) struct Peers {
+    /// The local node.
     node: NodeId,
+    /// The link states that all directors have published.
     links: PeerLinks,
+    /// The LANs on which this director runs VRRP instances.
     lans: BTreeMap<LanId, Lan>,
-    /// A VIP can move, so it is neither the source nor the target of a probe.
+    /// All configured VIPs. They can move between hosts, so probes never use them.
     vips: BTreeSet<IpAddr>,
+    /// The instances whose LAN this director is not on, as last saved.
     off_lan: OffLanVerdicts,
+    /// The link states that this director has last published.
     published: BTreeMap<InstanceName, PeerLinkState>,
-    /// True if `published` may be out of date.
+    /// True if an input has changed since the link states were last computed.
     stale: bool,
+    /// The earliest time at which the link states are computed again.
     next_publication: LeaseInstant,
 }
 
+/// The probing state of one LAN.
 #[derive(Default)]
 struct Lan {
     monitor: ReachabilityMonitor,
+    /// The source address of probes. None are sent without it.
     source: Option<IpAddr>,
+    /// The MAC address of the local interface.
     mac: Option<Mac>,
-    /// True if all peers were reachable after the last round. Reports do not change while that
-    /// lasts.
+    /// True if all peers replied in the last round of probes. While that lasts, further replies
+    /// cannot change a link state, and so do not mark it as stale.
     healthy: bool,
 }
 
+impl Lan {
+    /// Sends a round of probes to all targets except `vips`, and updates [`Self::healthy`].
+    fn start_round(&mut self, cx: &mut Context, interface: &str, vips: &BTreeSet<IpAddr>) {
+        for target in self.monitor.poll(cx.now()) {
+            if !vips.contains(&target.address)
+                && let Some(mac) = self.mac
+                && let Some(source) = self.source
+            {
+                cx.emit(Action::Probe {
+                    interface: interface.to_owned(),
+                    mac,
+                    source,
+                    target,
+                });
+            }
+        }
+
+        self.healthy = self.monitor.reaches_all_peers();
+    }
+}
+
+/// The settings of one LAN, collected from the instances on it.
+#[derive(Default)]
+struct LanSettings {
+    /// The value for [`Lan::source`].
+    source: Option<IpAddr>,
+    /// The value for [`Lan::mac`].
+    mac: Option<Mac>,
+    /// The directors to probe, each with its address if one is known.
+    peers: BTreeMap<PeerPort, Option<IpAddr>>,
+}
+
 impl Peers {
+    /// Creates the state for the local `node`. `off_lan` is what an earlier process has saved.
     pub(super) fn new(node: NodeId, off_lan: OffLanVerdicts) -> Self {
         Self {
             node,
@@ -59,6 +113,7 @@ impl Peers {
         &self.links
     }
 
+    /// The link states that the other directors have published for `instance`.
     pub(super) fn others(
         &self,
         instance: &Instance,
@@ -76,19 +131,11 @@ impl Peers {
             .chain(instance.config().virtual_mac().map(|(_, mac)| mac))
     }
 
+    /// Replaces the link states of all directors with the latest ones from gossip.
     pub(super) fn update(&mut self, cx: &mut Context, links: PeerLinks, state: &State) {
         for name in links.groups.keys() {
-            let was_cut_off = |node| {
-                self.links
-                    .get(name, node)
-                    .is_some_and(|old| !old.reaches_holder())
-            };
-            let has_reconnected = links
-                .of_instance(name)
-                .any(|(node, new)| node != self.node && new.reaches_holder() && was_cut_off(node));
-
-            // Hosts near a director that has been reconnected may have outdated neighbour entries.
-            if has_reconnected {
+            // Hosts near a director that was cut off may have outdated neighbour entries.
+            if self.has_reconnected_peer(name, &links) {
                 cx.push_router_event(name, router::Event::Announce);
             }
         }
@@ -97,6 +144,22 @@ impl Peers {
         self.forget_removed_nodes(state);
     }
 
+    /// Whether `new_links` shows that another director reaches the holder of `instance` again.
+    fn has_reconnected_peer(&self, instance: &str, new_links: &PeerLinks) -> bool {
+        for (node, new) in new_links.of_instance(instance) {
+            if node != self.node
+                && let Some(old) = self.links.get(instance, node)
+                && !old.reaches_holder()
+                && new.reaches_holder()
+            {
+                return true;
+            }
+        }
+
+        false
+    }
+
+    /// Drops the link states of nodes that were removed from the cluster.
     pub(super) fn forget_removed_nodes(&mut self, state: &State) {
         for peers in self.links.groups.values_mut() {
             peers.retain(|node, _| !state.was_removed(*node));
@@ -104,11 +167,12 @@ impl Peers {
         self.invalidate();
     }
 
-    /// Call this when an instance or the holder of a group may have changed.
+    /// Marks the link states as stale. Call this when an instance or a holder may have changed.
     pub(super) fn invalidate(&mut self) {
         self.stale = true;
     }
 
+    /// Sets the hosts to probe on each LAN when no director replies.
     pub(super) fn set_probe_targets(&mut self, targets: BTreeMap<LanId, ProbeTargets>) {
         for (id, targets) in targets {
             let lan = self.lans.entry(id).or_default();
@@ -116,114 +180,128 @@ impl Peers {
         }
     }
 
+    /// Passes a received ARP or NDP packet to the monitor of its LAN.
     pub(super) fn receive(&mut self, packet: NeighbourPacket) {
-        let NeighbourPacket {
-            interface,
-            address,
-            mac,
-            reply_to,
-            ..
-        } = packet;
-        if !self.vips.contains(&address)
-            && let Some(lan) = self.lans.get_mut(&(interface, Family::of(address)))
-        {
-            let is_reply = reply_to.is_some() && reply_to == lan.source;
-            lan.monitor.receive(address, mac, is_reply);
-            self.stale |= is_reply && !lan.healthy;
+        if self.vips.contains(&packet.address) {
+            return;
+        }
+
+        let id = LanId {
+            interface: packet.interface,
+            family: Family::of(packet.address),
+        };
+        let Some(lan) = self.lans.get_mut(&id) else {
+            return;
+        };
+
+        let is_probe_reply = packet.reply_to.is_some() && packet.reply_to == lan.source;
+        lan.monitor
+            .receive(packet.address, packet.mac, is_probe_reply);
+        if is_probe_reply && !lan.healthy {
+            self.stale = true;
         }
     }
 
+    /// When the next round of probes or the next publication is due.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
         let rounds = self.lans.values().map(|lan| lan.monitor.next_deadline());
-        earliest(rounds.chain([self.stale.then_some(self.next_publication)]))
+        let publication = self.stale.then_some(self.next_publication);
+        earliest(rounds.chain([publication]))
     }
 
+    /// Sends the probes that are due, and updates the link states if they are stale.
     pub(super) fn poll(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
         self.send_probes(cx);
-        if self.stale && cx.now().reached(self.next_publication) {
-            self.update_monitors(instances, state);
-            self.update_off_lan(cx, instances, state);
-            self.update_yielding(cx, instances, state);
-            self.publish(cx, instances, state);
-            self.next_publication = cx.now() + instances.min_pass_interval();
-            self.stale = false;
-            self.send_probes(cx);
+        if !self.stale || !cx.now().reached(self.next_publication) {
+            return;
         }
+
+        self.update_monitors(instances, state);
+        self.update_off_lan(cx, instances, state);
+        self.update_yielding(cx, instances, state);
+        self.publish(cx, instances, state);
+
+        self.next_publication = cx.now() + instances.min_pass_interval();
+        self.stale = false;
+
+        // The monitors may have new peers to probe.
+        self.send_probes(cx);
     }
 
+    /// Starts a round of probes on each LAN on which one is due.
     fn send_probes(&mut self, cx: &mut Context) {
-        for ((interface, _), lan) in &mut self.lans {
-            let deadline = lan.monitor.next_deadline();
-            if deadline.is_some_and(|deadline| cx.now().reached(deadline)) {
-                for target in lan.monitor.poll(cx.now()) {
-                    if !self.vips.contains(&target.address)
-                        && let Some(mac) = lan.mac
-                        && let Some(source) = lan.source
-                    {
-                        cx.emit(Action::Probe {
-                            interface: interface.clone(),
-                            mac,
-                            source,
-                            target,
-                        });
-                    }
-                }
-
+        for (id, lan) in &mut self.lans {
+            if let Some(deadline) = lan.monitor.next_deadline()
+                && cx.now().reached(deadline)
+            {
                 let was_healthy = lan.healthy;
-                lan.healthy = lan.monitor.reaches_all_peers();
-                self.stale |= !(was_healthy && lan.healthy);
+                lan.start_round(cx, &id.interface, &self.vips);
+                if !was_healthy || !lan.healthy {
+                    self.stale = true;
+                }
             }
 
-            if lan.monitor.take_scan_request() {
+            let needs_targets = lan.monitor.take_scan_request();
+            if needs_targets {
                 cx.emit(Action::ScanNeighbours);
             }
         }
     }
 
-    /// Derives each LAN's source address and peers from its instances.
+    /// Rebuilds the set of LANs from the instances. A LAN that remains keeps its probe results.
     fn update_monitors(&mut self, instances: &Instances, state: &State) {
         self.vips = instances.config().vips();
-        let is_fixed = |address: &IpAddr| !self.vips.contains(address);
 
-        let mut lans: BTreeMap<LanId, (Lan, BTreeMap<_, _>)> = BTreeMap::new();
+        let mut settings_by_lan: BTreeMap<LanId, LanSettings> = BTreeMap::new();
         for instance in instances.iter() {
-            if !instance.config().uses_vrrp() {
-                continue;
-            }
-
-            let (lan, peers) = lans.entry(lan_id(instance)).or_default();
-            lan.source = lan
-                .source
-                .or(instance.attachment().probe_address.filter(is_fixed));
-            lan.mac = instance.attachment().link.mac;
-
-            for (node, peer) in self.others(instance) {
-                if peer.address.is_some() {
-                    let port = PeerPort {
-                        node,
-                        mac: peer.mac,
-                    };
-                    peers.insert(port, peer.probe_address.or(peer.address).filter(is_fixed));
-                }
-            }
-            if let Some(holder) = self.remote_holder(instance, state) {
-                peers.entry(holder).or_default();
+            if instance.config().uses_vrrp() {
+                let settings = settings_by_lan.entry(lan_id(instance)).or_default();
+                self.add_lan_settings(settings, instance, state);
             }
         }
 
         let mut previous = std::mem::take(&mut self.lans);
-        for (id, (lan, peers)) in lans {
+        for (id, settings) in settings_by_lan {
             let mut monitor = previous.remove(&id).unwrap_or_default().monitor;
-            monitor.set_peers(&peers);
+            monitor.set_peers(&settings.peers);
+
             let lan = Lan {
+                source: settings.source,
+                mac: settings.mac,
                 healthy: monitor.reaches_all_peers(),
                 monitor,
-                ..lan
             };
             self.lans.insert(id, lan);
         }
     }
 
+    /// Adds the local addresses and the peers of `instance` to the `settings` of its LAN.
+    fn add_lan_settings(&self, settings: &mut LanSettings, instance: &Instance, state: &State) {
+        let is_not_vip = |address: &IpAddr| !self.vips.contains(address);
+
+        let attachment = instance.attachment();
+        settings.mac = attachment.link.mac;
+        if settings.source.is_none() {
+            settings.source = attachment.probe_address.filter(is_not_vip);
+        }
+
+        for (node, peer) in self.others(instance) {
+            let Some(advert_source) = peer.address else {
+                continue;
+            };
+
+            let address = peer.probe_address.unwrap_or(advert_source);
+            let target = is_not_vip(&address).then_some(address);
+            settings.peers.insert(peer_port(node, peer), target);
+        }
+
+        // The holder is monitored even if its address is unknown. It then counts as not replying.
+        if let Some(holder) = self.remote_holder(instance, state) {
+            settings.peers.entry(holder).or_default();
+        }
+    }
+
+    /// Publishes the link states that have changed, and retracts those of removed instances.
     fn publish(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
         let removed = self
             .published
@@ -233,22 +311,7 @@ impl Peers {
         }
 
         for instance in instances.iter() {
-            let attachment = instance.attachment();
-            let current = PeerLinkState {
-                interface: instance.config().interface.clone(),
-                up: instance.is_available(),
-                address: attachment.primary_address,
-                probe_address: attachment
-                    .probe_address
-                    .filter(|address| Some(*address) != attachment.primary_address),
-                mac: attachment.link.mac,
-                in_vip_subnet: (attachment.link.up && instance.config().uses_vrrp())
-                    .then(|| instance.is_in_vip_subnet()),
-                reachability: self.reachability(cx.now(), instance, state),
-                lease: instance.config().sync_group.clone(),
-                rejected: NonZeroUsize::new(instance.rejected_count()),
-            };
-
+            let current = self.local_link_state(cx.now(), instance, state);
             if self.published.get(instance.name()) != Some(&current) {
                 self.published
                     .insert(instance.name().clone(), current.clone());
@@ -257,8 +320,43 @@ impl Peers {
         }
     }
 
-    /// Gives up a group's priority while another director can add more of its addresses. Among
-    /// directors that do equally well, priorities and trackers decide as usual.
+    /// Computes the link state that this director publishes for `instance`.
+    fn local_link_state(
+        &self,
+        now: LeaseInstant,
+        instance: &Instance,
+        state: &State,
+    ) -> PeerLinkState {
+        let config = instance.config();
+        let attachment = instance.attachment();
+
+        let probe_address = if attachment.probe_address == attachment.primary_address {
+            None
+        } else {
+            attachment.probe_address
+        };
+        let in_vip_subnet = if attachment.link.up && config.uses_vrrp() {
+            Some(instance.is_in_vip_subnet())
+        } else {
+            None
+        };
+
+        PeerLinkState {
+            interface: config.interface.clone(),
+            up: instance.is_available(),
+            address: attachment.primary_address,
+            probe_address,
+            mac: attachment.link.mac,
+            in_vip_subnet,
+            reachability: self.reachability(now, instance, state),
+            lease: config.sync_group.clone(),
+            rejected: NonZeroUsize::new(instance.rejected_count()),
+        }
+    }
+
+    /// Makes each instance with rejected addresses yield while another director has fewer of them.
+    ///
+    /// Among directors with equally many, priorities and trackers decide as usual.
     fn update_yielding(&self, cx: &mut Context, instances: &mut Instances, state: &State) {
         let mut changes = Vec::new();
         for instance in instances.iter() {
@@ -274,6 +372,7 @@ impl Peers {
         }
     }
 
+    /// Whether a director that can take over the instance's group has fewer rejected addresses.
     fn has_better_candidate(
         &self,
         instances: &Instances,
@@ -285,41 +384,40 @@ impl Peers {
             .in_group(group)
             .map(Instance::rejected_count)
             .sum();
-        let rejected_on = |node| -> usize {
-            let reports = instances
-                .in_group(group)
-                .filter_map(|member| self.links.get(member.name(), node)?.rejected);
-            reports
-                .map(NonZeroUsize::get)
-                .fold(0, usize::saturating_add)
-        };
 
-        let can_take_over = |node| {
-            let candidate = state
-                .candidate_on(group, node)
-                .and_then(|sid| state.groups.get(group)?.candidates.get(&sid));
-            let is_drained = state.members.get(&node).is_none_or(|member| member.drained);
-            !is_drained && candidate.is_some_and(|candidate| candidate.priority > 0)
-        };
-
-        self.others(instance)
-            .any(|(node, peer)| peer.up && can_take_over(node) && rejected_on(node) < rejected_here)
+        self.others(instance).any(|(node, peer)| {
+            peer.up
+                && can_take_over(state, group, node)
+                && self.count_rejected_on(node, instances, group) < rejected_here
+        })
     }
 
+    /// The number of addresses of `group` that `node` reports as rejected by its kernel.
+    fn count_rejected_on(&self, node: NodeId, instances: &Instances, group: &str) -> usize {
+        let mut total: usize = 0;
+        for member in instances.in_group(group) {
+            if let Some(peer) = self.links.get(member.name(), node)
+                && let Some(rejected) = peer.rejected
+            {
+                total = total.saturating_add(rejected.get());
+            }
+        }
+
+        total
+    }
+
+    /// Decides for each instance whether this director is off its LAN, and saves any change.
     fn update_off_lan(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
         let mut verdicts = OffLanVerdicts::new();
         let mut changes = Vec::new();
         for instance in instances.iter() {
-            let vip = instance.definition().addresses.first().copied();
-            let previous = vip
-                .and_then(|vip| self.off_lan.get(&vip).copied())
-                .filter(|node| !state.was_removed(*node));
+            let previous = self.saved_director_on_vip_lan(instance, state);
             let verdict = self.find_director_on_vip_lan(instance, previous);
 
-            if let Some(vip) = vip
-                && let Some(node) = verdict
+            if let Some(node) = verdict
+                && let Some(lowest_vip) = instance.definition().addresses.first()
             {
-                verdicts.insert(vip, node);
+                verdicts.insert(*lowest_vip, node);
             }
             if verdict != instance.off_lan() {
                 changes.push((instance.name().clone(), verdict));
@@ -336,13 +434,25 @@ impl Peers {
         }
     }
 
-    /// Detects that this director is not on the LAN of the instance's VIPs. If so, returns a
-    /// director that is.
+    /// The last result of [`Self::find_director_on_vip_lan`], unless that node has been removed.
+    fn saved_director_on_vip_lan(&self, instance: &Instance, state: &State) -> Option<NodeId> {
+        let lowest_vip = instance.definition().addresses.first()?;
+        let node = *self.off_lan.get(lowest_vip)?;
+        if state.was_removed(node) {
+            return None;
+        }
+
+        Some(node)
+    }
+
+    /// Returns a director that is on the LAN of the instance's VIPs, if this director is not.
     ///
     /// VIPs outside the interface's subnets are common, so that alone proves nothing. Another
-    /// director must have the VIPs' subnet, and must share neither a subnet nor a link with this
-    /// one. The `previous` result stands until there is evidence against it, because it matters
-    /// most while that director is down.
+    /// director must have an address in the VIPs' subnet, and must share neither a subnet nor a
+    /// link with this director.
+    ///
+    /// The `previous` result stands until there is evidence against it. It matters most while the
+    /// other director is down, and so cannot confirm it.
     fn find_director_on_vip_lan(
         &self,
         instance: &Instance,
@@ -353,14 +463,19 @@ impl Peers {
             return None;
         }
 
-        let has_left = |node| {
-            self.links
-                .get(instance.name(), node)
-                .is_some_and(|peer| peer.in_vip_subnet == Some(false))
-        };
-        let mut found = previous.filter(|node| !has_left(*node));
+        // The previous result ends if its director reports that it has left the VIPs' subnet.
+        let mut found = previous;
+        if let Some(node) = previous
+            && let Some(peer) = self.links.get(instance.name(), node)
+            && peer.in_vip_subnet == Some(false)
+        {
+            found = None;
+        }
+
         for (node, peer) in self.others(instance) {
-            if !peer.in_vip_subnet.unwrap_or(previous == Some(node)) {
+            // A director that has failed or has no carrier reports nothing.
+            let is_in_vip_subnet = peer.in_vip_subnet.unwrap_or(previous == Some(node));
+            if !is_in_vip_subnet {
                 continue;
             }
 
@@ -371,13 +486,10 @@ impl Peers {
                 return None;
             }
 
-            let port = PeerPort {
-                node,
-                mac: peer.mac,
-            };
-            match lan.monitor.shares_link(port) {
+            match lan.monitor.shares_link(peer_port(node, peer)) {
                 Some(true) => return None,
                 Some(false) => found = found.or(Some(node)),
+                // The first probes are still outstanding.
                 None => {}
             }
         }
@@ -385,6 +497,7 @@ impl Peers {
         found
     }
 
+    /// Rates which hosts this director reaches on the instance's LAN, for its link state.
     fn reachability(
         &self,
         now: LeaseInstant,
@@ -404,26 +517,25 @@ impl Peers {
         let standbys: Vec<_> = self
             .others(instance)
             .filter(|(node, peer)| peer.up && *node != holder.node)
-            .map(|(node, peer)| PeerPort {
-                node,
-                mac: peer.mac,
-            })
+            .map(|(node, peer)| peer_port(node, peer))
             .collect();
+        let last_advert = instance.last_member_advert();
+
         lan.monitor.standby_report(StandbyView {
             holder,
             standbys: &standbys,
-            advert_age: instance
-                .last_member_advert()
-                .map(|received| now.since(received)),
+            advert_age: last_advert.map(|received| now.since(received)),
             advert_interval: instance.config().interval,
         })
     }
 
     /// The holder of the instance's group, unless it is this node.
     fn remote_holder(&self, instance: &Instance, state: &State) -> Option<PeerPort> {
-        let node = state
-            .holder_node(instance.group())
-            .filter(|holder| *holder != self.node)?;
+        let node = state.holder_node(instance.group())?;
+        if node == self.node {
+            return None;
+        }
+
         let peer = self.links.get(instance.name(), node);
         Some(PeerPort {
             node,
@@ -432,7 +544,32 @@ impl Peers {
     }
 }
 
+/// Whether `node` is an undrained member, and a candidate for `group` with a priority above 0.
+fn can_take_over(state: &State, group: &str, node: NodeId) -> bool {
+    if let Some(member) = state.members.get(&node)
+        && let Some(session) = state.candidate_on(group, node)
+        && let Some(entry) = state.groups.get(group)
+        && let Some(candidate) = entry.candidates.get(&session)
+    {
+        return !member.drained && candidate.priority > 0;
+    }
+
+    false
+}
+
+/// Identifies the interface of the director `node` to a [`ReachabilityMonitor`].
+fn peer_port(node: NodeId, peer: &PeerLinkState) -> PeerPort {
+    PeerPort {
+        node,
+        mac: peer.mac,
+    }
+}
+
+/// The LAN of the instance's primary interface.
 fn lan_id(instance: &Instance) -> LanId {
     let config = instance.config();
-    (config.interface.clone(), config.family)
+    LanId {
+        interface: config.interface.clone(),
+        family: config.family,
+    }
 }

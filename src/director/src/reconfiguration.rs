@@ -28,8 +28,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Limits step 1, including the wait for the previous reload.
+/// The time limit of step 1, including the wait for the previous reload to finish.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a failed update of the `localnode` routes is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How a reload affects an instance.
@@ -52,43 +53,31 @@ pub enum InstanceChange {
 impl InstanceChange {
     /// Compares two configurations of one instance.
     pub fn between(old: &InstanceConfig, new: &InstanceConfig) -> Self {
-        fn identity(config: &InstanceConfig) -> impl PartialEq {
-            // The virtual MAC device needs a socket for each family before it can announce an
-            // address.
-            let dual_stack_vmac = config.virtual_mac.is_some()
-                && config
-                    .addresses_on(&config.interface)
-                    .any(|vip| Family::of(vip.address) != config.family);
-            let router = (config.mode, &config.interface, config.family, config.vrid);
-            (
-                router,
-                config.macvlans(),
-                dual_stack_vmac,
-                &config.sync_group,
-            )
-        }
-
         if old == new {
             return Self::Unchanged;
         }
 
+        if needs_new_router(old, new) {
+            return Self::Replace;
+        }
+
         let before = old.definition().addresses;
         let after = new.definition().addresses;
-        let mut kept = after
+        let kept: Vec<_> = after
             .iter()
-            .filter(|address| before.binary_search(address).is_ok());
+            .filter(|address| before.binary_search(address).is_ok())
+            .copied()
+            .collect();
         let has_moved = |address: &IpAddr| old.interface_of(*address) != new.interface_of(*address);
 
-        if identity(old) != identity(new) {
-            Self::Replace
-        } else if kept.clone().any(has_moved) {
+        if kept.iter().any(has_moved) {
             Self::Readdress
         } else if before == after {
             Self::InPlace
-        } else if kept.next().is_some() {
-            Self::Amend
-        } else {
+        } else if kept.is_empty() {
             Self::Readdress
+        } else {
+            Self::Amend
         }
     }
 
@@ -106,6 +95,27 @@ impl InstanceChange {
     }
 }
 
+/// Whether `new` describes another virtual router, device or group than `old`.
+fn needs_new_router(old: &InstanceConfig, new: &InstanceConfig) -> bool {
+    old.mode != new.mode
+        || old.interface != new.interface
+        || old.family != new.family
+        || old.vrid != new.vrid
+        || old.macvlans() != new.macvlans()
+        || has_dual_stack_vmac(old) != has_dual_stack_vmac(new)
+        || old.sync_group != new.sync_group
+}
+
+/// Whether the instance's virtual MAC device carries addresses of both families.
+///
+/// The device needs a socket for each family before it can announce an address.
+fn has_dual_stack_vmac(config: &InstanceConfig) -> bool {
+    config.virtual_mac.is_some()
+        && config
+            .addresses_on(&config.interface)
+            .any(|vip| Family::of(vip.address) != config.family)
+}
+
 /// The parts of the director that a reload acts on.
 pub(super) struct Parts<'a> {
     pub(super) cx: &'a mut Context,
@@ -116,22 +126,28 @@ pub(super) struct Parts<'a> {
     pub(super) activations: &'a mut Activations,
 }
 
+/// Takes reloads through their three steps, one reload at a time.
 #[derive(Default)]
 pub(super) struct Reconfiguration {
+    /// The reloads that have not been answered yet, oldest first.
     requests: VecDeque<Request>,
     stage: Stage,
-    /// Instances that run with a subset of their configured addresses until the cluster grants the
-    /// rest.
+    /// The instances that run with only some of their configured addresses, because the cluster has
+    /// yet to grant the rest.
     amending: BTreeSet<InstanceName>,
+    /// The running update of the local routes for `localnode`.
     local_routes_update: Option<OperationId>,
+    /// When to start such an update.
     update_local_routes_at: Option<LeaseInstant>,
 }
 
+/// A requested reload. It is rejected unless step 1 is complete by `deadline`.
 struct Request {
     config: Arc<Config>,
     deadline: LeaseInstant,
 }
 
+/// The progress of the current reload.
 #[derive(Default)]
 enum Stage {
     #[default]
@@ -143,6 +159,7 @@ enum Stage {
 }
 
 impl Reconfiguration {
+    /// Queues a reload. Its result is reported with [`Action::ReloadFinished`].
     pub(super) fn request(&mut self, cx: &Context, config: Arc<Config>) {
         self.requests.push_back(Request {
             config,
@@ -164,8 +181,8 @@ impl Reconfiguration {
         ])
     }
 
-    /// Takes the next step. The holder must have no queued events, so that its claims are up to
-    /// date.
+    /// Takes the next step. Call this only while the holder has no queued events, so that the
+    /// holder's claims are up to date.
     pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
         if parts.cx.take_expired(&mut self.update_local_routes_at) {
             let addresses = localnode_addresses(parts.instances.config());
@@ -177,14 +194,16 @@ impl Reconfiguration {
             self.update_instances(parts, &released);
         }
 
+        // Step 3.
         if matches!(self.stage, Stage::Draining(_)) && self.is_drained(parts) {
             self.set_stage(parts, Stage::Idle);
             let current = parts.instances.config().clone();
             parts.cx.fence(FenceOp::Configure(vec![current]));
-        } else if !parts.cx.has_holder_events()
-            && let Err(error) = self.prepare(parts)
-        {
-            self.reject(parts, error);
+        } else if !parts.cx.has_holder_events() {
+            let result = self.prepare(parts);
+            if let Err(error) = result {
+                self.reject(parts, error);
+            }
         }
     }
 
@@ -205,7 +224,7 @@ impl Reconfiguration {
             .collect()
     }
 
-    /// Step 1.
+    /// Step 1 for the oldest request: waits for its sockets, then extends the gate.
     fn prepare(&mut self, parts: &mut Parts<'_>) -> Result<(), ReloadError> {
         let Some(request) = self.requests.front() else {
             return Ok(());
@@ -231,6 +250,7 @@ impl Reconfiguration {
         Ok(())
     }
 
+    /// Answers the oldest request with `error`, and closes the sockets that only it needed.
     fn reject(&mut self, parts: &mut Parts<'_>, error: ReloadError) {
         if matches!(self.stage, Stage::Preparing(_)) {
             self.set_stage(parts, Stage::Idle);
@@ -240,6 +260,7 @@ impl Reconfiguration {
         parts.cx.emit(Action::ReloadFinished(Err(error)));
     }
 
+    /// Handles the result of the gate change that ends step 1 or step 3.
     pub(super) fn on_gate_configured(
         &mut self,
         parts: &mut Parts<'_>,
@@ -258,7 +279,7 @@ impl Reconfiguration {
         }
     }
 
-    /// Step 2.
+    /// Step 2: switches to `config`, changes the instances and reports success.
     fn apply(&mut self, parts: &mut Parts<'_>, config: &Arc<Config>) {
         let previous = parts.instances.set_config(config.clone());
         update_services(parts, &previous, config);
@@ -312,6 +333,8 @@ impl Reconfiguration {
         self.update_instances(parts, &immediate);
     }
 
+    /// Removes addresses from the amended groups that are active. That needs no new grant, so each
+    /// group is restricted to the addresses that are already open.
     fn amend_open_groups(&mut self, parts: &mut Parts<'_>, config: &Config) {
         let amended: BTreeSet<_> = self
             .amending
@@ -357,8 +380,9 @@ impl Reconfiguration {
         }
     }
 
-    /// Changes an active group to those of its configured addresses that are in `allowed`. The gate
-    /// changes first.
+    /// Changes an active group to those of its configured addresses that are in `allowed`.
+    ///
+    /// The gate changes first. [`Self::on_amended`] then updates the instances.
     pub(super) fn amend(&mut self, parts: &mut Parts<'_>, group: &str, allowed: &GroupDefinition) {
         let Some(hold) = parts.activations.active_hold(parts.instances, group) else {
             return;
@@ -393,6 +417,8 @@ impl Reconfiguration {
         }
     }
 
+    /// Reconfigures the instances of a group to the addresses in `hold`, which the gate now has. If
+    /// the gate could not be changed, retires them instead.
     pub(super) fn on_amended(
         &mut self,
         parts: &mut Parts<'_>,
@@ -447,6 +473,7 @@ impl Reconfiguration {
         parts.instances.campaign(parts.cx, &hold.group);
     }
 
+    /// Handles the result of updating the `localnode` routes. Other operations are ignored.
     pub(super) fn on_completed(
         &mut self,
         cx: &Context,
@@ -464,8 +491,8 @@ impl Reconfiguration {
         }
     }
 
-    /// The condition for step 3: nothing on the host would answer for the old configuration without
-    /// the gate.
+    /// Whether step 3 may run: nothing is left on the host that would answer for the old
+    /// configuration without the gate.
     fn is_drained(&self, parts: &Parts<'_>) -> bool {
         parts.instances.retiring().is_empty()
             && matches!(parts.addresses.removal_result(), Some(Ok(())))
@@ -479,6 +506,7 @@ impl Reconfiguration {
         self.require_links(parts);
     }
 
+    /// Requires the interfaces of the current configuration, and of the other one during a reload.
     fn require_links(&self, parts: &mut Parts<'_>) {
         let current = parts.instances.config();
         let configs: &[&Config] = match &self.stage {
@@ -492,6 +520,7 @@ impl Reconfiguration {
         );
     }
 
+    /// Reports the new addresses that cannot be granted because another group still holds them.
     pub(super) fn problems(&self, config: &Config, state: &State) -> Vec<DirectorProblem> {
         let mut problems = Vec::new();
         let holders = LazyCell::new(|| state.held_addresses());
@@ -516,8 +545,8 @@ impl Reconfiguration {
     }
 }
 
-/// True if neither the old nor the new group of the instance is claimed, and their routers have no
-/// queued events.
+/// Whether the instance `name` may be changed: neither its old nor its new group is claimed, and
+/// neither is among the `busy_groups`, whose routers have queued events.
 fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> bool {
     let old_group = parts.instances.get(name).map(Instance::group);
     let mut groups = old_group
@@ -531,6 +560,7 @@ fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> b
     })
 }
 
+/// Adjusts the IPVS services and withdrawal delay of each instance to the new `config`.
 fn update_services(parts: &mut Parts<'_>, previous: &Config, config: &Config) {
     for instance in parts.instances.iter() {
         let has_services = config.uses_ipvs(instance.name());
@@ -551,6 +581,7 @@ fn update_services(parts: &mut Parts<'_>, previous: &Config, config: &Config) {
     }
 }
 
+/// Attaches and starts the changed instances, and updates their addresses on the host.
 fn finish_update(parts: &mut Parts<'_>, names: &[InstanceName]) {
     let is_claimed = |group: &str| parts.holder.has_claim(group);
     parts

@@ -1,5 +1,7 @@
-//! Cleans up the host at a stop. The gate may be removed only after everything that could answer
-//! for a VIP.
+//! Cleans up the host at a stop.
+//!
+//! The gate may only be removed once nothing is left that could answer for a VIP. If any step
+//! fails to remove an address or a device, the gate stays in place.
 
 use super::action::{Action, HostError, Operation, OperationId};
 use super::addresses::Addresses;
@@ -9,15 +11,22 @@ use super::links::Links;
 /// The stages of a stop, in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shutdown {
+    /// The holder is releasing its groups.
     HandingOver,
+    /// Waiting for this operation to remove the IPVS services.
     StoppingIpvs(OperationId),
+    /// Waiting until the addresses are removed.
     RemovingAddresses,
+    /// Waiting until the virtual MAC devices are deleted.
     DeletingDevices,
+    /// [`Action::Stopped`] has been emitted.
     Finished,
 }
 
 impl Shutdown {
-    /// The stage that follows once the holder has released all groups.
+    /// Starts the cleanup once the holder has released all groups, and returns the next stage.
+    ///
+    /// In guard mode the addresses belong to keepalived, so there is nothing to clean up.
     pub(super) fn after_handover(
         cx: &mut Context,
         addresses: &mut Addresses,
@@ -35,12 +44,14 @@ impl Shutdown {
         Self::StoppingIpvs(cx.start(Operation::ShutDownIpvs))
     }
 
+    /// Advances if `id` is the removal of the IPVS services, whether or not that succeeded.
     pub(super) fn on_completed(&mut self, id: OperationId) {
         if *self == Self::StoppingIpvs(id) {
             *self = Self::RemovingAddresses;
         }
     }
 
+    /// Advances once the removal of the addresses or the devices has a result.
     pub(super) fn poll(&mut self, cx: &mut Context, addresses: &Addresses, links: &mut Links) {
         // A router may still need its socket for a priority-0 advertisement.
         if *self == Self::RemovingAddresses && !cx.has_router_events() {
@@ -61,6 +72,7 @@ impl Shutdown {
         }
     }
 
+    /// Emits the last action, which allows removing the gate only if the cleanup succeeded.
     fn finish(&mut self, cx: &mut Context, result: &Result<(), HostError>) {
         if let Err(error) = result {
             tracing::error!(

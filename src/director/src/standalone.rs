@@ -9,13 +9,17 @@ use hamesh_config::Config;
 use hamesh_fencing::holder;
 use hamesh_model::ipvs::ServiceGroup;
 
+/// The two conditions under which the standalone services are programmed.
 pub(super) struct StandaloneServices {
+    /// True if the configuration has any standalone service.
     configured: bool,
+    /// True from the first renewal of a session until its end.
     leased: bool,
 }
 
 impl StandaloneServices {
-    /// A `resumed` session keeps the services of the previous process.
+    /// Creates the initial state. If the session is `resumed`, the services of the previous process
+    /// are still programmed.
     pub(super) fn new(config: &Config, resumed: bool) -> Self {
         Self {
             configured: config.standalone_services().next().is_some(),
@@ -23,27 +27,33 @@ impl StandaloneServices {
         }
     }
 
-    /// Call this after each renewal, and at the end of the session.
+    /// Records whether the node has a lease. Call this at each renewal, and when the session ends.
     pub(super) fn set_leased(&mut self, cx: &mut Context, leased: bool) {
         self.change_to(cx, Self { leased, ..*self });
     }
 
-    /// Call this once the gate guards the services of `config`.
+    /// Follows a reload. Call this once the gate guards the services of `config`.
     pub(super) fn set_config(&mut self, cx: &mut Context, config: &Config) {
         self.change_to(cx, Self::new(config, self.leased));
     }
 
+    /// Moves to the state `next`, and enables or disables the services if that requires it.
     fn change_to(&mut self, cx: &mut Context, next: Self) {
-        match (self.is_enabled(), next.is_enabled()) {
-            (false, true) => {
-                cx.start(Operation::EnableServices(vec![ServiceGroup::Standalone]));
-                // Otherwise a restart would interrupt the services of a director that holds no VIP.
-                cx.push_holder_event(holder::Event::RecordSession);
-            }
-            (true, false) => cx.emit(Action::DisableServices(vec![ServiceGroup::Standalone])),
-            (true, true) | (false, false) => {}
-        }
+        let was_enabled = self.is_enabled();
         *self = next;
+        if self.is_enabled() == was_enabled {
+            return;
+        }
+
+        let services = vec![ServiceGroup::Standalone];
+        if self.is_enabled() {
+            cx.start(Operation::EnableServices(services));
+            // A restart keeps the services only if the session is in the lease record, which a
+            // director that holds no VIP would not write by itself.
+            cx.push_holder_event(holder::Event::RecordSession);
+        } else {
+            cx.emit(Action::DisableServices(services));
+        }
     }
 
     fn is_enabled(&self) -> bool {

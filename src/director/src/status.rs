@@ -23,27 +23,28 @@ pub struct DirectorStatus {
     pub lease_remaining: Option<Duration>,
     /// The VRRP instances that have a priority on this node.
     pub instances: BTreeMap<InstanceName, InstanceStatus>,
-    /// The takeovers by this node, one per instance.
+    /// The durations of this node's takeovers. Each instance of a group counts separately.
     pub failovers: FailoverDurations,
     /// Problems that need an operator's attention.
     pub problems: Vec<DirectorProblem>,
 }
 
 impl DirectorStatus {
-    /// Whether this director could serve an instance that no other router has advertised for two
-    /// intervals.
+    /// Whether this director could end an outage: it is a standby for an instance that no other
+    /// router has advertised for two intervals.
     pub fn could_restore_vip(&self, now: LeaseInstant, config: &Config) -> bool {
         self.instances.iter().any(|(name, status)| {
             let vrrp = &status.vrrp;
-            let interval = config
-                .instances
-                .get(name)
-                .map(|instance| instance.interval)
-                .unwrap_or_default();
+            let interval = match config.instances.get(name) {
+                Some(instance) => instance.interval,
+                None => Duration::ZERO,
+            };
+
+            let is_standby = matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming);
             let is_served = vrrp
                 .advertised_at
                 .is_some_and(|time| now.since(time) < interval * 2);
-            matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming) && !is_served
+            is_standby && !is_served
         })
     }
 }
@@ -51,9 +52,9 @@ impl DirectorStatus {
 /// The time from the previous holder's last packet until this node was MASTER.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailoverDurations {
-    /// The last packet reported that the holder had stopped serving.
+    /// Failovers in which the previous holder reported that it had stopped serving.
     pub resigned: Histogram,
-    /// The last packet was an ordinary advertisement.
+    /// Failovers in which the previous holder fell silent after an ordinary advertisement.
     pub silent: Histogram,
 }
 
@@ -77,13 +78,12 @@ pub struct InstanceStatus {
     pub gate_open: bool,
     /// True if this director fails to reach real servers that other directors reach.
     pub path_degraded: bool,
-    /// True while an anycast instance is in FAULT because its real servers have no check results
-    /// yet.
+    /// True while an anycast instance is in FAULT because it awaits the first check results.
     pub services_pending: bool,
-    /// The state of its primary interface.
+    /// The state of the instance's primary interface.
     pub interface: InterfaceStatus,
-    /// A director on the VIPs' LAN, if this one is known to be on another. The instance is then in
-    /// FAULT.
+    /// A director on the VIPs' LAN, if this director is known to be on another LAN. That puts the
+    /// instance into FAULT.
     pub off_lan: Option<NodeId>,
     /// Tracked secondary interfaces that are down or missing.
     pub unavailable_interfaces: Vec<String>,

@@ -5,54 +5,74 @@ use hamesh_model::InstanceName;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// The two clocks of a [`LeaseInstant`]. The first counts time in suspend, so the order also holds
-/// across a suspend.
-type Slot = (Duration, Duration);
+/// A position in the queue: a [`LeaseInstant`] in a form that has a total order.
+///
+/// The clock that includes suspend is compared first, so the order also holds across a suspend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Slot {
+    with_suspend: Duration,
+    raw: Duration,
+}
 
-/// Every advertisement postpones a BACKUP's timer, so postponing is lazy: the timer stays in its
-/// old slot and moves when that slot expires.
+impl Slot {
+    fn at(instant: LeaseInstant) -> Self {
+        let (with_suspend, raw) = instant.to_parts();
+        Self { with_suspend, raw }
+    }
+
+    fn instant(self) -> LeaseInstant {
+        LeaseInstant::from_parts(self.with_suspend, self.raw)
+    }
+}
+
+/// A priority queue of timers, each identified by the name of its instance.
+///
+/// Every advertisement postpones a BACKUP's timer, so postponing must be cheap. A postponed timer
+/// stays in its old slot, and only moves when that slot expires.
 #[derive(Debug, Default)]
 pub(super) struct TimerQueue {
+    /// The timers to examine when each slot expires.
     slots: BTreeMap<Slot, Vec<InstanceName>>,
     timers: HashMap<InstanceName, Timer>,
 }
 
 #[derive(Debug, Default)]
 struct Timer {
+    /// When the timer expires. This is later than `slot` if the timer was postponed.
     deadline: Option<LeaseInstant>,
-    /// Entries for this timer in any other slot are stale.
+    /// The slot in which the timer is queued. Its entries in any other slot are stale.
     slot: Option<Slot>,
 }
 
 impl TimerQueue {
     /// Sets an instance's timer, or cancels it with `None`.
     pub(super) fn set(&mut self, name: &str, deadline: Option<LeaseInstant>) {
+        let Some(deadline) = deadline else {
+            self.timers.remove(name);
+            return;
+        };
+
+        // Looking the name up first avoids allocating a key for an existing timer.
         let timer = match self.timers.get_mut(name) {
             Some(timer) => timer,
             None => self.timers.entry(name.to_owned()).or_default(),
         };
-        timer.deadline = deadline;
+        timer.deadline = Some(deadline);
 
-        match deadline.map(LeaseInstant::to_parts) {
-            Some(slot) if timer.slot.is_none_or(|current| slot < current) => {
-                timer.slot = Some(slot);
-                self.slots.entry(slot).or_default().push(name.to_owned());
-            }
-            Some(_) => {}
-            None => {
-                self.timers.remove(name);
-            }
+        let slot = Slot::at(deadline);
+        if timer.slot.is_none_or(|current| slot < current) {
+            timer.slot = Some(slot);
+            self.slots.entry(slot).or_default().push(name.to_owned());
         }
     }
 
-    /// No timer expires before this instant.
+    /// When to call [`Self::take_expired`]. No timer expires earlier, though all may expire later.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.slots
-            .keys()
-            .next()
-            .map(|&(with_suspend, raw)| LeaseInstant::from_parts(with_suspend, raw))
+        let first = self.slots.keys().next()?;
+        Some(first.instant())
     }
 
+    /// Returns the instances whose timers have expired, and requeues postponed timers.
     pub(super) fn take_expired(&mut self, now: LeaseInstant) -> Vec<InstanceName> {
         let mut expired = Vec::new();
         while let Some(next) = self.next_deadline()

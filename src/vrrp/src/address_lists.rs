@@ -10,18 +10,19 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The time allowed for a rollout. A peer that still differs afterwards advertises, which restores
-/// its list.
+/// How long an alternate list is advertised, which is the time allowed for a rollout. A peer that
+/// still has the list afterwards starts to advertise, and its list is then recorded again.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// Each alternate list costs one more packet per interval.
+/// The maximum number of alternate lists. Each costs one more packet per interval.
 const MAX_ALTERNATES: usize = 4;
 
 /// The configured and alternate address lists of one virtual router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressLists {
+    /// The configured list.
     local: Vec<IpAddr>,
-    /// Newest first, with the time of recording. A peer in BACKUP is silent, so it does not refresh
-    /// its entry.
+    /// The time of recording and the addresses of each alternate list, newest first. A peer in
+    /// BACKUP sends nothing, so its entry is not refreshed.
     alternates: Vec<(LeaseInstant, Vec<IpAddr>)>,
 }
 
@@ -34,8 +35,9 @@ impl AddressLists {
         }
     }
 
-    /// Replaces the configured list and keeps the previous one as an alternate. Returns whether
-    /// that alternate is new.
+    /// Replaces the configured list, and keeps the previous one as an alternate.
+    ///
+    /// Returns whether that alternate is new.
     pub fn set_local(&mut self, now: LeaseInstant, local: &[IpAddr]) -> bool {
         if same_addresses(&self.local, local) {
             return false;
@@ -61,17 +63,23 @@ impl AddressLists {
         self.remember(now, remote.to_vec())
     }
 
+    /// Records `list` as the newest alternate. Returns true if it was unknown or had expired.
     fn remember(&mut self, now: LeaseInstant, list: Vec<IpAddr>) -> bool {
         let position = self
             .alternates
             .iter()
-            .position(|(_, other)| same_addresses(other, &list));
-        let known = position.map(|index| self.alternates.remove(index));
+            .position(|(_, known)| same_addresses(known, &list));
+        let is_new = match position {
+            Some(index) => {
+                let (recorded_at, _) = self.alternates.remove(index);
+                now.since(recorded_at) >= RETENTION
+            }
+            None => true,
+        };
 
         self.alternates.insert(0, (now, list));
         self.alternates.truncate(MAX_ALTERNATES);
-
-        known.is_none_or(|(since, _)| now.since(since) >= RETENTION)
+        is_new
     }
 
     /// The lists to advertise in addition to the configured one.
@@ -83,8 +91,9 @@ impl AddressLists {
     }
 }
 
-/// Whether both lists are non-empty and share no address, which indicates a VRID collision. `local`
-/// must be sorted.
+/// Whether both lists are non-empty and share no address, which indicates a VRID collision.
+///
+/// `local` must be sorted.
 pub fn are_disjoint(local: &[IpAddr], remote: &[IpAddr]) -> bool {
     !local.is_empty()
         && !remote.is_empty()

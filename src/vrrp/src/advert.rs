@@ -22,6 +22,8 @@ const ADVERTISEMENT: u8 = 1;
 pub(super) const HEADER_LEN: usize = 8;
 /// VRRPv2 messages end with authentication data, even if it is unused (RFC 3768 section 5.3.10).
 pub(super) const AUTH_DATA_LEN: usize = 8;
+/// The largest interval of VRRPv3 in centiseconds, and the mask of its 12-bit field.
+const MAX_CENTISECONDS: u16 = 0x0fff;
 /// The largest value of the address count field.
 pub const MAX_ADDRESSES: usize = 255;
 
@@ -120,8 +122,8 @@ pub enum Discard {
     DisjointAddresses,
     #[error("wrong password")]
     Password,
-    /// The interval differs from the configured one (VRRPv2, RFC 3768 section 7.1) or is zero
-    /// (VRRPv3).
+    /// The interval of a VRRPv3 packet is zero, or that of a VRRPv2 packet differs from the
+    /// configured one (RFC 3768 section 7.1).
     #[error("unexpected advertisement interval {0:?}")]
     Interval(Duration),
 }
@@ -177,7 +179,7 @@ impl AdvertCodec {
             Version::V2 => message.extend([auth_type(&self.auth), seconds(self.interval)]),
             Version::V3 => message.extend(centiseconds(self.interval).to_be_bytes()),
         }
-        message.extend([0, 0]);
+        message.extend([0, 0]); // Checksum
 
         for address in addresses {
             match address {
@@ -238,12 +240,23 @@ impl AdvertCodec {
         let (fixed, rest) = message
             .split_first_chunk::<HEADER_LEN>()
             .ok_or(Discard::Short(message.len()))?;
-        let [kind, vrid, priority, count, high, low, ..] = *fixed;
-        if kind >> 4 != self.version.number() {
-            return Err(Discard::Version(kind >> 4));
+        let [
+            version_and_type,
+            vrid,
+            priority,
+            count,
+            version_specific @ ..,
+            _,
+            _,
+        ] = *fixed;
+
+        let version = version_and_type >> 4;
+        if version != self.version.number() {
+            return Err(Discard::Version(version));
         }
-        if kind & 0x0f != ADVERTISEMENT {
-            return Err(Discard::Type(kind & 0x0f));
+        let packet_type = version_and_type & 0x0f;
+        if packet_type != ADVERTISEMENT {
+            return Err(Discard::Type(packet_type));
         }
         if vrid != self.vrid {
             return Err(Discard::Vrid(vrid));
@@ -252,11 +265,15 @@ impl AdvertCodec {
         let list_len = self.validate_length(count, message.len())?;
         let (list, tail) = rest.split_at(list_len);
         let (interval, checksum) = match self.version {
-            Version::V2 => (
-                self.check_v2(message, high, low, tail)?,
-                ChecksumMode::Plain,
-            ),
-            Version::V3 => check_v3(message, header, u16::from_be_bytes([high & 0x0f, low]))?,
+            Version::V2 => {
+                let [auth, seconds] = version_specific;
+                let interval = self.check_v2(message, auth, seconds, tail)?;
+                (interval, ChecksumMode::Plain)
+            }
+            Version::V3 => {
+                let centiseconds = u16::from_be_bytes(version_specific) & MAX_CENTISECONDS;
+                check_v3(message, header, centiseconds)?
+            }
         };
 
         Ok(Advert {
@@ -272,8 +289,7 @@ impl AdvertCodec {
         address_lists::same_addresses(&self.addresses, &advert.addresses)
     }
 
-    /// Checks the message length against the address count, and returns the length of the address
-    /// list in bytes.
+    /// Checks the message length against the address count. Returns the size of the address list.
     fn validate_length(&self, count: u8, actual: usize) -> Result<usize, Discard> {
         let address_len = match self.family {
             Family::V4 => size_of::<Ipv4Addr>(),
@@ -296,6 +312,8 @@ impl AdvertCodec {
         Ok(list_len)
     }
 
+    /// Verifies the checksum, authentication and interval of a VRRPv2 message, and returns the
+    /// interval. `auth` is the Auth Type field, and `data` is the authentication data.
     fn check_v2(
         &self,
         message: &[u8],
@@ -337,6 +355,8 @@ fn decode_addresses(family: Family, list: &[u8]) -> Vec<IpAddr> {
     }
 }
 
+/// Verifies the checksum and interval of a VRRPv3 message. Returns the interval, and the mode in
+/// which the checksum is valid.
 fn check_v3(
     message: &[u8],
     header: &IpHeader,
@@ -354,6 +374,7 @@ fn check_v3(
     Ok((interval, mode))
 }
 
+/// Returns the Auth Type field of VRRPv2 (RFC 2338 section 5.3.6).
 fn auth_type(auth: &Auth) -> u8 {
     match auth {
         Auth::None => 0,
@@ -370,14 +391,16 @@ fn auth_data(auth: &Auth) -> [u8; AUTH_DATA_LEN] {
     }
 }
 
+/// Converts `interval` to VRRPv2's field, clamping it to the valid range.
 fn seconds(interval: Duration) -> u8 {
     u8::try_from(interval.as_secs()).unwrap_or(u8::MAX).max(1)
 }
 
+/// Converts `interval` to VRRPv3's field, clamping it to the valid range.
 fn centiseconds(interval: Duration) -> u16 {
     u16::try_from(interval.as_millis() / 10)
         .unwrap_or(u16::MAX)
-        .clamp(1, 0x0fff)
+        .clamp(1, MAX_CENTISECONDS)
 }
 
 #[cfg(test)]

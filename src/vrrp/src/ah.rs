@@ -22,7 +22,15 @@ const HEADER_LEN: usize = 24;
 const DIGEST_LEN: usize = 12;
 /// The header length in 32-bit words, minus two.
 const PAYLOAD_LEN_FIELD: u8 = 4;
+/// The position of the digest in the authentication header, which it ends.
+const DIGEST_OFFSET: usize = HEADER_LEN - DIGEST_LEN;
+
 const IP_HEADER_LEN: usize = 20;
+/// The first byte of the IP header: version 4, and a length of five words.
+const IP_VERSION_AND_LEN: u8 = 0x45;
+/// The IP header bytes that the digest omits: type of service, flags, fragment offset and checksum.
+const MUTABLE_IP_OFFSETS: [usize; 5] = [1, 6, 7, 10, 11];
+const TTL_OFFSET: usize = 8;
 /// DSCP CS6 (network control).
 const TRAFFIC_CLASS: u8 = 0xc0;
 
@@ -32,13 +40,14 @@ pub struct AhAuthenticator {
     key: Password,
     /// The highest sequence number sent or received.
     last_sequence: u32,
+    /// Sent sequence numbers are above this value.
     initial_sequence: u32,
 }
 
 /// Derives a sequence number that exceeds all those sent before a restart.
 ///
-/// It increases by four per second, which is faster than advertisements are sent, and saturates in
-/// 2060.
+/// The result grows by four per second, which is faster than advertisements are sent. It saturates
+/// in the year 2060.
 pub fn initial_sequence(unix_time: Duration) -> u32 {
     const START_OF_2026: u64 = 1_767_225_600;
 
@@ -46,8 +55,7 @@ pub fn initial_sequence(unix_time: Duration) -> u32 {
     u32::try_from(seconds.saturating_mul(4)).unwrap_or(u32::MAX)
 }
 
-/// Reads the VRID from an IP payload that starts with an authentication header, without verifying
-/// it.
+/// Reads the VRID that follows the authentication header in `payload`, without verifying it.
 pub fn vrid(payload: &[u8]) -> Option<u8> {
     super::advert::vrid(payload.get(HEADER_LEN..)?)
 }
@@ -86,8 +94,8 @@ impl AhAuthenticator {
             other => other,
         };
 
-        // IPv4 with a header of five words.
-        let mut packet = vec![0x45, TRAFFIC_CLASS];
+        // The IPv4 header.
+        let mut packet = vec![IP_VERSION_AND_LEN, TRAFFIC_CLASS];
         packet.extend(total_len);
         packet.extend(identification);
         packet.extend([0, 0]); // Flags and fragment offset
@@ -96,6 +104,7 @@ impl AhAuthenticator {
         packet.extend(source.octets());
         packet.extend(destination.octets());
 
+        // The authentication header, and the message.
         packet.extend([PROTOCOL, PAYLOAD_LEN_FIELD, 0, 0]);
         packet.extend(source.octets());
         packet.extend(sequence);
@@ -103,15 +112,16 @@ impl AhAuthenticator {
         packet.extend(message);
 
         let (ip, payload) = packet.split_at(IP_HEADER_LEN);
-        let digest = self.digest(ip, payload, !destination.is_multicast());
-        let offset = IP_HEADER_LEN + HEADER_LEN - DIGEST_LEN;
+        let digest = self.digest(ip, payload, destination.into());
+        let offset = IP_HEADER_LEN + DIGEST_OFFSET;
         packet[offset..offset + DIGEST_LEN].copy_from_slice(&digest);
 
         packet
     }
 
-    /// Verifies the digest and sequence number, and returns the VRRP message. `ip` is the raw IPv4
-    /// header.
+    /// Verifies the digest and sequence number, and returns the VRRP message.
+    ///
+    /// `ip` is the raw IPv4 header, and `header` has its parsed fields.
     pub fn verify<'a>(
         &mut self,
         ip: &[u8],
@@ -121,18 +131,18 @@ impl AhAuthenticator {
         let (ah, message) = payload
             .split_first_chunk::<HEADER_LEN>()
             .ok_or(Discard::Short(payload.len()))?;
-        let [next, words, _, _, rest @ ..] = *ah;
+        let [next_protocol, length_field, _, _, rest @ ..] = *ah;
         let [i0, i1, i2, i3, s0, s1, s2, s3, digest @ ..] = rest;
         let spi = IpAddr::from([i0, i1, i2, i3]);
-        if next != PROTOCOL
-            || words != PAYLOAD_LEN_FIELD
+        if next_protocol != PROTOCOL
+            || length_field != PAYLOAD_LEN_FIELD
             || spi != header.source
             || ip.len() < IP_HEADER_LEN
         {
             return Err(Discard::AuthHeader);
         }
 
-        let expected = self.digest(ip, payload, !header.destination.is_multicast());
+        let expected = self.digest(ip, payload, header.destination);
         if !constant_time_eq(&expected, &digest) {
             return Err(Discard::Digest);
         }
@@ -148,39 +158,41 @@ impl AhAuthenticator {
 
     /// Computes HMAC-MD5-96 (RFC 2403) with the digest and the mutable IP fields set to zero.
     /// keepalived treats the TTL as mutable only for unicast.
-    fn digest(&self, ip: &[u8], payload: &[u8], unicast: bool) -> [u8; DIGEST_LEN] {
-        let mut ip = ip.to_vec();
-        // The type of service, flags, fragment offset and checksum.
-        for offset in [1, 6, 7, 10, 11] {
-            ip[offset] = 0;
+    fn digest(&self, ip: &[u8], payload: &[u8], destination: IpAddr) -> [u8; DIGEST_LEN] {
+        let mut packet = ip.to_vec();
+        for offset in MUTABLE_IP_OFFSETS {
+            packet[offset] = 0;
         }
-        if unicast {
-            ip[8] = 0; // TTL
+        if !destination.is_multicast() {
+            packet[TTL_OFFSET] = 0;
         }
 
-        let pad = |fill: u8| {
-            let mut block = [fill; 64];
-            for (slot, byte) in block.iter_mut().zip(self.key.bytes()) {
-                *slot ^= byte;
-            }
-            block
-        };
-
-        let (before, after) = payload.split_at(HEADER_LEN - DIGEST_LEN);
-        let md5 = |parts: &[&[u8]]| md5::compute(parts.concat()).0;
-        let inner = md5(&[
-            &pad(0x36),
-            &ip,
-            before,
-            &[0; DIGEST_LEN],
-            &after[DIGEST_LEN..],
-        ]);
-        let outer = md5(&[&pad(0x5c), &inner]);
+        packet.extend(&payload[..DIGEST_OFFSET]);
+        packet.extend([0; DIGEST_LEN]);
+        packet.extend(&payload[HEADER_LEN..]);
 
         let mut digest = [0; DIGEST_LEN];
-        digest.copy_from_slice(&outer[..DIGEST_LEN]);
+        digest.copy_from_slice(&hmac_md5(&self.key, &packet)[..DIGEST_LEN]);
         digest
     }
+}
+
+/// Computes HMAC (RFC 2104) with MD5.
+fn hmac_md5(key: &Password, data: &[u8]) -> [u8; 16] {
+    const BLOCK_LEN: usize = 64;
+    const INNER_PAD: u8 = 0x36;
+    const OUTER_PAD: u8 = 0x5c;
+
+    let keyed_hash = |pad: u8, text: &[u8]| {
+        let mut block = [pad; BLOCK_LEN];
+        for (slot, byte) in block.iter_mut().zip(key.bytes()) {
+            *slot ^= byte;
+        }
+        md5::compute([&block[..], text].concat()).0
+    };
+
+    let inner = keyed_hash(INNER_PAD, data);
+    keyed_hash(OUTER_PAD, &inner)
 }
 
 #[cfg(test)]

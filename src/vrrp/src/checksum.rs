@@ -5,6 +5,10 @@
 
 use super::protocol::PROTOCOL;
 use std::net::IpAddr;
+use std::ops::Range;
+
+/// The position of the checksum in a VRRP message.
+const CHECKSUM_FIELD: Range<usize> = 6..8;
 
 /// The data that the checksum covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -26,9 +30,9 @@ pub fn compute(mode: ChecksumMode, message: &[u8], source: IpAddr, destination: 
 
 /// Replaces the checksum field of the VRRP `message`.
 pub(super) fn update(mode: ChecksumMode, message: &mut [u8], source: IpAddr, destination: IpAddr) {
-    message[6..8].fill(0);
+    message[CHECKSUM_FIELD].fill(0);
     let sum = compute(mode, message, source, destination);
-    message[6..8].copy_from_slice(&sum.to_be_bytes());
+    message[CHECKSUM_FIELD].copy_from_slice(&sum.to_be_bytes());
 }
 
 /// Returns the mode in which the checksum of `message` is valid, if any.
@@ -45,8 +49,9 @@ pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<Che
         .find(|&mode| compute(mode, message, source, destination) == 0)
 }
 
-/// Computes the checksum without a pseudo-header. The result is 0 if `message` includes a valid
-/// checksum.
+/// Computes the checksum without a pseudo-header.
+///
+/// The result is 0 if `message` includes a valid checksum.
 pub fn plain(message: &[u8]) -> u16 {
     !words(message).fold(0, add)
 }
@@ -72,6 +77,7 @@ pub(super) fn with_pseudo_header(
     !words(message).fold(sum, add)
 }
 
+/// Splits `bytes` into big-endian words, padding an odd last byte with zero.
 fn words(bytes: &[u8]) -> impl Iterator<Item = u16> {
     bytes
         .chunks(2)

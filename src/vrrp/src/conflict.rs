@@ -1,8 +1,8 @@
 //! Address conflict detection and defence (RFC 5227 section 2.4).
 //!
 //! On a switched LAN, a MASTER does not see the ARP replies that another host sends to clients. The
-//! director therefore probes its own VIPs. A reply is a conflict, which is logged and answered with
-//! an announcement.
+//! director therefore probes its own VIPs. A reply shows a conflict. The director logs it, and
+//! defends the VIP with an announcement.
 
 use super::log_limiter::LogLimiter;
 use super::schedule::MAX_BURST_GAP;
@@ -12,9 +12,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The gap between announcements doubles from this value up to [`MAX_BURST_GAP`], so that two hosts
-/// that defend the same address do not flood the LAN. It is reset after [`MAX_BURST_GAP`] without a
-/// conflict.
+/// The first gap between two announcements that defend a VIP.
+///
+/// The gap doubles up to [`MAX_BURST_GAP`], so that two hosts that defend the same address do not
+/// flood the LAN. It is reset after [`MAX_BURST_GAP`] without a conflict.
 const INITIAL_DEFENCE_GAP: Duration = Duration::from_secs(1);
 
 /// Another host's use of a VIP.
@@ -28,15 +29,25 @@ pub struct Conflict {
     pub last_seen: LeaseInstant,
     /// The number of conflicts recorded for the instance.
     pub count: u64,
+    /// When the VIPs were last announced in response.
     announced_at: LeaseInstant,
+    /// The minimum time from `announced_at` to the next announcement.
     gap: Duration,
+}
+
+/// The key by which conflicts are logged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AddressUser {
+    address: IpAddr,
+    mac: [u8; 6],
 }
 
 /// Records the address conflicts of all VRRP instances, and limits the rate of responses.
 #[derive(Clone, Debug, Default)]
 pub struct ConflictDetector {
+    /// The most recent conflict of each instance.
     conflicts: BTreeMap<GroupName, Conflict>,
-    log_limiter: LogLimiter<(IpAddr, [u8; 6])>,
+    log_limiter: LogLimiter<AddressUser>,
 }
 
 impl ConflictDetector {
@@ -80,9 +91,9 @@ impl ConflictDetector {
         true
     }
 
-    /// Returns whether to log this conflict, which is done once a day.
+    /// Returns whether to log that `mac` uses `address`. Each pair is logged at most once a day.
     pub fn should_log(&mut self, now: LeaseInstant, address: IpAddr, mac: [u8; 6]) -> bool {
-        self.log_limiter.allow(now, (address, mac))
+        self.log_limiter.allow(now, AddressUser { address, mac })
     }
 
     /// Removes the conflicts for which `keep` returns false. Their counts restart at zero.

@@ -14,8 +14,8 @@ use std::time::Duration;
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameters {
-    /// False for VIPs that are announced as host routes. The router then sends nothing, and only
-    /// the lease elects it.
+    /// Whether the router sends advertisements. It is false for VIPs that are announced as host
+    /// routes, whose router is elected by the lease alone.
     pub advertises: bool,
     /// The VRRP version.
     pub version: Version,
@@ -27,8 +27,7 @@ pub struct Parameters {
     pub preempt: bool,
     /// The external routers that take part in the election.
     pub legacy_peers: LegacyPeers,
-    /// The source address of advertisements, link-local for IPv6. It breaks ties between equal
-    /// priorities.
+    /// The source address of advertisements (link-local for IPv6), which breaks priority ties.
     pub source: IpAddr,
     /// The delays and announcement settings.
     pub timing: Timing,
@@ -97,7 +96,8 @@ impl State {
         }
     }
 
-    /// Whether [`Event::HolderConfirmed`] could make this router a candidate.
+    /// Whether the router is a BACKUP that listens for a MASTER or follows an external one. Only
+    /// such a router can become a candidate through [`Event::HolderConfirmed`].
     pub fn awaits_member(self) -> bool {
         matches!(
             self,
@@ -143,8 +143,8 @@ pub enum Event {
         /// Whether the sender is a cluster member.
         member: bool,
     },
-    /// A voter has confirmed that a member holds the lease. This replaces the member's next
-    /// advertisement.
+    /// A voter has confirmed that a member holds the lease. A BACKUP then becomes a candidate
+    /// without waiting for that member's next advertisement.
     HolderConfirmed {
         /// The member.
         holder: ConfirmedHolder,
@@ -156,8 +156,7 @@ pub enum Event {
     Granted,
     /// The VIPs are no longer served, because the lease ended or a kernel operation failed.
     Revoked,
-    /// The instance became ineligible, for example because its interface lost carrier or its
-    /// address.
+    /// The instance became ineligible, for example because its interface lost carrier.
     LinkDown,
     /// The instance is eligible again.
     LinkUp,
@@ -180,11 +179,9 @@ pub enum Action {
     ReleaseLease,
     /// Send an advertisement with the current priority.
     SendAdvert,
-    /// Send an advertisement with priority 0, so that a BACKUP takes over without waiting for its
-    /// timeout.
+    /// Send an advertisement with priority 0, so that a BACKUP takes over before its timeout.
     SendPriorityZero,
-    /// Send this many rounds of gratuitous ARP or unsolicited neighbour advertisements for every
-    /// VIP.
+    /// Announce every VIP this many times, by gratuitous ARP or neighbour advertisement.
     Announce(u8),
 }
 

@@ -12,12 +12,12 @@ use super::schedule::Schedule;
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// The deadline never expires, because keepalived runs the master down timer.
+/// BACKUP in guard mode. Its deadline never expires, because keepalived runs the timer.
 const BACKUP: State = State::Backup {
     master_down_deadline: LeaseInstant::from_parts(Duration::MAX, Duration::MAX),
     substate: BackupState::StartupDelay,
 };
-/// Sending priority 0 is left to keepalived.
+/// FAULT in guard mode. No resignation is pending, because keepalived sends priority 0 itself.
 const FAULT: State = State::Fault {
     resign_pending: false,
 };
@@ -71,6 +71,7 @@ impl Guard {
         }
 
         let garp = &parameters.timing.garp;
+        // Stays in or enters MASTER, and sends the announcements that are due.
         let announce = |mut schedule: Schedule| {
             let due = schedule.take_due(now, parameters.interval, garp);
             let actions = due.burst.into_iter().map(Announce).collect();
@@ -98,6 +99,7 @@ impl Guard {
             (Claiming | Master(_), E::Stop) => (Init, vec![WithdrawRequest]),
             (Backup { .. } | Fault { .. }, E::Stop) => (Init, vec![]),
 
+            // All other combinations change nothing.
             (
                 _,
                 E::Start { .. }
@@ -114,6 +116,7 @@ impl Guard {
         }
     }
 
+    /// Leaves INIT or FAULT for the state that matches keepalived's.
     fn start(&self) -> (State, Vec<Action>) {
         if self.keepalived_is_master {
             (State::Claiming, vec![Action::RequestLease])

@@ -23,12 +23,19 @@ use std::time::Duration;
 /// The permitted key lengths in bytes.
 pub const KEY_LEN: RangeInclusive<usize> = 32..=64;
 const TRAILER_TYPE: u8 = 1;
+/// The length of the trailer without its digest.
 const PREFIX_LEN: usize = 12;
 const DIGEST_LEN: usize = 16;
 const TRAILER_LEN: usize = PREFIX_LEN + DIGEST_LEN;
 const CHECKSUM_OFFSET: usize = 6;
 /// The size of the replay table. Only authenticated senders are entered.
 const MAX_SENDERS: usize = 16;
+
+// The layout of a sequence number: 32 bits of seconds, 16 of fraction and 16 of counter.
+const SECONDS_SHIFT: u32 = 32;
+const FRACTION_SHIFT: u32 = 16;
+const FRACTIONS_PER_SECOND: u64 = 1 << 16;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// A secret key with a length in [`KEY_LEN`].
 #[derive(Clone, PartialEq, Eq)]
@@ -40,8 +47,9 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The three steps of enabling authentication on a running LAN. A received trailer is verified in
-/// every mode.
+/// The three steps of enabling authentication on a running LAN.
+///
+/// A received trailer is verified in every mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Sends and accepts unsigned advertisements.
@@ -73,16 +81,40 @@ pub struct Timestamp(u64);
 impl Timestamp {
     /// Converts a time since the Unix epoch.
     pub fn at(time: Duration) -> Self {
-        let fraction = u64::from(time.subsec_nanos()) * 0x1_0000 / 1_000_000_000;
-        Self(time.as_secs() << 32 | fraction << 16)
+        let fraction = u64::from(time.subsec_nanos()) * FRACTIONS_PER_SECOND / NANOS_PER_SECOND;
+        Self(time.as_secs() << SECONDS_SHIFT | fraction << FRACTION_SHIFT)
     }
 }
 
+/// The fields of a received trailer.
+struct Trailer {
+    key_id: u8,
+    sequence: u64,
+    digest: [u8; DIGEST_LEN],
+}
+
+impl Trailer {
+    /// Fails if the type is unknown or the reserved bytes are not zero.
+    fn parse(bytes: &[u8; TRAILER_LEN]) -> Result<Self, Discard> {
+        let [TRAILER_TYPE, key_id, 0, 0, rest @ ..] = *bytes else {
+            return Err(Discard::AuthHeader);
+        };
+        let [s0, s1, s2, s3, s4, s5, s6, s7, digest @ ..] = rest;
+
+        Ok(Self {
+            key_id,
+            sequence: u64::from_be_bytes([s0, s1, s2, s3, s4, s5, s6, s7]),
+            digest,
+        })
+    }
+}
+
+/// The last sequence number that was accepted from one sender.
 #[derive(Clone, Copy, Debug)]
 struct ReplayEntry {
     sequence: u64,
-    /// The value of [`HmacAuthenticator::accepted`] at the last update. The lowest is evicted
-    /// first.
+    /// The value of [`HmacAuthenticator::accepted`] at the last update. A full table evicts the
+    /// entry with the lowest value.
     recency: u64,
 }
 
@@ -90,7 +122,9 @@ struct ReplayEntry {
 #[derive(Clone, Debug)]
 pub struct HmacAuthenticator {
     settings: Settings,
+    /// The sequence number of the last signed advertisement.
     last_sent: Option<u64>,
+    /// The replay table, by source address.
     senders: BTreeMap<IpAddr, ReplayEntry>,
     /// The number of signed advertisements accepted so far.
     accepted: u64,
@@ -120,9 +154,10 @@ impl HmacAuthenticator {
         source: IpAddr,
         destination: IpAddr,
     ) -> Vec<u8> {
-        let key = self.settings.keys.get(&self.settings.active);
-        let (Mode::Permissive | Mode::Enforce, Some(key)) = (self.settings.mode, key.cloned())
-        else {
+        if self.settings.mode == Mode::ReceiveOnly {
+            return advert;
+        }
+        let Some(key) = self.settings.keys.get(&self.settings.active).cloned() else {
             return advert;
         };
 
@@ -147,26 +182,29 @@ impl HmacAuthenticator {
         message: &'a [u8],
         header: &IpHeader,
     ) -> Result<Cow<'a, [u8]>, Discard> {
-        let Some((advert, trailer)) = split_trailer(message, header.source.is_ipv6()) else {
+        let Some((advert, trailer)) = split_trailer(message, header.source) else {
             return match self.settings.mode {
                 Mode::Enforce => Err(Discard::Unsigned),
                 Mode::ReceiveOnly | Mode::Permissive => Ok(Cow::Borrowed(message)),
             };
         };
 
-        let [kind, id, r0, r1, rest @ ..] = *trailer;
-        if kind != TRAILER_TYPE || [r0, r1] != [0, 0] {
-            return Err(Discard::AuthHeader);
-        }
-        let [s0, s1, s2, s3, s4, s5, s6, s7, received @ ..] = rest;
-        let sequence = u64::from_be_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
+        let Trailer {
+            key_id,
+            sequence,
+            digest: received,
+        } = Trailer::parse(trailer)?;
 
         // Check the window first, because the digest is more expensive.
         if self.is_outside_window(now.0, sequence) {
             return Err(Discard::Clock(age_in_seconds(now.0, sequence)));
         }
 
-        let key = self.settings.keys.get(&id).ok_or(Discard::Key(id))?;
+        let key = self
+            .settings
+            .keys
+            .get(&key_id)
+            .ok_or(Discard::Key(key_id))?;
         let expected = digest(key, header.source, &message[..advert.len() + PREFIX_LEN]);
         if !constant_time_eq(&expected, &received) {
             return Err(Discard::Digest);
@@ -193,14 +231,15 @@ impl HmacAuthenticator {
         Ok(advert)
     }
 
+    /// Checks that `sequence` is later than the last one from `source`, and records it.
     fn check_replay(
         &mut self,
         now: Timestamp,
         source: IpAddr,
         sequence: u64,
     ) -> Result<(), Discard> {
-        // Ignore an entry outside the window, so that a sender is accepted again after its clock is
-        // corrected.
+        // An entry outside the window is ignored, so that a sender is accepted again once its clock
+        // has been corrected.
         if let Some(last) = self.senders.get(&source)
             && !self.is_outside_window(now.0, last.sequence)
             && !is_after(sequence, last.sequence)
@@ -224,10 +263,11 @@ impl HmacAuthenticator {
         Ok(())
     }
 
+    /// Returns the sequence number to send: the clock, or the previous number plus one if the clock
+    /// has not advanced past it.
     fn next_sequence(&mut self, Timestamp(now): Timestamp) -> u64 {
         let next = match self.last_sent {
-            // Follow a large backward step of the clock too, or receivers would reject the
-            // timestamp.
+            // Also follow a large backward step of the clock, or receivers would reject the number.
             Some(last_sent)
                 if is_after(now, last_sent) || self.is_outside_window(now, last_sent) =>
             {
@@ -241,6 +281,7 @@ impl HmacAuthenticator {
         next
     }
 
+    /// Whether the time in `sequence` differs from `now` by more than [`Settings::window`].
     fn is_outside_window(&self, now: u64, sequence: u64) -> bool {
         let offset = age_in_seconds(now, sequence).unsigned_abs();
         self.settings
@@ -249,14 +290,16 @@ impl HmacAuthenticator {
     }
 }
 
-/// Returns `None` unless exactly one trailer follows the advertisement.
-fn split_trailer(message: &[u8], is_ipv6: bool) -> Option<(&[u8], &[u8; TRAILER_LEN])> {
-    let [kind, _, _, count, ..] = message else {
+/// Splits `message` into the advertisement and the trailer. Returns `None` unless exactly one
+/// trailer follows the advertisement.
+fn split_trailer(message: &[u8], source: IpAddr) -> Option<(&[u8], &[u8; TRAILER_LEN])> {
+    let [version_and_type, _, _, count, ..] = message else {
         return None;
     };
 
-    let address_len = if is_ipv6 { 16 } else { 4 };
-    let auth_len = if kind >> 4 == 2 { AUTH_DATA_LEN } else { 0 };
+    let address_len = if source.is_ipv6() { 16 } else { 4 };
+    let is_v2 = version_and_type >> 4 == 2;
+    let auth_len = if is_v2 { AUTH_DATA_LEN } else { 0 };
     let advert_len = HEADER_LEN + address_len * usize::from(*count) + auth_len;
 
     let (advert, trailer) = message.split_at_checked(advert_len)?;
@@ -269,6 +312,7 @@ fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
     let version = message[0] >> 4;
     let vrid = message[1];
 
+    // keepalived's pseudo-header: these three bytes, a zero, and the source padded to 16 bytes.
     let mut pseudo = [0; 20];
     pseudo[..3].copy_from_slice(&[family, version, vrid]);
     match source {
@@ -298,18 +342,18 @@ pub(super) fn constant_time_eq<const N: usize>(one: &[u8; N], other: &[u8; N]) -
     difference == 0
 }
 
-/// Negative if `sequence` is in the future.
+/// Returns how long before `now` the `sequence` was generated. Negative if it is in the future.
 fn age_in_seconds(now: u64, sequence: u64) -> i32 {
     seconds(now).wrapping_sub(seconds(sequence)).cast_signed()
 }
 
-/// Compares with serial number arithmetic (RFC 1982).
+/// Whether `one` is later than `other` in serial number arithmetic (RFC 1982).
 fn is_after(one: u64, other: u64) -> bool {
     one.wrapping_sub(other).cast_signed() > 0
 }
 
 fn seconds(sequence: u64) -> u32 {
-    u32::try_from(sequence >> 32).unwrap_or_default()
+    u32::try_from(sequence >> SECONDS_SHIFT).unwrap_or_default()
 }
 
 #[cfg(test)]

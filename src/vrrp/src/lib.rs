@@ -1,5 +1,6 @@
-//! VRRPv3 (RFC 9568) and VRRPv2 (RFC 3768) with keepalived's extensions, without I/O or clock
-//! reads.
+//! VRRPv3 (RFC 9568) and VRRPv2 (RFC 3768) with keepalived's extensions.
+//!
+//! This crate performs no I/O and reads no clock.
 //!
 //! [`advert`] validates received packets. [`router`] runs the election and decides when to request
 //! the lease that a node needs in order to become MASTER. In [`guard`] mode, a local keepalived

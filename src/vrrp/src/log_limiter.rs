@@ -1,11 +1,13 @@
-//! Limits the log lines and status entries that received packets can cause. Any host on the LAN can
-//! send a flood.
+//! Limits the log lines and status entries that received packets can cause.
+//!
+//! The limits are needed because any host on the LAN can send a flood.
 
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// How long a key is suppressed after it has been logged.
 const LOG_WINDOW: Duration = Duration::from_secs(24 * 3600);
 /// The number of distinct keys logged per [`LOG_WINDOW`].
 const MAX_LOGGED: usize = 16;
@@ -39,11 +41,18 @@ impl<T: Ord> LogLimiter<T> {
     }
 }
 
+/// The capacity of [`RecentSenders`].
 const MAX_SENDERS: usize = 8;
 
 /// The latest value from each of the eight most recent senders.
 #[derive(Clone, Debug)]
-pub struct RecentSenders<T>(BTreeMap<IpAddr, (LeaseInstant, T)>);
+pub struct RecentSenders<T>(BTreeMap<IpAddr, Entry<T>>);
+
+#[derive(Clone, Debug)]
+struct Entry<T> {
+    recorded_at: LeaseInstant,
+    value: T,
+}
 
 impl<T> Default for RecentSenders<T> {
     fn default() -> Self {
@@ -55,18 +64,25 @@ impl<T> RecentSenders<T> {
     /// Stores `value`, evicting the least recent sender if the table is full.
     pub fn record(&mut self, now: LeaseInstant, source: IpAddr, value: T) {
         if self.0.len() == MAX_SENDERS && !self.0.contains_key(&source) {
-            let oldest = self.0.iter().min_by_key(|(_, (at, _))| at.to_parts());
+            let oldest = self
+                .0
+                .iter()
+                .min_by_key(|(_, entry)| entry.recorded_at.to_parts());
             if let Some((&oldest, _)) = oldest {
                 self.0.remove(&oldest);
             }
         }
 
-        self.0.insert(source, (now, value));
+        let entry = Entry {
+            recorded_at: now,
+            value,
+        };
+        self.0.insert(source, entry);
     }
 
     /// Removes the entries for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(IpAddr, &T) -> bool) {
-        self.0.retain(|source, (_, value)| keep(*source, value));
+        self.0.retain(|source, entry| keep(*source, &entry.value));
     }
 
     /// The entries that are younger than `max_age`.
@@ -77,8 +93,8 @@ impl<T> RecentSenders<T> {
     ) -> impl Iterator<Item = (IpAddr, &T)> {
         self.0
             .iter()
-            .filter(move |(_, (at, _))| now.since(*at) < max_age)
-            .map(|(source, (_, value))| (*source, value))
+            .filter(move |(_, entry)| now.since(entry.recorded_at) < max_age)
+            .map(|(source, entry)| (*source, &entry.value))
     }
 }
 

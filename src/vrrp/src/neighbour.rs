@@ -6,8 +6,9 @@ use std::net::IpAddr;
 /// Six bytes in a request, which its target ignores and all other hosts on the LAN can read.
 pub type Tag = [u8; 6];
 
-/// A received ARP packet, neighbour solicitation or neighbour advertisement. No field is
-/// authenticated.
+/// A received ARP packet, neighbour solicitation or neighbour advertisement.
+///
+/// None of its fields is authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NeighbourMessage {
     /// The sender's IP address. It is 0.0.0.0 in an ARP probe (RFC 5227).

@@ -47,8 +47,9 @@ impl Version {
     }
 }
 
-/// VRRPv2 authentication (RFC 2338 section 5.3.6). It detects misconfiguration but does not stop an
-/// attacker.
+/// VRRPv2 authentication (RFC 2338 section 5.3.6).
+///
+/// It detects misconfiguration, but does not stop an attacker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Auth {
     /// Type 0: no authentication. VRRPv3 has no other type.

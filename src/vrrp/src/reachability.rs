@@ -1,9 +1,9 @@
 //! Detects a LAN port that keeps its carrier but has stopped forwarding, in one direction or both.
 //!
 //! Each director probes its peers with ARP or NDP. Only a reply counts, because only a reply proves
-//! both directions. If no peer replies, the fault may be at either end, so the director probes
-//! other hosts on the LAN. The leader compares the resulting reports and decides whether to move a
-//! VIP.
+//! both directions. If no peer replies, the fault may be at either end, so the director *searches*
+//! for another host on the LAN that replies. The Raft leader compares the directors' reports, and
+//! decides whether to move a VIP.
 //!
 //! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay
 //! for packet loss.
@@ -18,30 +18,33 @@ use std::time::Duration;
 
 /// The length of a round. Rounds follow each other without a pause while a result is pending.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
-/// The pause between rounds at other times.
+/// The pause between rounds while no result is pending.
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
 /// Consecutive rounds without a reply that indicate a failure.
 const FAILURE_ROUNDS: u32 = 6;
-/// Another host must reply in this many of those rounds before the failure is attributed to the
-/// peer.
+/// The number of a peer's missed rounds in which another host must reply, before the failure is
+/// attributed to that peer.
 const CONFIRMATION_ROUNDS: u32 = 3;
 /// The search for a responding host backs off after this many rounds.
 const FAST_SEARCH_ROUNDS: u32 = 20;
-/// It then uses one round in this many.
+/// After [`FAST_SEARCH_ROUNDS`], the search uses one round in this many.
 const SLOW_SEARCH_PERIOD: u32 = 4;
 /// A search round probes this many [`ProbeTargets::hosts`], and one observed sender.
 const HOSTS_PER_ROUND: usize = 3;
+/// The number of other hosts that are remembered from their own ARP or NDP packets.
 const MAX_OBSERVED_SENDERS: usize = 32;
 /// An advertisement this recent shows that the LAN is not split.
 const RECENT_ADVERT: Duration = Duration::from_millis(1250);
+/// A holder counts as advertising for this many intervals after an advertisement.
+const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
 
 /// The interface of another director.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerPort {
     /// The director.
     pub node: NodeId,
-    /// Probes go to this address, so that a second interface of the peer cannot reply for a dead
-    /// one.
+    /// The interface's MAC address, if known. Probes are sent to it, so that a second interface of
+    /// the peer cannot reply in place of a failed one.
     pub mac: Option<Mac>,
 }
 
@@ -59,8 +62,8 @@ pub struct Probe {
 pub struct ProbeTargets {
     /// Addresses on the LAN, with the most likely to reply first.
     pub hosts: Vec<IpAddr>,
-    /// This machine's interfaces and bridged guests. Their replies do not show that the LAN port
-    /// works.
+    /// The MAC addresses of this machine's interfaces and bridged guests. Their replies do not show
+    /// that the LAN port works.
     pub local_macs: BTreeSet<Mac>,
 }
 
@@ -77,13 +80,16 @@ pub struct StandbyView<'a> {
     pub advert_interval: Duration,
 }
 
+/// The results of probing one peer.
 #[derive(Clone, Debug, Default)]
 struct PeerState {
+    /// The address to probe, once it is known.
     address: Option<IpAddr>,
-    /// Any ARP or NDP packet has come from its address.
+    /// Whether any ARP or NDP packet has come from that address.
     ever_seen: bool,
     ever_replied: bool,
     replied_in_round: bool,
+    /// Consecutive rounds without a reply from this peer.
     missed_rounds: u32,
     /// The missed rounds in which another host replied.
     confirmed_rounds: u32,
@@ -104,6 +110,8 @@ impl PeerState {
         self.ever_replied && self.missed_rounds < FAILURE_ROUNDS
     }
 
+    /// Whether the peer has stopped replying while other hosts still reply. A peer can be neither
+    /// reachable nor unreachable.
     fn is_unreachable(&self) -> bool {
         self.missed_rounds >= FAILURE_ROUNDS && self.confirmed_rounds >= CONFIRMATION_ROUNDS
     }
@@ -113,18 +121,28 @@ impl PeerState {
 #[derive(Clone, Debug, Default)]
 pub struct ReachabilityMonitor {
     peers: BTreeMap<PeerPort, PeerState>,
+
+    /// The [`ProbeTargets::hosts`], starting with the next one to probe.
     hosts: VecDeque<IpAddr>,
+    /// Other hosts whose ARP or NDP packets have been received, also in the order of probing.
     observed_senders: VecDeque<IpAddr>,
+    /// See [`ProbeTargets::local_macs`].
     local_macs: BTreeSet<Mac>,
-    /// A host that has replied. No other host is probed while it keeps replying.
+    /// The host that has replied to the search. No other host is probed while it keeps replying.
     responder: Option<Probe>,
+    /// Whether fresh [`ProbeTargets`] are needed.
+    scan_requested: bool,
+
+    /// The end of the current round or pause.
     deadline: LeaseInstant,
+    /// Whether a round is in progress, rather than a pause.
     round_open: bool,
+    /// Whether any host has replied in the current round.
     replied_in_round: bool,
+    /// Whether any host has ever replied.
     ever_replied: bool,
     /// Consecutive rounds without any reply.
     silent_rounds: u32,
-    scan_requested: bool,
 }
 
 impl ReachabilityMonitor {
@@ -148,6 +166,7 @@ impl ReachabilityMonitor {
             local_macs,
         } = targets;
         if self.silent_rounds > 0 {
+            // New hosts have no position, and therefore sort first.
             hosts.sort_by_cached_key(|host| self.hosts.iter().position(|known| known == host));
         }
 
@@ -183,7 +202,7 @@ impl ReachabilityMonitor {
             }
 
             if is_reply && self.silent_rounds > 0 {
-                // The host may be a guest that the bridge has only just learned.
+                // Refresh `local_macs`: the host may be a guest that the bridge has just learned.
                 self.scan_requested = true;
                 self.responder = Some(Probe {
                     address,
@@ -231,7 +250,7 @@ impl ReachabilityMonitor {
         std::mem::take(&mut self.scan_requested)
     }
 
-    /// The report for a group that this director holds, or that has no holder.
+    /// Returns this director's report for a group that it holds, or that has no holder.
     pub fn own_report(&self) -> LanReachability {
         if self.is_silent() && self.expects_replies() {
             LanReachability::Isolated
@@ -240,7 +259,7 @@ impl ReachabilityMonitor {
         }
     }
 
-    /// The report for a group that another director holds.
+    /// Returns this director's report for a group that another director holds.
     pub fn standby_report(&self, group: StandbyView<'_>) -> LanReachability {
         let Some(holder) = self.peers.get(&group.holder) else {
             return LanReachability::Unknown;
@@ -248,7 +267,8 @@ impl ReachabilityMonitor {
 
         let advert_within = |limit| group.advert_age.is_some_and(|age| age < limit);
         // A holder behind a router never replies to probes.
-        let adverts_only = !holder.ever_replied && advert_within(group.advert_interval * 3);
+        let adverts_only =
+            !holder.ever_replied && advert_within(group.advert_interval * ADVERT_TIMEOUT_INTERVALS);
 
         if self.is_silent() {
             return if adverts_only && !self.expects_replies() {
@@ -270,24 +290,34 @@ impl ReachabilityMonitor {
             return LanReachability::AdvertsOnly;
         }
 
-        let reached = group
-            .standbys
-            .iter()
-            .filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
-        let this_side = reached.count() + 1;
-        let directors = group.standbys.len() + 2;
-        if this_side * 2 > directors && !advert_within(RECENT_ADVERT) {
+        if self.reaches_majority(group.standbys) && !advert_within(RECENT_ADVERT) {
             LanReachability::Majority
         } else {
             LanReachability::SomeHosts
         }
     }
 
-    /// Whether the peer has ever been seen on this link, or `None` while its first probes are
-    /// outstanding.
+    /// Whether this director and the reachable `standbys` are a majority of a group's directors.
+    fn reaches_majority(&self, standbys: &[PeerPort]) -> bool {
+        let reached = standbys
+            .iter()
+            .filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
+
+        // `standbys` includes neither this director nor the holder.
+        let this_side = reached.count() + 1;
+        let directors = standbys.len() + 2;
+        this_side * 2 > directors
+    }
+
+    /// Whether the peer has ever been seen on this link. Returns `None` for an unknown peer, and
+    /// while its first probes are outstanding.
     pub fn shares_link(&self, port: PeerPort) -> Option<bool> {
         let peer = self.peers.get(&port)?;
-        (peer.ever_seen || peer.missed_rounds >= FAILURE_ROUNDS).then_some(peer.ever_seen)
+        if !peer.ever_seen && peer.missed_rounds < FAILURE_ROUNDS {
+            return None;
+        }
+
+        Some(peer.ever_seen)
     }
 
     /// Whether every peer currently replies to probes.
@@ -295,15 +325,17 @@ impl ReachabilityMonitor {
         self.peers.values().all(PeerState::is_reachable)
     }
 
+    /// Whether no host at all has replied for [`FAILURE_ROUNDS`].
     fn is_silent(&self) -> bool {
         self.silent_rounds >= FAILURE_ROUNDS
     }
 
-    /// False on a link with no sign of ARP or NDP, such as a tunnel.
+    /// Whether the link shows any sign of ARP or NDP. A tunnel, for example, does not.
     fn expects_replies(&self) -> bool {
         self.ever_replied || !self.hosts.is_empty() || !self.observed_senders.is_empty()
     }
 
+    /// Whether a suspected failure is still undecided, so that the next round should start at once.
     fn is_result_pending(&self) -> bool {
         match self.silent_rounds {
             0 => self
@@ -314,6 +346,7 @@ impl ReachabilityMonitor {
         }
     }
 
+    /// Counts the round as missed for each peer that has not replied, and as silent if no host has.
     fn finish_round(&mut self) {
         if !self.replied_in_round {
             self.silent_rounds = self.silent_rounds.saturating_add(1);
@@ -326,15 +359,15 @@ impl ReachabilityMonitor {
             }
 
             peer.missed_rounds = peer.missed_rounds.saturating_add(1);
-            peer.confirmed_rounds = if silent {
-                0
-            } else {
-                peer.confirmed_rounds
-                    .saturating_add(self.replied_in_round.into())
-            };
+            if silent {
+                peer.confirmed_rounds = 0;
+            } else if self.replied_in_round {
+                peer.confirmed_rounds = peer.confirmed_rounds.saturating_add(1);
+            }
         }
     }
 
+    /// Starts a round, and returns its probes: for the peers and, if they are silent, other hosts.
     fn start_round(&mut self) -> Vec<Probe> {
         self.round_open = true;
         self.replied_in_round = false;

@@ -2,8 +2,10 @@
 //!
 //! A router requests the lease where the RFC would enter MASTER, and enters MASTER when the lease
 //! is granted. Between cluster members the lease decides, so a member's advertisement never
-//! displaces a MASTER. External routers, such as keepalived hosts, are treated according to the
-//! RFC.
+//! displaces a MASTER. External routers, such as keepalived hosts, follow the RFC's rules.
+//!
+//! [`Router::handle`] first classifies an [`Event`] as an `Input`. The function for the current
+//! state then maps that input to the next state and the actions.
 
 pub use super::election::{
     Action, BackupState, Event, ExternalMaster, Parameters, State, StateKind, Status,
@@ -33,22 +35,24 @@ pub struct Router {
     state: State,
     /// Replaces the election in [guard mode](super::guard).
     guard: Option<Guard>,
+    /// The end of the startup delay.
     startup_deadline: LeaseInstant,
-    /// See [`Self::skip_listening`].
+    /// Until this time, a start skips [`BackupState::Listening`]. See [`Self::skip_listening`].
     skips_listening_until: LeaseInstant,
     /// See [`Status::advertised_at`].
     advertised_at: Option<LeaseInstant>,
-    /// Since when no advertisement has been missed or ignored.
+    /// When the router began to listen for a MASTER. It has missed no advertisement since then.
     listening_since: LeaseInstant,
     preempt_delay: PreemptDelay,
+
+    // The statistics of `Status`.
     sent: u64,
     received: u64,
     ignored: u64,
     external_master: Option<ExternalMaster>,
 }
 
-/// The `preempt_delay` timer of a BACKUP. It starts with the first advertisement that has a lower
-/// priority.
+/// The `preempt_delay` timer of a BACKUP, which an advertisement with a lower priority starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PreemptDelay {
     NotStarted,
@@ -56,8 +60,18 @@ enum PreemptDelay {
     Expired,
 }
 
-/// An [`Event`] with advertisements classified by sender and priority. The fields are the sender's
-/// advertisement interval and source address.
+/// The next state, and the actions to perform in order.
+type Transition = (State, Vec<Action>);
+
+/// The router that has sent an advertisement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Sender {
+    address: IpAddr,
+    /// The interval at which it advertises.
+    interval: Duration,
+}
+
+/// An [`Event`], with advertisements classified by sender and priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Input {
     Start,
@@ -70,17 +84,17 @@ enum Input {
     Stop,
     Announce,
     /// A member is MASTER.
-    Member(Duration, IpAddr),
+    Member(Sender),
     /// A member holds the lease, and no external router has taken over from it.
     HolderConfirmed,
     /// A member sent priority 0.
-    MemberResigned(Duration, IpAddr),
+    MemberResigned(Sender),
     /// An external MASTER takes precedence over this router.
-    Higher(Duration, IpAddr),
+    Higher(Sender),
     /// This router takes precedence over an external MASTER.
-    Lower(Duration, IpAddr),
+    Lower(Sender),
     /// An external router sent priority 0.
-    Resigned(Duration),
+    Resigned(Sender),
     /// The event does not affect the election.
     Ignored,
 }
@@ -145,9 +159,10 @@ impl Router {
         self.parameters.timing.startup_delay = Duration::ZERO;
     }
 
-    /// Lets the router enter the election without listening first, because the previous process has
-    /// found no MASTER. That knowledge lasts for a master down interval, during which the router
-    /// may still be in FAULT.
+    /// Lets the router enter the election without first listening for a MASTER.
+    ///
+    /// Call this if the previous process has found no MASTER. The effect lasts for
+    /// `down_timer_adverts` intervals, because the router may be in FAULT at first.
     pub fn skip_listening(&mut self, now: LeaseInstant) {
         let Parameters {
             interval, timing, ..
@@ -162,15 +177,23 @@ impl Router {
         }
 
         if let Some(guard) = &mut self.guard {
-            self.received += u64::from(matches!(event, Event::AdvertisementReceived { .. }));
-            self.external_master =
-                Guard::external_master(now, &self.parameters, &event).or(self.external_master);
+            if matches!(event, Event::AdvertisementReceived { .. }) {
+                self.received += 1;
+            }
+            if let Some(master) = Guard::external_master(now, &self.parameters, &event) {
+                self.external_master = Some(master);
+            }
 
             let (next, actions) = guard.transition(now, &self.parameters, self.state, &event);
             self.state = next;
             return actions;
         }
 
+        self.run_election(now, event)
+    }
+
+    /// Processes an event outside guard mode.
+    fn run_election(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         let before = self.requested_preemption();
         let input = self.classify(now, event);
         if input == Input::Start {
@@ -190,19 +213,15 @@ impl Router {
                     Action::SendAdvert | Action::SendPriorityZero | Action::Announce(_)
                 )
             });
-            // No advertisement will start the delay, so it runs from the beginning of the
-            // candidacy.
+            // No advertisement will start the preempt delay, so it starts with the candidacy.
             self.update_preempt_delay(now, self.is_candidate());
         }
         self.advance_preempt_delay(now);
 
         // The lease request includes the preemption flag, so repeat it when the flag changes.
         let after = self.requested_preemption();
-        if before.is_some()
-            && after.is_some()
-            && before != after
-            && !actions.contains(&Action::RequestLease)
-        {
+        let flag_changed = before.is_some() && after.is_some() && before != after;
+        if flag_changed && !actions.contains(&Action::RequestLease) {
             actions.push(Action::RequestLease);
         }
 
@@ -217,8 +236,14 @@ impl Router {
 
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        let preempt_deadline = match self.preempt_delay {
+            PreemptDelay::Running(deadline) => Some(deadline),
+            PreemptDelay::NotStarted | PreemptDelay::Expired => None,
+        };
+
         match self.state {
             State::Backup { .. } if self.is_guard() => None,
+            // Without advertisements, the preempt delay is the only timer.
             State::Backup {
                 substate: BackupState::Candidate,
                 ..
@@ -226,18 +251,14 @@ impl Router {
             | State::Master(_)
                 if !self.parameters.advertises =>
             {
-                if let PreemptDelay::Running(deadline) = self.preempt_delay {
-                    Some(deadline)
-                } else {
-                    None
-                }
+                preempt_deadline
             }
             State::Backup {
                 master_down_deadline,
                 ..
-            } => match self.preempt_delay {
-                PreemptDelay::Running(deadline) => Some(deadline.earlier(master_down_deadline)),
-                PreemptDelay::NotStarted | PreemptDelay::Expired => Some(master_down_deadline),
+            } => match preempt_deadline {
+                Some(deadline) => Some(deadline.earlier(master_down_deadline)),
+                None => Some(master_down_deadline),
             },
             State::Master(schedule) => Some(schedule.next_deadline()),
             State::Init | State::Claiming | State::Fault { .. } => None,
@@ -279,6 +300,7 @@ impl Router {
         }
     }
 
+    /// Whether the router requests or holds the lease.
     fn is_candidate(&self) -> bool {
         match self.state {
             State::Backup { substate, .. } => substate == BackupState::Candidate,
@@ -292,6 +314,7 @@ impl Router {
         self.is_candidate().then(|| self.preempts())
     }
 
+    /// Whether the router would now take over from a MASTER with a lower priority.
     fn preempts(&self) -> bool {
         if self.is_guard() {
             return self.parameters.preempt;
@@ -311,7 +334,7 @@ impl Router {
     fn startup_delay(&self, now: LeaseInstant) -> Duration {
         let timing = &self.parameters.timing;
         // The clock that includes suspend is the system uptime.
-        let uptime = now.to_parts().0;
+        let (uptime, _) = now.to_parts();
         timing
             .startup_delay
             .max(timing.delay_after_boot.saturating_sub(uptime))
@@ -328,19 +351,18 @@ impl Router {
         }
     }
 
-    /// Starts the preempt delay on an advertisement with a lower priority, and resets it on any
-    /// other.
-    fn update_preempt_delay(&mut self, now: LeaseInstant, lower: bool) {
+    /// Starts the preempt delay if this router `takes_precedence` over the MASTER, and otherwise
+    /// resets the delay.
+    fn update_preempt_delay(&mut self, now: LeaseInstant, takes_precedence: bool) {
         let delay = self.parameters.timing.preempt_delay;
-        self.preempt_delay = match (lower, self.preempt_delay) {
-            (false, _) => PreemptDelay::NotStarted,
-            (true, PreemptDelay::NotStarted) if !delay.is_zero() => {
-                PreemptDelay::Running(now + delay)
-            }
-            (true, preempt_delay) => preempt_delay,
-        };
+        if !takes_precedence {
+            self.preempt_delay = PreemptDelay::NotStarted;
+        } else if self.preempt_delay == PreemptDelay::NotStarted && !delay.is_zero() {
+            self.preempt_delay = PreemptDelay::Running(now + delay);
+        }
     }
 
+    /// Converts `event` to an input. Advertisements also update counters and the preempt delay.
     fn classify(&mut self, now: LeaseInstant, event: Event) -> Input {
         match event {
             Event::Start { resumed: false } => Input::Start,
@@ -364,26 +386,39 @@ impl Router {
                 member,
             } => {
                 self.received += 1;
-                let lower = self.is_lower(&advert, source);
-                match (member, advert.priority) {
-                    (true, 0) => Input::MemberResigned(advert.interval, source),
-                    (true, 1..) => {
-                        self.update_preempt_delay(now, lower);
-                        Input::Member(advert.interval, source)
-                    }
-                    (false, _) => self.classify_external(now, &advert, source),
+                if member {
+                    self.classify_member(now, &advert, source)
+                } else {
+                    self.classify_external(now, &advert, source)
                 }
             }
         }
     }
 
-    /// Whether no other router can have become MASTER after `holder`.
+    /// Classifies an advertisement from a cluster member.
+    fn classify_member(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
+        let sender = Sender {
+            address: source,
+            interval: advert.interval,
+        };
+        if advert.priority == 0 {
+            return Input::MemberResigned(sender);
+        }
+
+        self.update_preempt_delay(now, self.takes_precedence(advert, source));
+        Input::Member(sender)
+    }
+
+    /// Whether no other router can have become MASTER after the lease holder `holder`.
+    ///
+    /// `source` is the source address of the holder's advertisements, if it is known.
     fn is_last_master(
         &self,
         now: LeaseInstant,
         holder: ConfirmedHolder,
         source: Option<IpAddr>,
     ) -> bool {
+        // An external router may have taken over before this router began to listen.
         if holder.age > now.since(self.listening_since) {
             return false;
         }
@@ -396,9 +431,10 @@ impl Router {
             return true;
         };
 
+        // The followed router, which appeared to be external, must be the holder itself.
         match source {
             Some(source) => source == master,
-            // The advertisement arrived before gossip delivered the holder's address.
+            // Gossip has not delivered the holder's address yet, so identify it by its priority.
             None => self.external_master.is_some_and(|last| {
                 last.source == master
                     && Some(last.priority) == holder.priority
@@ -407,10 +443,11 @@ impl Router {
         }
     }
 
-    /// Whether this router takes precedence over the sender. With equal priorities, a BACKUP does
-    /// not preempt (RFC 9568 section 6.4.2), and of two MASTERs the higher address wins (section
-    /// 6.4.3).
-    fn is_lower(&self, advert: &Advert, source: IpAddr) -> bool {
+    /// Whether this router takes precedence over the sender of `advert`.
+    ///
+    /// With equal priorities, a BACKUP does not preempt (RFC 9568 section 6.4.2), and of two
+    /// MASTERs the one with the higher address wins (section 6.4.3).
+    fn takes_precedence(&self, advert: &Advert, source: IpAddr) -> bool {
         let Parameters {
             priority,
             source: local,
@@ -421,6 +458,7 @@ impl Router {
         advert.priority < priority || (advert.priority == priority && wins_tie)
     }
 
+    /// Classifies an advertisement from an external router, and records that router for the status.
     fn classify_external(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
         let accepted = self.parameters.legacy_peers.accepts(source);
         if advert.priority > 0 {
@@ -437,178 +475,262 @@ impl Router {
             self.ignored += 1;
             return Input::Ignored;
         }
+
+        let sender = Sender {
+            address: source,
+            interval: advert.interval,
+        };
         if advert.priority == 0 {
-            return Input::Resigned(advert.interval);
+            return Input::Resigned(sender);
         }
 
-        let lower = self.is_lower(advert, source);
-        self.update_preempt_delay(now, lower);
-        if lower {
-            Input::Lower(advert.interval, source)
+        let takes_precedence = self.takes_precedence(advert, source);
+        self.update_preempt_delay(now, takes_precedence);
+        if takes_precedence {
+            Input::Lower(sender)
         } else {
-            Input::Higher(advert.interval, source)
+            Input::Higher(sender)
         }
     }
 
-    /// Returns the next state and the actions. The tests list every pair of state and event as a
-    /// table.
-    fn transition(&self, now: LeaseInstant, input: Input) -> (State, Vec<Action>) {
-        use {Action::*, BackupState::*, Input as I, State::*};
+    /// Applies `input` to the current state. The tests have a table of all combinations.
+    fn transition(&self, now: LeaseInstant, input: Input) -> Transition {
+        match self.state {
+            State::Init => self.in_init(now, input),
+            State::Backup {
+                master_down_deadline,
+                substate,
+            } => self.in_backup(now, input, master_down_deadline, substate),
+            State::Claiming => self.in_claiming(now, input),
+            State::Master(schedule) => self.in_master(now, input, schedule),
+            State::Fault { resign_pending } => self.in_fault(now, input, resign_pending),
+        }
+    }
 
-        let timing = &self.parameters.timing;
-        let withdraw = || {
-            if self.is_candidate() {
-                vec![WithdrawRequest]
-            } else {
-                vec![]
-            }
-        };
-        let request = || {
-            if self.is_candidate() {
-                vec![]
-            } else {
-                vec![RequestLease]
-            }
-        };
-        let unchanged = (self.state, vec![]);
+    fn in_init(&self, now: LeaseInstant, input: Input) -> Transition {
+        use {Action::*, BackupState::*, Input::*};
 
-        match (self.state, input) {
-            (Init, I::Start) | (Fault { .. }, I::LinkUp) => self.start(now),
-            (Init, I::Resume) if !self.parameters.advertises => (
+        match input {
+            Start => self.start(now),
+            Resume if !self.parameters.advertises => (
                 self.backup(now, self.parameters.interval, Candidate),
                 vec![RequestLease],
             ),
-            (Init, I::Resume) => (Claiming, vec![RequestLease]),
+            Resume => (State::Claiming, vec![RequestLease]),
+            Granted => self.reject_grant(),
+            Tick
+            | Revoked
+            | LinkDown
+            | LinkUp
+            | Stop
+            | Input::Announce
+            | Member(_)
+            | HolderConfirmed
+            | MemberResigned(_)
+            | Higher(_)
+            | Lower(_)
+            | Resigned(_)
+            | Ignored => self.unchanged(),
+        }
+    }
 
-            (
-                Backup {
-                    master_down_deadline,
-                    ..
-                },
-                I::Tick,
-            ) if !now.reached(master_down_deadline) => unchanged,
-            (
-                Backup {
-                    substate: StartupDelay,
-                    ..
-                },
-                I::Tick,
-            ) => self.start(now),
-            (Backup { .. }, I::Tick) if !self.parameters.advertises => unchanged,
-            (Backup { .. }, I::Tick) => (Claiming, vec![RequestLease]),
-            (
-                Backup {
-                    substate: Candidate,
-                    ..
-                }
-                | Claiming,
-                I::Granted,
-            ) => self.send_due(now, Schedule::start(now, &timing.garp)),
-            // The grant raced with the withdrawal of the request.
-            (Init | Backup { .. } | Fault { .. }, I::Granted) => (self.state, vec![ReleaseLease]),
-            (Backup { .. } | Claiming, I::LinkDown) => (
-                Fault {
+    fn in_backup(
+        &self,
+        now: LeaseInstant,
+        input: Input,
+        master_down_deadline: LeaseInstant,
+        substate: BackupState,
+    ) -> Transition {
+        use {Action::*, BackupState::*, Input::*};
+
+        let follows_other =
+            |sender: Sender| matches!(substate, Following(master) if master != sender.address);
+
+        match input {
+            Tick if !now.reached(master_down_deadline) => self.unchanged(),
+            Tick if substate == StartupDelay => self.start(now),
+            Tick if !self.parameters.advertises => self.unchanged(),
+            Tick => (State::Claiming, vec![RequestLease]),
+
+            Granted if substate == Candidate => self.enter_master(now),
+            Granted => self.reject_grant(),
+            LinkDown => (
+                State::Fault {
                     resign_pending: false,
                 },
-                withdraw(),
+                self.withdraw_request(),
             ),
-            (Backup { .. } | Claiming | Fault { .. }, I::Stop) => (Init, withdraw()),
-            (
-                Backup {
-                    substate: StartupDelay,
-                    ..
-                },
-                _,
-            ) => unchanged,
+            Stop => (State::Init, self.withdraw_request()),
 
+            // Other routers are ignored during the startup delay.
+            _ if substate == StartupDelay => self.unchanged(),
             // While an external router is MASTER, advertisements from members are ignored.
-            (
-                Backup {
-                    substate: Following(master),
-                    ..
-                },
-                I::Member(_, source) | I::MemberResigned(_, source),
-            ) if master != source => unchanged,
-            (
-                Backup {
-                    master_down_deadline,
-                    ..
-                },
-                I::HolderConfirmed,
-            ) => (
-                Backup {
+            Member(sender) | MemberResigned(sender) if follows_other(sender) => self.unchanged(),
+
+            HolderConfirmed => {
+                let next = State::Backup {
                     master_down_deadline,
                     substate: Candidate,
-                },
-                request(),
-            ),
-            (Backup { .. } | Claiming, I::Member(interval, _)) => {
-                (self.backup(now, interval, Candidate), request())
+                };
+                (next, self.request_lease())
             }
-            (Backup { .. }, I::MemberResigned(interval, _)) => (
-                self.backup_after_resign(now, interval, Candidate),
-                request(),
-            ),
-            (Backup { .. } | Claiming, I::Lower(..)) if self.preempts() => unchanged,
-            (
-                Backup { .. } | Claiming,
-                I::Higher(interval, source) | I::Lower(interval, source),
-            ) => (self.backup(now, interval, Following(source)), withdraw()),
-            (Backup { substate, .. }, I::Resigned(interval)) => {
-                (self.backup_after_resign(now, interval, substate), vec![])
+            Member(sender) => {
+                let next = self.backup(now, sender.interval, Candidate);
+                (next, self.request_lease())
+            }
+            MemberResigned(sender) => {
+                let next = self.backup_after_resign(now, sender.interval, Candidate);
+                (next, self.request_lease())
             }
 
-            (Master(schedule), I::Tick) => self.send_due(now, schedule),
-            (
-                Master(schedule),
-                I::Lower(..) | I::Announce | I::Resigned(_) | I::MemberResigned(..),
-            ) => self.respond(now, schedule, input),
-            // Like keepalived, yield without sending priority 0, to which the new MASTER would have
-            // to respond.
-            (Master(_), I::Higher(interval, source)) => {
+            Lower(_) if self.preempts() => self.unchanged(),
+            Higher(sender) | Lower(sender) => (self.follow(now, sender), self.withdraw_request()),
+            Resigned(sender) => (
+                self.backup_after_resign(now, sender.interval, substate),
+                vec![],
+            ),
+
+            Start | Resume | Revoked | LinkUp | Input::Announce | Ignored => self.unchanged(),
+        }
+    }
+
+    fn in_claiming(&self, now: LeaseInstant, input: Input) -> Transition {
+        use {Action::*, BackupState::*, Input::*};
+
+        match input {
+            Granted => self.enter_master(now),
+            LinkDown => (
+                State::Fault {
+                    resign_pending: false,
+                },
+                vec![WithdrawRequest],
+            ),
+            Stop => (State::Init, vec![WithdrawRequest]),
+            Member(sender) => (self.backup(now, sender.interval, Candidate), vec![]),
+            Lower(_) if self.preempts() => self.unchanged(),
+            Higher(sender) | Lower(sender) => (self.follow(now, sender), vec![WithdrawRequest]),
+            Start
+            | Resume
+            | Tick
+            | Revoked
+            | LinkUp
+            | Input::Announce
+            | HolderConfirmed
+            | MemberResigned(_)
+            | Resigned(_)
+            | Ignored => self.unchanged(),
+        }
+    }
+
+    fn in_master(&self, now: LeaseInstant, input: Input, schedule: Schedule) -> Transition {
+        use {Action::*, BackupState::*, Input::*};
+
+        match input {
+            Tick => self.send_due(now, schedule),
+            Lower(_) | Input::Announce | Resigned(_) | MemberResigned(_) => {
+                self.respond(now, schedule, input)
+            }
+
+            // Like keepalived, yield without priority 0, to which the new MASTER would respond.
+            Higher(sender) => {
                 let mut actions = Vec::new();
-                if timing.higher_prio_send_advert {
+                if self.parameters.timing.higher_prio_send_advert {
                     actions.push(SendAdvert);
                 }
                 actions.extend([WithdrawRequest, ReleaseLease]);
 
-                (self.backup(now, interval, Following(source)), actions)
+                (self.follow(now, sender), actions)
             }
-            (Master(_), I::Revoked) => (
+            Revoked => (
                 self.backup(now, self.parameters.interval, Candidate),
                 vec![SendPriorityZero],
             ),
-            (Master(_), I::LinkDown) => (
-                Fault {
+            LinkDown => (
+                State::Fault {
                     resign_pending: true,
                 },
                 vec![WithdrawRequest, ReleaseLease],
             ),
-            (
-                Fault {
-                    resign_pending: true,
-                },
-                I::Revoked,
-            ) => (
-                Fault {
+            // Release first: a peer may serve the VIPs as soon as it receives priority 0.
+            Stop => (
+                State::Init,
+                vec![WithdrawRequest, ReleaseLease, SendPriorityZero],
+            ),
+
+            Start | Resume | Granted | LinkUp | Member(_) | HolderConfirmed | Ignored => {
+                self.unchanged()
+            }
+        }
+    }
+
+    fn in_fault(&self, now: LeaseInstant, input: Input, resign_pending: bool) -> Transition {
+        use {Action::*, Input::*};
+
+        match input {
+            LinkUp => self.start(now),
+            Granted => self.reject_grant(),
+            Stop => (State::Init, vec![]),
+            Revoked if resign_pending => (
+                State::Fault {
                     resign_pending: false,
                 },
                 vec![SendPriorityZero],
             ),
-            // Release first: a peer may serve the VIPs as soon as it receives priority 0.
-            (Master(_), I::Stop) => (Init, vec![WithdrawRequest, ReleaseLease, SendPriorityZero]),
-
-            (Init | Fault { .. }, _)
-            | (_, I::Start | I::Resume | I::LinkUp | I::HolderConfirmed | I::Ignored)
-            | (Backup { .. } | Claiming, I::Revoked | I::Announce)
-            | (Claiming, I::Tick | I::MemberResigned(..) | I::Resigned(_))
-            | (Master(_), I::Granted | I::Member(..)) => unchanged,
+            Start
+            | Resume
+            | Tick
+            | Revoked
+            | LinkDown
+            | Input::Announce
+            | Member(_)
+            | HolderConfirmed
+            | MemberResigned(_)
+            | Higher(_)
+            | Lower(_)
+            | Resigned(_)
+            | Ignored => self.unchanged(),
         }
     }
 
-    /// Enters the election. The router listens first, unless no external router could take
-    /// precedence.
-    fn start(&self, now: LeaseInstant) -> (State, Vec<Action>) {
+    fn unchanged(&self) -> Transition {
+        (self.state, vec![])
+    }
+
+    /// Releases a lease whose grant has raced with the withdrawal of the request.
+    fn reject_grant(&self) -> Transition {
+        (self.state, vec![Action::ReleaseLease])
+    }
+
+    fn enter_master(&self, now: LeaseInstant) -> Transition {
+        self.send_due(now, Schedule::start(now, &self.parameters.timing.garp))
+    }
+
+    /// Requests the lease, unless the router is already a candidate.
+    fn request_lease(&self) -> Vec<Action> {
+        if self.is_candidate() {
+            vec![]
+        } else {
+            vec![Action::RequestLease]
+        }
+    }
+
+    /// Withdraws the request for the lease, if there is one.
+    fn withdraw_request(&self) -> Vec<Action> {
+        if self.is_candidate() {
+            vec![Action::WithdrawRequest]
+        } else {
+            vec![]
+        }
+    }
+
+    /// Returns the BACKUP state that follows the external MASTER `sender`.
+    fn follow(&self, now: LeaseInstant, sender: Sender) -> State {
+        self.backup(now, sender.interval, BackupState::Following(sender.address))
+    }
+
+    /// Enters the election after the startup delay. If an external router could take precedence,
+    /// the router first listens for one.
+    fn start(&self, now: LeaseInstant) -> Transition {
         if !now.reached(self.startup_deadline) {
             let delayed = State::Backup {
                 master_down_deadline: self.startup_deadline,
@@ -628,8 +750,8 @@ impl Router {
             return (backup(BackupState::Listening), vec![]);
         }
 
-        // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace its
-        // holder.
+        // With a preempt delay, request the lease as a BACKUP. The router then takes a free lease,
+        // but does not displace a holder.
         let delayed = !is_owner && !self.parameters.timing.preempt_delay.is_zero();
         let next = if delayed {
             backup(BackupState::Candidate)
@@ -639,8 +761,8 @@ impl Router {
         (next, vec![Action::RequestLease])
     }
 
-    /// BACKUP with the timer set to the master down interval. `interval` is the MASTER's
-    /// advertisement interval.
+    /// Returns a BACKUP state whose timer is the master down interval, for a MASTER that
+    /// advertises every `interval`.
     fn backup(&self, now: LeaseInstant, interval: Duration, substate: BackupState) -> State {
         let interval = self.adopted_interval(interval);
         let missed_adverts = interval * u32::from(self.parameters.timing.down_timer_adverts);
@@ -650,7 +772,8 @@ impl Router {
         }
     }
 
-    /// BACKUP with the timer set to the skew time, so that the highest priority takes over first.
+    /// Returns a BACKUP state whose timer is the skew time, so that the router with the highest
+    /// priority takes over first.
     fn backup_after_resign(
         &self,
         now: LeaseInstant,
@@ -664,6 +787,7 @@ impl Router {
         }
     }
 
+    /// Limits the MASTER's advertisement `interval`; see [`MAX_INTERVAL_FACTOR`].
     fn adopted_interval(&self, interval: Duration) -> Duration {
         interval.min((self.parameters.interval * MAX_INTERVAL_FACTOR).max(MIN_INTERVAL_LIMIT))
     }
@@ -677,21 +801,15 @@ impl Router {
         base * (256 - u32::from(self.parameters.priority)) / 256
     }
 
-    /// Reasserts MASTER with an advertisement, and with announcements if neighbour caches may be
-    /// wrong.
-    fn respond(
-        &self,
-        now: LeaseInstant,
-        mut schedule: Schedule,
-        input: Input,
-    ) -> (State, Vec<Action>) {
+    /// Reasserts MASTER by advertising, and by announcing if neighbour caches may be wrong.
+    fn respond(&self, now: LeaseInstant, mut schedule: Schedule, input: Input) -> Transition {
         let Timing {
             garp,
             lower_prio_no_advert,
             ..
         } = self.parameters.timing;
 
-        let lower = matches!(input, Input::Lower(..));
+        let lower = matches!(input, Input::Lower(_));
         if !(lower && lower_prio_no_advert) {
             schedule.advertise_soon(now);
         }
@@ -705,7 +823,8 @@ impl Router {
         self.send_due(now, schedule)
     }
 
-    fn send_due(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
+    /// Stays in or enters MASTER, and sends the packets that are due in `schedule`.
+    fn send_due(&self, now: LeaseInstant, mut schedule: Schedule) -> Transition {
         let Due { advert, burst } =
             schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
 

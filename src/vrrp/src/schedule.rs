@@ -10,9 +10,10 @@ pub const MIN_RESPONSE_GAP: Duration = Duration::from_millis(250);
 /// The limit of the exponential backoff between response bursts.
 pub const MAX_BURST_GAP: Duration = Duration::from_secs(8);
 
-/// Deadlines are rounded down to this granularity, so that many virtual routers send in one
-/// wake-up. The rounding makes the second advertisement of a MASTER early by up to a tenth of the
-/// interval.
+/// Returns the granularity to which advertisement deadlines are rounded down.
+///
+/// The rounding lets many virtual routers send in one wake-up. It makes the second advertisement of
+/// a MASTER early by up to a tenth of the interval.
 fn batch_granularity(interval: Duration) -> Duration {
     (interval / 10).min(Duration::from_millis(10))
 }
@@ -20,9 +21,11 @@ fn batch_granularity(interval: Duration) -> Duration {
 /// The timers from entering MASTER until leaving it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Schedule {
+    /// When the next advertisement is due.
     advertise_at: LeaseInstant,
     /// The earliest time for the next response advertisement.
     advert_holdoff: LeaseInstant,
+    /// The next burst of announcements, if one is scheduled.
     burst: Option<Burst>,
     /// The earliest time for the next response burst.
     burst_holdoff: LeaseInstant,
@@ -35,8 +38,15 @@ pub struct Schedule {
 struct Burst {
     at: LeaseInstant,
     rounds: u8,
-    /// The time and rounds of the next burst. With `None`, the periodic refresh follows.
-    follow_up: Option<(LeaseInstant, u8)>,
+    /// The burst after this one. With `None`, the periodic refresh follows.
+    follow_up: Option<FollowUp>,
+}
+
+/// A burst that is scheduled once the previous one has been sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FollowUp {
+    at: LeaseInstant,
+    rounds: u8,
 }
 
 impl Burst {
@@ -45,7 +55,10 @@ impl Burst {
         Self {
             at,
             rounds,
-            follow_up: (!repeat_delay.is_zero()).then_some((at + repeat_delay, rounds)),
+            follow_up: (!repeat_delay.is_zero()).then_some(FollowUp {
+                at: at + repeat_delay,
+                rounds,
+            }),
         }
     }
 }
@@ -76,17 +89,18 @@ impl Schedule {
 
     /// When to call [`Self::take_due`].
     pub fn next_deadline(&self) -> LeaseInstant {
-        self.burst.map_or(self.advertise_at, |burst| {
-            burst.at.earlier(self.advertise_at)
-        })
+        match self.burst {
+            Some(burst) => burst.at.earlier(self.advertise_at),
+            None => self.advertise_at,
+        }
     }
 
     /// Returns the packets that are due and advances the timers.
     pub fn take_due(&mut self, now: LeaseInstant, interval: Duration, garp: &Garp) -> Due {
         let advert = now.reached(self.advertise_at);
         if advert {
-            // Keep the phase of the previous deadline, so that a late wake-up causes no drift and
-            // no synchronisation.
+            // Keep the phase of the previous deadline, so that a late wake-up neither causes drift
+            // nor synchronises the routers.
             let next = (now + interval).round_down(self.advertise_at, interval);
             self.advertise_at =
                 next.round_down(LeaseInstant::default(), batch_granularity(interval));
@@ -105,10 +119,12 @@ impl Schedule {
             return None;
         }
 
-        let refresh =
-            (!garp.refresh.is_zero()).then_some((now + garp.refresh, garp.refresh_repeat));
+        let refresh = (!garp.refresh.is_zero()).then_some(FollowUp {
+            at: now + garp.refresh,
+            rounds: garp.refresh_repeat,
+        });
         self.burst = match burst.follow_up.or(refresh) {
-            Some((at, rounds)) if rounds > 0 => Some(Burst {
+            Some(FollowUp { at, rounds }) if rounds > 0 => Some(Burst {
                 at,
                 rounds,
                 follow_up: None,
@@ -119,8 +135,9 @@ impl Schedule {
         Some(burst.rounds)
     }
 
-    /// Schedules an advertisement as early as [`MIN_RESPONSE_GAP`] allows. Pending requests are
-    /// merged.
+    /// Schedules an advertisement as early as [`MIN_RESPONSE_GAP`] allows.
+    ///
+    /// Requests that arrive before it is sent are merged into it.
     pub fn advertise_soon(&mut self, now: LeaseInstant) {
         let at = if now.reached(self.advert_holdoff) {
             now
@@ -144,13 +161,18 @@ impl Schedule {
         } else {
             (self.burst_holdoff, MAX_BURST_GAP.min(self.gap * 2))
         };
-        if rounds == 0 || self.burst.is_some_and(|pending| at.reached(pending.at)) {
+
+        let is_already_scheduled = self.burst.is_some_and(|pending| at.reached(pending.at));
+        if rounds == 0 || is_already_scheduled {
             return;
         }
 
         let mut burst = Burst::new(at, rounds, repeat_delay);
         if burst.follow_up.is_none() {
-            burst.follow_up = self.burst.map(|later| (later.at, later.rounds));
+            burst.follow_up = self.burst.map(|later| FollowUp {
+                at: later.at,
+                rounds: later.rounds,
+            });
         }
 
         self.burst = Some(burst);

@@ -8,8 +8,8 @@ pub struct Timing {
     /// The number of missed advertisements after which the MASTER is considered down: 1 to 100, and
     /// the same on all routers. RFC 9568 section 6.1 uses 3.
     pub down_timer_adverts: u8,
-    /// Delays the election after the daemon starts, by up to 1000 s. A switch port that is not
-    /// forwarding yet cannot be distinguished from a LAN without a MASTER.
+    /// Delays the election after the daemon starts, by up to 1000 s. This gives a switch port time
+    /// to start forwarding; until then, the LAN appears to have no MASTER.
     pub startup_delay: Duration,
     /// Delays the election until the system uptime reaches this value, up to 1000 s.
     pub delay_after_boot: Duration,
@@ -41,8 +41,7 @@ pub struct Garp {
     pub lower_prio_repeat: u8,
     /// The delay of the second burst after receiving a lower priority. Zero disables it.
     pub lower_prio_delay: Duration,
-    /// The minimum time between two announcements on an interface, for switches that limit the ARP
-    /// rate.
+    /// The minimum gap between announcements on an interface, for switches that rate-limit ARP.
     pub interval: Duration,
 }
 

@@ -9,8 +9,7 @@ use std::net::IpAddr;
 /// The unicast settings of a virtual router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unicast {
-    /// The peers. The list may include this router, so that all routers can share one
-    /// configuration.
+    /// The peers. The list may include this router, so that all routers can share it.
     pub peers: Vec<Peer>,
     /// Whether to discard advertisements from addresses that are not in `peers`.
     pub check_source: bool,

@@ -1,5 +1,4 @@
-//! Decides when a stopping node may exit without ending the quorum. Performs no I/O and reads no
-//! clock.
+//! Decides when a stopping node may exit without ending the quorum.
 //!
 //! The node only announces its stop, and waits. The leader's [`Planner`](super::planner::Planner)
 //! changes the voters.
@@ -9,22 +8,24 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::voters;
 use std::time::Duration;
 
-/// The limit for a node that the quorum depends on. It allows for slow disks.
+/// How long a node that the quorum depends on waits for a change of the voters. The time allows
+/// for slow disks.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit for any other node. Its announcement matters only if another node stops at the same
-/// time.
+/// How long any other node tries to announce its stop. The announcement only matters if another
+/// node stops at the same time.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 const ANNOUNCEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a stopping sole voter waits for another director to connect. This delays the last stop
 /// of a cluster.
 const SUCCESSOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long it waits for a connected director to become ready.
+/// How long a stopping sole voter waits for a connected director to become ready to vote.
 const SUCCESSOR_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The last steps of a process, after it has released its VIPs.
 #[derive(Clone, Debug)]
 pub struct Departure {
     started_at: LeaseInstant,
+    /// The earliest time of the next announcement.
     announce_at: LeaseInstant,
 }
 
@@ -62,8 +63,8 @@ impl Departure {
             return DepartureStep::Done;
         }
 
-        // The log orders the announcements. Of two nodes that stop together, the second thus knows
-        // of the first.
+        // The log orders the announcements. If two nodes stop together, the second one to be
+        // announced therefore sees the stop of the first.
         let is_announced = cluster
             .view
             .state
@@ -94,8 +95,10 @@ fn is_needed(cluster: &ClusterSnapshot) -> bool {
         return false;
     }
 
+    // A joint membership, or one of exactly two voters, is an intermediate step of a change.
     let is_changing = membership.voter_sets.len() > 1 || membership.voters().len() == 2;
 
+    // The quorum would end with this node, but another node can take over its vote.
     let mut others = cluster.staying();
     others.remove(&cluster.node);
     let has_successor = others
@@ -120,6 +123,8 @@ pub fn successor_deadline(
     }
 
     let ready = cluster.ready_to_vote();
+
+    // Waits for the longest limit among the possible successors, unless one is ready already.
     let mut timeout = None;
     for (&node, member) in &state.members {
         if node == cluster.node || !voters::may_succeed(state, node, cluster.node) {

@@ -1,4 +1,12 @@
 //! Decides which members vote and which of them leads. Performs no I/O and reads no clock.
+//!
+//! The leader calls [`Planner::poll_action`] with a [`ClusterSnapshot`]. The planner picks at most
+//! one [`Action`], and returns it once it has stayed necessary for a short delay. The rules for
+//! which nodes should vote are in [`voters`]. This module supplies them with the availability of
+//! each node, and orders the steps.
+//!
+//! A *rejoining* member has lost its log. It is removed from the Raft membership (*demoted*), and
+//! then added again as a learner.
 
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::ClusterView;
@@ -13,26 +21,25 @@ pub const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
 const MAX_LAG: u64 = 100;
 /// A voter that is unavailable for this long is replaced, if another node is ready.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
-/// One of three voters loses its vote after this long, even without a replacement. A reboot takes
-/// less time.
+/// One of three voters loses its vote after being unavailable for this long, even without a
+/// replacement. A reboot takes less time.
 const ABSENCE_TIMEOUT: Duration = Duration::from_mins(10);
-/// After a demotion, the remaining voters keep their votes for this long, because the node is
-/// expected back.
+/// After the demotion of a rejoining voter, the set of voters does not shrink further for this
+/// long, because that node is expected back.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// An action must stay necessary for this long. This lets elections and failovers finish first, and
 /// paces retries.
 const ACTION_DELAY: Duration = Duration::from_millis(250);
-/// The delay instead while a node waits to stop, or while the failure of either of two voters would
-/// end the quorum.
+/// Replaces [`ACTION_DELAY`] while a node waits to stop, or while there are two voters, of which
+/// the failure of either would end the quorum.
 const URGENT_ACTION_DELAY: Duration = Duration::from_millis(20);
 /// The minimum time before a leader yields to a better placed voter.
 const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
-/// The minimum time before a leader yields because its lease port is blocked. No VIP can fail over
-/// meanwhile.
+/// The minimum time before a leader yields because its lease port is blocked. It is short, because
+/// no VIP can fail over meanwhile.
 const MIN_BLOCKED_LEADERSHIP: Duration = Duration::from_secs(1);
 
-/// The cluster as seen from one node. The replication fields are empty unless that node is the
-/// leader.
+/// The cluster as seen from one node. Only the leader's snapshot has replication progress.
 #[derive(Clone, Debug)]
 pub struct ClusterSnapshot {
     /// The local node.
@@ -43,8 +50,7 @@ pub struct ClusterSnapshot {
     pub is_leader: bool,
     /// The index of the leader's last log entry.
     pub last_log_index: u64,
-    /// The followers that responded within [`REACHABLE_WINDOW`], each with its last replicated log
-    /// index.
+    /// The last replicated log index of each follower that responded within [`REACHABLE_WINDOW`].
     pub reachable: BTreeMap<NodeId, u64>,
     /// The followers that responded to one of the last few heartbeats.
     pub responsive: BTreeSet<NodeId>,
@@ -54,8 +60,8 @@ pub struct ClusterSnapshot {
     pub lease_peers: BTreeSet<NodeId>,
 }
 
-/// A Raft operation for the leader. Membership changes are relative to the snapshot's effective
-/// membership.
+/// A Raft operation for the leader. Membership changes are relative to the effective membership
+/// in the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Start replicating to a new member.
@@ -81,8 +87,8 @@ pub fn is_demoted(view: &ClusterView, node: NodeId) -> bool {
 }
 
 impl ClusterSnapshot {
-    /// The transfer that a leader makes before it exits, so that the cluster does not wait for an
-    /// election.
+    /// Returns the leadership transfer to make before the local node exits, if it is the leader.
+    /// The transfer saves the cluster from waiting for an election.
     pub fn resignation(&self) -> Option<Action> {
         let voters = self.view.membership.voters();
         let successor = self
@@ -120,8 +126,20 @@ impl ClusterSnapshot {
             && !self.view.effective.is_quorum(&self.staying())
     }
 
-    /// The next step towards the `target` voters. A leader never demotes itself, but makes one of
-    /// them the leader first.
+    /// How long an action must stay necessary before it is taken.
+    fn action_delay(&self) -> Duration {
+        let is_urgent = self.is_stop_blocked() || self.view.effective.voters().len() == 2;
+        if is_urgent {
+            URGENT_ACTION_DELAY
+        } else {
+            ACTION_DELAY
+        }
+    }
+
+    /// Returns the next step towards the `target` voters.
+    ///
+    /// A leader never demotes itself. If it is not in `target`, it first hands the leadership to a
+    /// node that is.
     fn approach(&self, target: BTreeSet<NodeId>) -> Option<Action> {
         let ClusterView {
             state, effective, ..
@@ -135,8 +153,9 @@ impl ClusterSnapshot {
             return change_to(target);
         }
 
-        // A new leader does not know how long a node has been away, so the other voters go before
-        // the transfer.
+        // A new leader would not know how long a node has been away. The voters are therefore first
+        // reduced to this node and the successor. That is skipped if `target` has several voters,
+        // and the successor already votes.
         let successor = *target.iter().max_by_key(|node| current.contains(node))?;
         let interim = BTreeSet::from([self.node, successor]);
         if current == interim || (target.len() > 1 && current.contains(&successor)) {
@@ -155,20 +174,24 @@ impl ClusterSnapshot {
             .filter(|node| *node != self.node)
     }
 
+    /// Whether the follower `node` is reachable, and lacks at most [`MAX_LAG`] log entries.
     fn is_caught_up(&self, node: NodeId) -> bool {
         self.reachable
             .get(&node)
             .is_some_and(|matched| matched + MAX_LAG >= self.last_log_index)
     }
 
+    /// The other members that have lost their log and are rejoining.
     fn rejoining(&self) -> BTreeSet<NodeId> {
         self.other_members()
             .filter(|node| self.view.state.members[node].rejoining)
             .collect()
     }
 
-    /// A voter also acknowledges renewals, so its lease port must be open. A node that has
-    /// discarded its log votes only once it has the current membership.
+    /// The members that could be voters now.
+    ///
+    /// A voter also acknowledges renewals, so it must be connected on the lease port. It must have
+    /// caught up, and must have the current membership entry in case it has discarded its log.
     pub(super) fn ready_to_vote(&self) -> BTreeSet<NodeId> {
         let has_membership = |node| {
             self.reachable
@@ -186,8 +209,10 @@ impl ClusterSnapshot {
             .collect()
     }
 
-    /// Whether a learner shows the first signs of a lost connection. Its promotion would then end
-    /// the quorum, which is worth the risk only if a stop ends it anyway.
+    /// Whether the learner `node` shows the first signs of a lost connection.
+    ///
+    /// Promoting such a node could end the quorum. The risk is only taken if a stop is about to end
+    /// the quorum anyway, so this is always false in that case.
     fn may_be_cut_off(&self, node: NodeId) -> bool {
         let ClusterView {
             state, effective, ..
@@ -196,7 +221,8 @@ impl ClusterSnapshot {
             return false;
         }
 
-        // The only vote follows the groups, so it must not follow a grant that has not arrived.
+        // A sole vote moves to the node that holds the groups. It must not move to a node that has
+        // not yet received its grants.
         let matched = self.reachable.get(&node).copied().unwrap_or(0);
         let held = state
             .groups
@@ -208,35 +234,47 @@ impl ClusterSnapshot {
         lacks_grant || !self.responsive.contains(&node)
     }
 
-    /// Prefers a witness, and then the director with the fewest leases, so that a failover rarely
+    /// Returns a voter that is better suited to lead than the local node, if there is one.
+    ///
+    /// A witness is preferred, and then the director with the fewest leases. A failover then rarely
     /// needs an election.
     fn better_leader(&self) -> Option<NodeId> {
-        let state = &self.view.state;
-        // A leader whose lease port is blocked receives no renewals, so it cannot choose a
-        // successor for any VIP.
-        let own_port_blocked = self.lease_peers.is_empty();
-        let cost = |node: NodeId| {
-            let member = state.members.get(&node);
-            let is_drained = member.is_some_and(|member| member.drained);
-            let is_witness = member.is_some_and(|member| member.role == Role::Witness);
-            let is_stopping = member.is_some_and(|member| member.stopping);
-            LeadershipCost {
-                is_port_blocked: node == self.node && own_port_blocked,
-                is_stopping,
-                is_drained,
-                is_director: !is_witness,
-                held_groups: state.count_held_groups(node),
-            }
-        };
+        let candidates = self.other_members().filter(|node| self.may_lead(*node));
+        let best = candidates.min_by_key(|node| self.leadership_cost(*node))?;
 
-        self.other_members()
-            .filter(|node| self.view.membership.is_voter(*node) && self.is_caught_up(*node))
-            .filter(|node| {
-                self.responsive.contains(node)
-                    && (own_port_blocked || self.lease_peers.contains(node))
-            })
-            .min_by_key(|node| cost(*node))
-            .filter(|best| cost(*best) < cost(self.node))
+        let is_better = self.leadership_cost(best) < self.leadership_cost(self.node);
+        is_better.then_some(best)
+    }
+
+    /// Whether the follower `node` is a voter that could take over the leadership now.
+    fn may_lead(&self, node: NodeId) -> bool {
+        // A leader whose own lease port is blocked cannot judge the lease ports of others.
+        let has_lease_port = self.is_lease_port_blocked() || self.lease_peers.contains(&node);
+
+        self.view.membership.is_voter(node)
+            && self.is_caught_up(node)
+            && self.responsive.contains(&node)
+            && has_lease_port
+    }
+
+    fn leadership_cost(&self, node: NodeId) -> LeadershipCost {
+        let state = &self.view.state;
+        let member = state.members.get(&node);
+
+        LeadershipCost {
+            is_port_blocked: node == self.node && self.is_lease_port_blocked(),
+            is_stopping: member.is_some_and(|member| member.stopping),
+            is_drained: member.is_some_and(|member| member.drained),
+            is_director: member.is_none_or(|member| member.role != Role::Witness),
+            held_groups: state.count_held_groups(node),
+        }
+    }
+
+    /// Whether no member is connected to the local lease port.
+    ///
+    /// Such a leader receives no renewals, so it cannot choose a successor for any VIP.
+    fn is_lease_port_blocked(&self) -> bool {
+        self.lease_peers.is_empty()
     }
 }
 
@@ -255,12 +293,21 @@ struct LeadershipCost {
 pub struct Planner {
     /// The start of this leadership, or the last attempt to transfer it.
     leading_since: Option<LeaseInstant>,
+    /// Since when each member has been unreachable, by Raft or on the lease port.
     unavailable_since: BTreeMap<NodeId, LeaseInstant>,
-    /// The next action and the time at which it is due.
-    pending: Option<(Action, LeaseInstant)>,
+    /// The next action, while it waits for its delay.
+    pending: Option<PendingAction>,
+    /// When to plan again although nothing has changed. `None` if the cluster is stable.
     recheck_at: Option<LeaseInstant>,
-    /// When the last voter that lost its log was still a voter.
+    /// When a rejoining member was last seen as a voter. Cleared after [`REJOIN_TIMEOUT`].
     demoted_at: Option<LeaseInstant>,
+}
+
+/// An action that is taken at `due`, provided that it stays necessary until then.
+#[derive(Clone, Debug)]
+struct PendingAction {
+    action: Action,
+    due: LeaseInstant,
 }
 
 impl Planner {
@@ -276,13 +323,35 @@ impl Planner {
         self.track_unavailable(now, cluster);
         self.track_demotion(now, cluster);
 
-        let min_leadership = if cluster.lease_peers.is_empty() {
+        let min_leadership = if cluster.is_lease_port_blocked() {
             MIN_BLOCKED_LEADERSHIP
         } else {
             MIN_LEADERSHIP
         };
         let may_yield = now.since(leading_since) >= min_leadership;
 
+        self.schedule_recheck(now, cluster, may_yield);
+
+        let previous = self.pending.take();
+        let action = self.choose_action(now, cluster, may_yield)?;
+
+        let due = match previous {
+            Some(pending) if pending.action == action => pending.due,
+            _ => now + cluster.action_delay(),
+        };
+        if !now.reached(due) {
+            self.pending = Some(PendingAction { action, due });
+            return None;
+        }
+
+        if matches!(action, Action::TransferLeadership(_)) {
+            self.leading_since = Some(now);
+        }
+        Some(action)
+    }
+
+    /// Keeps the planner polling while the mere passing of time can change its decision.
+    fn schedule_recheck(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot, may_yield: bool) {
         // No event announces that an unresponsive follower has left the reachable window.
         let all_responsive = cluster
             .other_members()
@@ -291,30 +360,12 @@ impl Planner {
             && all_responsive
             && self.unavailable_since.is_empty()
             && self.demoted_at.is_none();
-        self.recheck_at = (!is_stable).then(|| now + REACHABLE_WINDOW / 2);
 
-        let previous = self.pending.take();
-        let action = self.choose_action(now, cluster, may_yield)?;
-
-        let is_urgent = cluster.is_stop_blocked() || cluster.view.effective.voters().len() == 2;
-        let delay = if is_urgent {
-            URGENT_ACTION_DELAY
+        self.recheck_at = if is_stable {
+            None
         } else {
-            ACTION_DELAY
+            Some(now + REACHABLE_WINDOW / 2)
         };
-        let due = match previous {
-            Some((pending, due)) if pending == action => due,
-            _ => now + delay,
-        };
-        if !now.reached(due) {
-            self.pending = Some((action, due));
-            return None;
-        }
-
-        if matches!(action, Action::TransferLeadership(_)) {
-            self.leading_since = Some(now);
-        }
-        Some(action)
     }
 
     fn track_unavailable(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot) {
@@ -347,10 +398,13 @@ impl Planner {
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         self.pending
             .as_ref()
-            .map(|(_, due)| *due)
+            .map(|pending| pending.due)
             .or(self.recheck_at)
     }
 
+    /// Returns the most important change that the membership needs.
+    ///
+    /// `may_yield` is true if this node has led for long enough to hand over to a better leader.
     fn choose_action(
         &self,
         now: LeaseInstant,
@@ -377,13 +431,14 @@ impl Planner {
         }
 
         let current = effective.voters();
+        // A rejoining voter is demoted in two steps: it first loses its vote.
         if !current.is_disjoint(&rejoining) {
             return state
                 .may_change_voters()
                 .then(|| Action::ChangeVoters(&current - &rejoining));
         }
 
-        // The removal also makes the leader forget which entries the node had.
+        // It is then removed, which also makes the leader forget which entries the node had.
         if let Some(demoted) = effective.learners.intersection(&rejoining).next() {
             return Some(Action::RemoveLearner(*demoted));
         }
@@ -406,22 +461,16 @@ impl Planner {
         cluster.better_leader().map(Action::TransferLeadership)
     }
 
+    /// Returns the set of voters to move towards, or `None` if the current one should stay.
     fn choose_voters(
         &self,
         now: LeaseInstant,
         cluster: &ClusterSnapshot,
     ) -> Option<BTreeSet<NodeId>> {
-        let unavailable_for = |time| {
-            let nodes = self
-                .unavailable_since
-                .iter()
-                .filter(|(_, since)| now.since(**since) >= time);
-            nodes.map(|(node, _)| *node).collect()
-        };
         let nodes = Availability {
             ready: cluster.ready_to_vote(),
-            failed: unavailable_for(REPLACE_AFTER),
-            absent: unavailable_for(ABSENCE_TIMEOUT),
+            failed: self.unavailable_for(now, REPLACE_AFTER),
+            absent: self.unavailable_for(now, ABSENCE_TIMEOUT),
         };
 
         let current = cluster.view.effective.voters();
@@ -431,7 +480,20 @@ impl Planner {
 
         let next = voters::next(&cluster.view.state, &current, &nodes, cluster.node)?;
         let awaits_return = self.demoted_at.is_some();
-        (next.len() >= current.len() || !awaits_return).then_some(next)
+        if awaits_return && next.len() < current.len() {
+            return None;
+        }
+
+        Some(next)
+    }
+
+    /// The members that have been unavailable for at least `duration`.
+    fn unavailable_for(&self, now: LeaseInstant, duration: Duration) -> BTreeSet<NodeId> {
+        self.unavailable_since
+            .iter()
+            .filter(|(_, since)| now.since(**since) >= duration)
+            .map(|(node, _)| *node)
+            .collect()
     }
 }
 

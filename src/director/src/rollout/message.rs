@@ -1,4 +1,8 @@
 //! The replies of a director to requests about revisions.
+//!
+//! A *text* is the content of `cluster.toml`. Before a rollout, each director checks the new text
+//! and replies with a [`NodeCheck`]. A director that lacks the text fetches it as a
+//! [`RunningText`]. During the trial, the leader collects a [`TrialReport`] from each director.
 
 use super::progress::Progress;
 use crate::{DirectorStatus, InstanceStatus};
@@ -21,8 +25,8 @@ pub struct NodeCheck {
     pub vips: BTreeMap<String, VipCheck>,
     /// The addresses that the director serves, and that the new text lacks.
     pub dropped: Vec<IpAddr>,
-    /// The served addresses that need a new lease, with the time for which their new router first
-    /// listens for a MASTER.
+    /// The served addresses that would need a new lease. Each has the time that its new router
+    /// spends listening for a MASTER before it requests that lease.
     pub interrupted: BTreeMap<IpAddr, Duration>,
     /// The new addresses for which another host has answered a probe.
     pub in_use: BTreeMap<IpAddr, Mac>,
@@ -48,13 +52,14 @@ pub struct ServiceFailure {
 /// One instance of a new text on one director.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct VipCheck {
-    /// The name of its lease.
+    /// The name of the instance's lease.
     pub group: GroupName,
     /// Whether the director now serves an instance of this name, or one of its addresses.
     pub is_served: bool,
     /// Whether the running configuration gives the director a priority.
     pub had_priority: bool,
-    /// Includes the current weights of the trackers that remain.
+    /// The priority under the new text, including the current weights of the trackers that remain.
+    /// `None` if the text gives the director no priority.
     pub priority: Option<u8>,
     /// Whether the director would leave the VIP with a holder of lower priority.
     pub nopreempt: bool,
@@ -74,16 +79,16 @@ impl VipCheck {
 pub struct RunningText {
     /// `None` if the director runs another text.
     pub text: Option<String>,
-    /// The last confirmed revision that the director has installed, or 0 while it runs a text that
-    /// it may undo.
+    /// The last confirmed revision that the director has installed. It is 0 during a trial, whose
+    /// text the director may still undo.
     pub installed: u64,
 }
 
 impl RunningText {
     /// The reply of a director that runs the text `running`, to a request for `digest`.
     pub fn new(progress: Progress, running: &str, digest: ConfigDigest) -> Self {
-        // The recipient would take the text of a trial for a local edit, and skip the confirmed
-        // revision for good.
+        // A recipient concludes from `installed` without a matching text that the revision was
+        // replaced by a local edit, and skips it for good. A trial must not look like that.
         let installed = if progress.undo.is_some() {
             0
         } else {
@@ -110,7 +115,10 @@ pub struct TrialReport {
 }
 
 impl TrialReport {
-    /// `director` must be more recent than `attempt`.
+    /// Builds a report without faults or a critical problem.
+    ///
+    /// `director` must have been sampled after `attempt`, so that it shows the effect
+    /// of the revision.
     pub fn new(attempt: Option<Attempt>, director: &DirectorStatus) -> Self {
         let is_served = |instance: &InstanceStatus| {
             instance.gate_open || instance.vrrp.state.followed_master().is_some()

@@ -1,7 +1,7 @@
 //! Selects the next step that brings one node to the current revision, without I/O.
 //!
-//! A node installs each revision once. Between revisions, its files can be edited and reloaded as
-//! usual.
+//! A node installs each revision once. Until the next revision, an operator can edit and reload
+//! its files as usual.
 
 use hamesh_state::command::ConfigDigest;
 use hamesh_state::state::{Revision, RevisionStatus, Revisions};
@@ -19,13 +19,14 @@ pub struct Progress {
     pub undo: Option<Undo>,
 }
 
-/// The text that a rollback restores. It is the node's own, because the files of the nodes may have
-/// differed.
+/// What a rollback of a pending revision restores.
+///
+/// Each node restores its own previous text, because the files of the nodes may have differed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Undo {
     /// The pending revision.
     pub revision: u64,
-    /// The text that ran before it.
+    /// The digest of the text that ran before it.
     pub replaced: ConfigDigest,
 }
 
@@ -52,17 +53,18 @@ pub enum Step<'a> {
 }
 
 impl Progress {
-    /// Forgets an installed revision that `revisions` do not confirm.
+    /// Returns the progress without its installed revision, if `revisions` contradict it.
     ///
-    /// A node that takes over or recovers may lack the end of the log, and then gives the same
-    /// numbers to other texts.
+    /// A node that takes over or recovers may lack the end of the log. The cluster then reuses
+    /// revision numbers for other texts.
     #[must_use]
     pub fn within(self, revisions: &Revisions) -> Self {
         let is_valid = match revisions.get(self.installed) {
             Some(revision) => {
                 revision.status == RevisionStatus::Confirmed
-                    && self.digest.is_none_or(|own| own == revision.digest)
+                    && self.digest.is_none_or(|digest| digest == revision.digest)
             }
+            // Old revisions are no longer listed.
             None => self.installed <= revisions.last_number(),
         };
 
@@ -77,6 +79,8 @@ impl Progress {
         }
     }
 
+    /// Returns the next step, or `None` if the node is up to date or has to wait.
+    ///
     /// `attempted` is the last pending revision that this process has tried or given up.
     pub(super) fn next_step<'a>(
         &self,
@@ -84,28 +88,29 @@ impl Progress {
         contact: Contact,
         attempted: Option<u64>,
     ) -> Option<Step<'a>> {
-        let current = revisions.current();
         match contact {
-            Contact::Starting => None,
-            Contact::Isolated => self.unconfirmed_undo(revisions).map(Step::Restore),
-            Contact::Current => {
-                if let Some(undo) = self.undo
-                    && current.is_none_or(|new| new.number < undo.revision)
-                {
-                    return Some(Step::Restore(undo));
-                }
+            Contact::Starting => return None,
+            Contact::Isolated => return self.unconfirmed_undo(revisions).map(Step::Restore),
+            Contact::Current => {}
+        }
 
-                let current = current?;
-                if current.number <= self.within(revisions).installed {
-                    return None;
-                }
+        // The tried revision was rolled back if the current one is older.
+        let current = revisions.current();
+        if let Some(undo) = self.undo
+            && current.is_none_or(|current| current.number < undo.revision)
+        {
+            return Some(Step::Restore(undo));
+        }
 
-                match current.trial() {
-                    Some(_) if attempted == Some(current.number) => None,
-                    Some(_) => Some(Step::Try(current)),
-                    None => Some(Step::Adopt(current)),
-                }
-            }
+        let current = current?;
+        if current.number <= self.within(revisions).installed {
+            return None;
+        }
+
+        match current.trial() {
+            Some(_) if attempted == Some(current.number) => None,
+            Some(_) => Some(Step::Try(current)),
+            None => Some(Step::Adopt(current)),
         }
     }
 
@@ -126,12 +131,13 @@ impl Progress {
         }
     }
 
+    /// Returns the saved [`Undo`], unless its revision has been confirmed since.
     fn unconfirmed_undo(&self, revisions: &Revisions) -> Option<Undo> {
-        self.undo.filter(|undo| {
-            revisions
-                .get(undo.revision)
-                .is_none_or(|tried| tried.status != RevisionStatus::Confirmed)
-        })
+        let undo = self.undo?;
+        match revisions.get(undo.revision) {
+            Some(tried) if tried.status == RevisionStatus::Confirmed => None,
+            _ => Some(undo),
+        }
     }
 }
 

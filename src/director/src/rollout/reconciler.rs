@@ -1,5 +1,8 @@
 //! Turns the steps that bring one node to the current revision into operations, without I/O.
 //!
+//! The caller takes work from [`Reconciler::next_task`], performs it, and reports the result.
+//! A [`Task`] either fetches the text of a revision from the directors, or runs a [`Job`].
+//!
 //! The process may crash between any two operations. The next process then repeats the whole step.
 
 use super::message::{Attempt, RunningText};
@@ -14,15 +17,15 @@ use std::time::Duration;
 /// The inputs from which a node decides its next step.
 #[derive(Debug)]
 pub struct NodeState<'a> {
-    /// From the node's copy of the replicated state.
+    /// The revisions in the node's copy of the replicated state.
     pub revisions: &'a Revisions,
-    /// As last saved.
+    /// The node's progress, as last saved.
     pub progress: Progress,
     /// The text in effect.
     pub running: &'a str,
     /// The stored text that `progress.undo` refers to.
     pub replaced: Option<&'a str>,
-    /// Whether the replicated state has the incarnation of this process.
+    /// Whether the replicated state shows the registration of this process, and so is up to date.
     pub is_registered: bool,
     /// Whether the node is connected to a quorum.
     pub has_quorum: bool,
@@ -31,8 +34,8 @@ pub struct NodeState<'a> {
 /// The next work of a node.
 #[derive(Debug)]
 pub enum Task {
-    /// Request the text from the reachable directors, and pass their replies to
-    /// [`Reconciler::receive`].
+    /// Request the revision's text from the reachable directors. Pass their replies
+    /// on to [`Reconciler::receive`].
     Fetch(Revision),
     /// Perform the job's operations, and pass it to [`Reconciler::finish`].
     Run(Job),
@@ -87,17 +90,19 @@ impl Job {
         }
     }
 
-    /// Returns `None` once the job has ended. The previous operation must be complete.
+    /// Returns the next operation to perform, or `None` once the job has ended. The previous
+    /// operation must be complete.
     pub fn next_operation(&mut self) -> Option<Operation> {
         self.operations.pop_front()
     }
 
-    /// Reports that the previous operation has failed.
+    /// Reports that the previous operation has failed, which cancels the remaining ones. Only a
+    /// restore still writes its file.
     pub fn fail(&mut self, error: String) {
         self.error.get_or_insert(error);
 
-        // Each half of a restore is useful alone: the reload if the disk is full, and the file if
-        // it needs a restart.
+        // Each half of a restore is useful alone. The reload helps if the disk is full, and the
+        // file helps if the old text only applies after a restart.
         let is_restore = matches!(self.purpose, Purpose::Restore(_));
         self.operations
             .retain(|operation| is_restore && matches!(operation, Operation::WriteFile(_)));
@@ -109,23 +114,29 @@ impl Job {
     }
 }
 
-/// The state of a rollout that a restart discards. Times are measured from any fixed instant.
+/// Decides the next [`Task`] of one node.
+///
+/// It holds only state that a restart may discard. Times are measured from any fixed instant.
 #[derive(Debug)]
 pub struct Reconciler {
     isolation_timeout: Duration,
+    /// Since when the node has been without a quorum while it has a revision to undo.
     isolated_since: Option<Duration>,
+    /// The last pending revision that this process has tried or given up.
     attempt: Option<Attempt>,
     /// The text that a director has most recently announced.
     staged: Option<String>,
     /// The text that a director was running at the last fetch.
     fetched: Option<String>,
-    /// A confirmed revision that the directors have installed and then replaced locally.
+    /// A confirmed revision whose text is gone, because the directors have installed it and then
+    /// replaced it with local edits. This node skips it.
     superseded: Option<u64>,
     known: KnownRevision,
 }
 
 impl Reconciler {
-    /// A node that has no quorum for `isolation_timeout` undoes a pending revision by itself.
+    /// Creates a reconciler that undoes a pending revision by itself once the node has had no
+    /// quorum for `isolation_timeout`.
     pub fn new(isolation_timeout: Duration) -> Self {
         Self {
             isolation_timeout,
@@ -138,7 +149,8 @@ impl Reconciler {
         }
     }
 
-    /// For the director, which must not request a VIP that a newer revision may have removed.
+    /// The newest revision that the node has dealt with. The director needs it in order not to
+    /// request a VIP that a newer revision may have removed.
     pub fn known_revision(&self) -> &KnownRevision {
         &self.known
     }
@@ -158,7 +170,8 @@ impl Reconciler {
         self.staged = Some(text);
     }
 
-    /// Returns `None` if the node has nothing to do. The previous task must be complete.
+    /// Returns the next task, or `None` if there is nothing to do. The previous task
+    /// must be complete.
     pub fn next_task(&mut self, now: Duration, node: &NodeState<'_>) -> Option<Task> {
         let contact = self.update_contact(now, node);
         let attempted = self.attempt.as_ref().map(|attempt| attempt.revision);
@@ -170,7 +183,11 @@ impl Reconciler {
             Step::Adopt(revision) => (revision, self.adopt(node, revision)),
             Step::Restore(undo) => return Some(Task::Run(self.restore(node, undo, contact))),
         };
-        Some(job.map_or_else(|| Task::Fetch(revision.clone()), Task::Run))
+
+        match job {
+            Some(job) => Some(Task::Run(job)),
+            None => Some(Task::Fetch(revision.clone())),
+        }
     }
 
     /// Completes a [`Task::Fetch`]. The replies must come from directors.
@@ -221,9 +238,14 @@ impl Reconciler {
         error.map_or(Ok(()), Err)
     }
 
+    /// Classifies the node's contact with the cluster, and tracks how long it has been isolated.
     fn update_contact(&mut self, now: Duration, node: &NodeState<'_>) -> Contact {
         let is_isolated = node.progress.undo.is_some() && !node.has_quorum;
-        self.isolated_since = is_isolated.then(|| self.isolated_since.unwrap_or(now));
+        if is_isolated {
+            self.isolated_since.get_or_insert(now);
+        } else {
+            self.isolated_since = None;
+        }
 
         match self.isolated_since {
             Some(since) if now >= since + self.isolation_timeout => Contact::Isolated,
@@ -232,6 +254,8 @@ impl Reconciler {
         }
     }
 
+    /// Updates the known revision for steps that need no new text. For the other steps,
+    /// [`Self::take_text`] does so once the text is available.
     fn update_known(&mut self, node: &NodeState<'_>, contact: Contact, step: Option<&Step<'_>>) {
         let number = match (contact, step) {
             (Contact::Starting, _) => node.progress.installed,
@@ -247,6 +271,7 @@ impl Reconciler {
         };
     }
 
+    /// Builds the job that installs a pending revision. Returns `None` if its text must be fetched.
     fn try_pending(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
         let text = self.take_text(node, revision)?;
 
@@ -260,6 +285,8 @@ impl Reconciler {
         Some(Job::new(revision.number, Purpose::Try, operations))
     }
 
+    /// Builds the job that installs a confirmed revision, or merely records it if the trial has
+    /// already installed it. Returns `None` if its text must be fetched.
     fn adopt(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
         let number = revision.number;
         let is_installed = self
@@ -286,6 +313,7 @@ impl Reconciler {
         Some(Job::new(number, Purpose::Adopt, operations))
     }
 
+    /// Builds the job that returns to the text from before the trial of `undo.revision`.
     fn restore(&mut self, node: &NodeState<'_>, undo: Undo, contact: Contact) -> Job {
         let cause = if contact == Contact::Isolated {
             "it lost the quorum"
@@ -315,8 +343,10 @@ impl Reconciler {
         job
     }
 
-    /// Returns a text that a director has just announced or is running. A stored text would let a
-    /// witness revive an old configuration.
+    /// Returns the text of `revision`, if a director has just announced it or is running it.
+    ///
+    /// Texts in the data directory are never used, because a witness could then revive
+    /// an old configuration.
     fn take_text(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<String> {
         let fetched = self.fetched.take().filter(|text| has_text(revision, text));
         let staged = self.staged.take_if(|text| has_text(revision, text));
@@ -334,11 +364,13 @@ impl Reconciler {
     }
 }
 
+/// Whether `text` is the content of `revision`.
 fn has_text(revision: &Revision, text: &str) -> bool {
     digest_of(text) == revision.digest
 }
 
-/// The file is written last, so that a rejected text never reaches it.
+/// Lists the operations that put `text` into effect. The file is written last, so that a text that
+/// the reload rejects never reaches it.
 fn install(node: &NodeState<'_>, text: &str) -> Vec<Operation> {
     let mut operations = Vec::new();
     if text != node.running {

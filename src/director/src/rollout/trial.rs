@@ -1,4 +1,7 @@
 //! Decides whether a pending revision is confirmed or rolled back, without I/O.
+//!
+//! The leader periodically collects a report from each director. [`Condition::assess`] combines one
+//! set of reports, and [`TrialTimer`] turns the series of conditions into a [`Verdict`].
 
 use super::message::TrialReport;
 use hamesh_model::text::list_first;
@@ -6,8 +9,9 @@ use hamesh_state::command::Trial;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The number of unserved VIPs that an impairment lists by name.
 const MAX_LISTED_VIPS: usize = 4;
-/// Bounds the size of the Raft entry.
+/// The longest error in the reason for a rollback. It bounds the size of the Raft entry.
 const MAX_ERROR_CHARS: usize = 500;
 
 /// The report of each director of a trial, by node name. `None` if the director did not respond.
@@ -18,7 +22,8 @@ pub type Reports = BTreeMap<String, Option<TrialReport>>;
 pub enum Condition {
     /// All directors run the revision, and all VIPs of the trial are served.
     Healthy,
-    /// Normal for a moment, for example while a VIP moves.
+    /// Something is missing, for this reason. That is normal for a moment, such as while
+    /// a VIP moves.
     Impaired(String),
     /// A director has rejected the revision, or the revision does lasting harm.
     Failed(String),
@@ -53,16 +58,7 @@ impl Condition {
             return Self::Failed(truncate_error(&harm));
         }
 
-        let is_served = |vip: &String| {
-            reports
-                .values()
-                .flatten()
-                .any(|report| report.served.contains(vip))
-        };
-        let unserved = list_first(
-            MAX_LISTED_VIPS,
-            trial.vips.iter().filter(|vip| !is_served(vip)),
-        );
+        let unserved = list_unserved_vips(trial, reports);
         if !unserved.is_empty() {
             impairment.get_or_insert_with(|| format!("vip.{unserved} has no holder"));
         }
@@ -71,23 +67,36 @@ impl Condition {
     }
 }
 
+/// Lists the first few VIPs of `trial` that no director reports as served, or nothing if all are.
+fn list_unserved_vips(trial: &Trial, reports: &Reports) -> String {
+    let is_served = |vip: &String| {
+        reports
+            .values()
+            .flatten()
+            .any(|report| report.served.contains(vip))
+    };
+    list_first(
+        MAX_LISTED_VIPS,
+        trial.vips.iter().filter(|vip| !is_served(vip)),
+    )
+}
+
 fn truncate_error(error: &str) -> String {
     error.chars().take(MAX_ERROR_CHARS).collect()
 }
 
-/// Finds a critical problem on a director that runs `revision`, or a VIP that none of the directors
-/// can serve with it.
+/// Describes a reason for an immediate rollback, if there is one: a critical problem on a director
+/// that runs `revision`, or a VIP that no director can serve with it.
 fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> {
-    let runs_revision = |report: &&TrialReport| {
-        report
-            .attempt
-            .as_ref()
-            .is_some_and(|tried| tried.revision == revision)
-    };
-    let running = reports
-        .iter()
-        .filter_map(|(node, report)| Some((node, report.as_ref().filter(runs_revision)?)))
-        .collect::<Vec<_>>();
+    let mut running = BTreeMap::new();
+    for (node, report) in reports {
+        if let Some(report) = report
+            && let Some(attempt) = &report.attempt
+            && attempt.revision == revision
+        {
+            running.insert(node, report);
+        }
+    }
 
     for (node, report) in &running {
         if let Some(problem) = &report.critical {
@@ -95,11 +104,13 @@ fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> 
         }
     }
 
+    // A director that does not run the revision yet may still be able to serve a VIP.
     if running.is_empty() || running.len() < reports.len() {
         return None;
     }
 
     trial.vips.iter().find_map(|vip| {
+        // This is `None`, and the VIP is skipped, unless every director reports a fault for it.
         let faults = running
             .iter()
             .map(|(node, report)| Some(format!("{node}: {}", report.faults.get(vip)?)))
@@ -125,12 +136,20 @@ pub enum Verdict {
 /// the trial.
 #[derive(Debug, Default)]
 pub struct TrialTimer {
-    /// The time of the previous sample, and whether it was healthy.
-    previous: Option<(Duration, bool)>,
-    /// Since the last impairment.
+    /// The previous sample. `None` at the start of a leadership.
+    previous: Option<Sample>,
+    /// How long the trial has been healthy since the last impairment.
     healthy_for: Duration,
     /// The sum of all impairments, so that a flapping VIP also ends the trial.
     impaired_for: Duration,
+}
+
+/// One observation of a trial.
+#[derive(Debug)]
+struct Sample {
+    /// The time since the start of the trial.
+    elapsed: Duration,
+    is_healthy: bool,
 }
 
 impl TrialTimer {
@@ -140,26 +159,25 @@ impl TrialTimer {
         self.previous = None;
     }
 
-    /// Returns `None` while the trial continues.
+    /// Records the `condition` at `elapsed` into the trial. Returns `None` while
+    /// the trial continues.
     pub fn observe(
         &mut self,
         trial: &Trial,
         elapsed: Duration,
         condition: Condition,
     ) -> Option<Verdict> {
-        let is_healthy = condition == Condition::Healthy;
-        let previous = self.previous.replace((elapsed, is_healthy));
-        match previous {
-            Some((time, true)) if is_healthy => self.healthy_for += elapsed.saturating_sub(time),
-            Some((time, false)) => self.impaired_for += elapsed.saturating_sub(time),
-            Some(_) | None => self.healthy_for = Duration::ZERO,
-        }
+        self.record(Sample {
+            elapsed,
+            is_healthy: condition == Condition::Healthy,
+        });
 
         match (condition, trial.confirm_within) {
             (Condition::Failed(reason), _) => Some(Verdict::RollBack(reason)),
             (Condition::Impaired(reason), _) if self.impaired_for >= trial.tolerance => {
                 Some(Verdict::RollBack(reason))
             }
+            // With `confirm_within`, only an operator can confirm the revision.
             (_, Some(limit)) if elapsed >= limit => Some(Verdict::RollBack(format!(
                 "it was not confirmed within {}",
                 humantime::format_duration(limit)
@@ -169,6 +187,21 @@ impl TrialTimer {
             }
             (Condition::Healthy | Condition::Impaired(_), _) => None,
         }
+    }
+
+    /// Adds the time since the previous sample to the healthy or the impaired total.
+    fn record(&mut self, sample: Sample) {
+        match &self.previous {
+            Some(previous) if !previous.is_healthy => {
+                self.impaired_for += sample.elapsed.saturating_sub(previous.elapsed);
+            }
+            Some(previous) if sample.is_healthy => {
+                self.healthy_for += sample.elapsed.saturating_sub(previous.elapsed);
+            }
+            Some(_) | None => self.healthy_for = Duration::ZERO,
+        }
+
+        self.previous = Some(sample);
     }
 }
 

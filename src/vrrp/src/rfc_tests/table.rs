@@ -110,6 +110,7 @@ fn every_requirement_has_a_test() {
             "{rfc_9568} / {rfc_3768}, {requirement}: no {test} in {file}"
         );
     }
+
     // Conversely, every test in the parent module must be listed.
     let source = fs::read_to_string(root.join("src/vrrp/src/rfc_tests.rs")).unwrap_or_default();
     let tests = source
@@ -118,7 +119,7 @@ fn every_requirement_has_a_test() {
         .filter_map(|rest| rest.split('(').next());
     for test in tests {
         assert!(
-            TABLE.iter().any(|row| row.4 == test),
+            TABLE.iter().any(|(.., listed)| *listed == test),
             "{test} is missing from the table"
         );
     }
