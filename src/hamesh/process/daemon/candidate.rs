@@ -1,5 +1,7 @@
-//! Obtains configurations from the supervisor, because the daemon may not be able to read their
-//! files.
+//! Obtains configurations from the supervisor.
+//!
+//! The daemon may lack the permission to read the files. The supervisor therefore reads them, and
+//! sends a snapshot that the daemon parses again.
 
 use crate::admin::rollout::Outcome;
 use crate::host::privsep::{self, Connection, ReloadStep, Request};
@@ -12,11 +14,16 @@ use std::sync::Arc;
 /// A configuration that both processes have loaded, and that is not in effect yet.
 pub struct Candidate {
     pub config: Arc<Config>,
+    /// The supervisor keeps its copy of the configuration for as long as this connection is open.
     connection: Connection,
 }
 
 impl Candidate {
-    /// Reads the files again. `cluster_text` replaces the contents of `cluster.toml`.
+    /// Makes the supervisor read the files again. `cluster_text` replaces the
+    /// contents of `cluster.toml`.
+    ///
+    /// The outer error means that the request has failed, and the inner one that the
+    /// configuration is invalid.
     pub async fn load(cluster_text: Option<String>) -> io::Result<Result<Self, ConfigErrors>> {
         let mut connection = privsep::connect().await?;
         let snapshot: ConfigSnapshot = connection
@@ -31,8 +38,9 @@ impl Candidate {
         self.connection.call(&step).await
     }
 
-    /// Makes the supervisor run these tracking scripts once. A script that takes too long has no
-    /// outcome.
+    /// Makes the supervisor run these tracking scripts once, and returns their outcomes by name.
+    ///
+    /// A script that takes too long is missing from the result.
     pub async fn run_track_scripts(
         &mut self,
         names: BTreeSet<String>,
@@ -43,8 +51,8 @@ impl Candidate {
     }
 }
 
-/// Returns the configuration, with a `node.data_dir` that the unprivileged daemon can reach.
-/// Blocks.
+/// Parses `snapshot`, and replaces `node.data_dir` with a path that the unprivileged daemon can
+/// reach. This call blocks.
 pub fn parse_snapshot(snapshot: &ConfigSnapshot) -> Result<Arc<Config>, ConfigErrors> {
     let mut config = snapshot.load_unprivileged(privsep::reachable_path)?;
     config.node.data_dir = privsep::reachable_path(&config.node.data_dir);

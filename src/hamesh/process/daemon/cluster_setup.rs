@@ -40,16 +40,23 @@ pub struct Cluster {
     pub identity: Arc<Identity>,
     pub proposer: Proposer,
     pub admission: Admission,
+    /// The task that decides when to power off the other director of a pair.
     pub power: PowerHandle,
     pub relocations: Relocations,
+    /// Passes the peers' requests to threads that start later.
     pub delegates: Arc<Delegates>,
     pub(super) refusals: RefusalHandler,
+    /// Shared by the lease thread and the observer of the Raft log.
     voter: Arc<Mutex<Voter>>,
+    /// Shared by the lease thread and the proposer.
     grantor: Arc<Mutex<Grantor>>,
 }
 
 impl Cluster {
-    /// `started` is the start of this process. The voter assumes that it made promises until then.
+    /// Binds the mesh, checks that no member refuses this process, and starts Raft and gossip.
+    ///
+    /// `started` is the time at which this process started. The voter assumes that the previous
+    /// process made promises until then.
     pub async fn start(
         started: LeaseInstant,
         identity: Arc<Identity>,
@@ -151,6 +158,7 @@ impl Cluster {
         }
     }
 
+    /// Writes the first log entries of a new cluster, if `hamesh init` has requested that.
     async fn bootstrap_if_requested(&self, config: &NodeConfig) -> Result<()> {
         let data_dir = DataDir::new(&config.data_dir);
         if !data_dir.needs_bootstrap(self.handle.node) {
@@ -163,6 +171,7 @@ impl Cluster {
         data_dir.remove(Marker::Bootstrap)
     }
 
+    /// Starts the tasks that keep the list of peers and this node's certificate up to date.
     fn spawn_maintenance_tasks(&self, dir: &Path, known: MemberList, certificates: Certificates) {
         tokio::spawn(peer_list::maintain(
             self.handle.clone(),
@@ -187,8 +196,7 @@ impl Cluster {
         }
     }
 
-    /// Starts the task that submits the lease thread's proposals, and returns the handles for that
-    /// thread.
+    /// Returns the handles for the lease thread, and starts the task that submits its proposals.
     pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>) -> LeaseInputs {
         let (proposals, queue) = mpsc::unbounded_channel();
         tokio::spawn(self.proposer.clone().serve_queue(queue));
@@ -215,9 +223,11 @@ fn begin_incarnation(identity: &Identity, store: &Store) -> Result<u64> {
     Ok(incarnation)
 }
 
+/// Returns how long this process waits before it registers in the cluster.
+///
+/// A node that knows no other member may be running from a disk snapshot that predates their joins.
+/// It cannot contact those members, so it gives them time to connect and refuse it.
 fn registration_delay(stored_state: &State, config: &Config) -> Duration {
-    // The only member may be a snapshot from before the others joined. It cannot contact them,
-    // so it waits for them.
     let may_have_unknown_peers = stored_state.members.len() == 1
         && !restart::is_restarted_in_place()
         && !has_lease_record(config);

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 /// A corrupt Raft log is kept under this name.
 const DAMAGED_LOG: &str = "raft.redb.damaged";
+/// The node that has created the cluster with `hamesh init`.
 const FIRST_MEMBER: NodeId = NodeId(1);
 
 /// The directory that `node.data_dir` names.
@@ -82,9 +83,12 @@ pub(super) enum StartTask {
 /// Why a director may continue without its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Evidence {
-    /// The record of power fencing is the marker.
+    /// The fence agent has reported the peer as off. This record takes the place of a [`Marker`].
     PowerOff(Record),
-    /// The new log grants no lease without a mandate, so an outdated marker is safe.
+    /// The peer was silent while the tie-breaker answered.
+    ///
+    /// An outdated marker does no harm: the new log grants a lease only while the tie-breaker
+    /// allows this node to serve alone.
     TieBreaker,
 }
 
@@ -160,8 +164,8 @@ impl DataDir {
         node == FIRST_MEMBER && self.has(Marker::Bootstrap)
     }
 
-    /// Calls `stop_daemon`, and makes that stop remove the node from its cluster. Returns whether
-    /// it was removed.
+    /// Calls `stop_daemon` while the `leave` marker exists, which makes the stopping daemon remove
+    /// its node from the cluster. Returns whether the node was removed.
     pub fn leave_during(&self, stop_daemon: impl FnOnce() -> Result<()>) -> Result<bool> {
         self.write(Marker::Leave, "")?;
         let stopped = stop_daemon();
@@ -171,10 +175,11 @@ impl DataDir {
         stopped.map(|()| was_removed)
     }
 
-    /// Disables this directory and returns the error to exit with.
+    /// Records that the cluster has refused this directory for good, and returns the error
+    /// to exit with.
     ///
-    /// Otherwise a clone could replace the original while that restarts, and an excluded node could
-    /// serve while it is cut off.
+    /// The marker prevents further starts. Without it, a clone could replace the original node
+    /// while the original restarts, and an excluded node could serve while it is cut off.
     pub(super) fn record_refusal(&self, reason: impl Display) -> anyhow::Error {
         if let Err(error) = self.write(Marker::Refused, &reason.to_string()) {
             tracing::error!(%error, "cannot record the refusal; do not start this node again");
@@ -183,8 +188,7 @@ impl DataDir {
         refusal_error(reason).into()
     }
 
-    /// Returns the error with which the daemon exits, if the cluster has refused this directory for
-    /// good.
+    /// Returns the error that [`Self::record_refusal`] has stored, if there is one.
     pub fn read_refusal(&self) -> Option<DaemonError> {
         fs::read_to_string(self.path_of(Marker::Refused))
             .ok()
@@ -211,8 +215,10 @@ impl DataDir {
         Ok(archive)
     }
 
-    /// Opens the Raft store. Sets a corrupt file aside, and discards a log that the node has
-    /// finished with.
+    /// Opens the Raft store, unless the cluster has refused this directory.
+    ///
+    /// A corrupt file is set aside, and an obsolete log is cleared. In both cases, the node gets
+    /// the log from the other members.
     pub(super) fn open_store(&self, record: &NodeRecord) -> Result<Store> {
         if let Some(refusal) = self.read_refusal() {
             return Err(refusal.into());
@@ -228,28 +234,37 @@ impl DataDir {
             opened => opened?,
         };
 
-        // The store of a node that has just been created is empty too.
         if store.incarnation() == 0 {
-            let last_start = read_members(&self.path)?
-                .get(&record.id)
-                .map_or(0, |own| own.incarnation);
-            let is_former_founder = record.id == FIRST_MEMBER && !self.needs_bootstrap(record.id);
-            if last_start > 0 || is_former_founder || damaged.exists() {
-                store.save_status(LogStatus::Unusable(LogFault::Lost))?;
-                store.save_incarnation(last_start)?;
-            }
+            self.detect_lost_log(&store, record)?;
         }
 
-        let is_finished = match store.status() {
+        let is_obsolete = match store.status() {
             LogStatus::Demoted { .. } => true,
             LogStatus::Unusable(LogFault::Superseded) => has_other_log(&store, record),
             LogStatus::Unusable(_) | LogStatus::Usable { .. } => false,
         };
-        if is_finished {
+        if is_obsolete {
             store.clear()?;
         }
 
         Ok(store)
+    }
+
+    /// Marks the empty `store` as lost if other files show that the node has run before.
+    ///
+    /// Otherwise the store is empty because the node has just been created.
+    fn detect_lost_log(&self, store: &Store, record: &NodeRecord) -> Result<()> {
+        let last_incarnation = read_members(&self.path)?
+            .get(&record.id)
+            .map_or(0, |member| member.incarnation);
+        let has_bootstrapped = record.id == FIRST_MEMBER && !self.needs_bootstrap(record.id);
+
+        if last_incarnation > 0 || has_bootstrapped || self.path.join(DAMAGED_LOG).exists() {
+            store.save_status(LogStatus::Unusable(LogFault::Lost))?;
+            store.save_incarnation(last_incarnation)?;
+        }
+
+        Ok(())
     }
 
     /// Fails if the Raft log and `node.toml` come from different copies of the directory.
@@ -278,7 +293,8 @@ impl DataDir {
 
     /// Removes `marker`, and blocks until that is durable.
     ///
-    /// The marker of a [`StartTask`] that reappeared would undo everything that has happened since.
+    /// Use this for the marker of a [`StartTask`]. If it reappeared after a power failure, the next
+    /// start would repeat the task and replace the log again.
     pub(super) fn remove_durably(&self, marker: Marker) -> Result<()> {
         self.remove(marker)?;
 
@@ -314,6 +330,7 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     Ok(identity)
 }
 
+/// Whether `store` contains a different log than the one that `node.toml` names.
 fn has_other_log(store: &Store, record: &NodeRecord) -> bool {
     store
         .log_origin()

@@ -7,6 +7,9 @@ use hamesh_mesh::pki::identity::IdentityError;
 use hamesh_raft::StoreError;
 use std::io::ErrorKind::PermissionDenied;
 
+/// The daemon's exit code after a [`DaemonError::Transient`]. The supervisor then starts it again.
+pub const TRANSIENT_EXIT_CODE: u8 = 1;
+
 /// Why the daemon has exited.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
@@ -22,6 +25,7 @@ pub enum DaemonError {
 }
 
 impl DaemonError {
+    /// Rewrites the message with `map`, and keeps the kind of error.
     pub(super) fn map_message(self, map: fn(String) -> String) -> Self {
         match self {
             Self::Refused(reason) => Self::Refused(map(reason)),
@@ -34,8 +38,8 @@ impl DaemonError {
 }
 
 impl From<anyhow::Error> for DaemonError {
-    /// An unknown error counts as transient, because a needless restart does less harm than a
-    /// missing one.
+    /// Classifies `error`. An unknown error counts as transient, because a needless restart does
+    /// less harm than a missing one.
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {
             Ok(classified) => classified,
@@ -45,25 +49,35 @@ impl From<anyhow::Error> for DaemonError {
     }
 }
 
+/// Whether `error` will recur until an operator changes the configuration, the data or the host.
 fn is_permanent(error: &anyhow::Error) -> bool {
-    use FailoverError::{Gate, GuardUnsupported, OtherMaster};
-    use IdentityError::{Corrupt, Exposed, NotAMember};
+    let is_identity_unusable = matches!(
+        error.downcast_ref(),
+        Some(
+            IdentityError::NotAMember(_)
+                | IdentityError::Exposed { .. }
+                | IdentityError::Corrupt { .. }
+        )
+    );
+    let is_store_unsupported = matches!(
+        error.downcast_ref(),
+        Some(StoreError::UnsupportedVersion { .. })
+    );
+    let is_host_unsuitable = error.downcast_ref().is_some_and(is_caused_by_host);
 
-    error.is::<ConfigErrors>()
-        || matches!(
-            error.downcast_ref(),
-            Some(NotAMember(_) | Exposed { .. } | Corrupt { .. })
-        )
-        || matches!(
-            error.downcast_ref(),
-            Some(StoreError::UnsupportedVersion { .. })
-        )
-        || matches!(
-            error.downcast_ref(),
-            Some(OtherMaster(_) | GuardUnsupported | Gate(GateError::NoNfTables))
-        )
-        || matches!(
-            error.downcast_ref(),
-            Some(Gate(GateError::Io { source, .. })) if source.kind() == PermissionDenied
-        )
+    error.is::<ConfigErrors>() || is_identity_unusable || is_store_unsupported || is_host_unsuitable
+}
+
+/// Whether `error` shows another MASTER on this host, or a missing kernel feature or capability.
+fn is_caused_by_host(error: &FailoverError) -> bool {
+    if let FailoverError::Gate(GateError::Io { source, .. }) = error {
+        return source.kind() == PermissionDenied;
+    }
+
+    matches!(
+        error,
+        FailoverError::OtherMaster(_)
+            | FailoverError::GuardUnsupported
+            | FailoverError::Gate(GateError::NoNfTables)
+    )
 }

@@ -6,12 +6,14 @@
 use hamesh_state::codec::{FormatLevel, LEVELS};
 use std::env;
 
-/// Contains the result of [`hamesh_raft::Raft::stored_format_level`].
+/// The environment variable that passes [`hamesh_raft::Raft::stored_format_level`] to the new
+/// binary's `config check`.
 pub const VARIABLE: &str = "HAMESH_FORMAT_VERSION";
 
 /// Begins each refusal. Other versions search for it, so it must not change.
 const REFUSAL_PREFIX: &str = "the cluster uses format level";
 
+/// Why this binary cannot replace the running daemon.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     #[error(
@@ -40,8 +42,10 @@ pub fn is_upgrade_check() -> Result<bool, FormatError> {
     Ok(true)
 }
 
-/// Returns the refusal if that is the error output of a failed check. Unlike other errors, it never
-/// quotes a file.
+/// Returns the message of a [`FormatError`] about the level, if the `stderr` of a failed
+/// check contains one.
+///
+/// Unlike other errors, this message never quotes a file, so it can be shown to any user.
 pub fn refusal_in(stderr: &str) -> Option<&str> {
     stderr
         .strip_prefix("hamesh: ")

@@ -1,4 +1,8 @@
 //! The startup and shutdown sequences of the daemon.
+//!
+//! [`run`] gives up root and parses the configuration while the process has only one thread.
+//! [`run_confined`] then creates the runtime, on which [`run_node`] starts the [`Daemon`], waits
+//! for a reason to exit, and either stops the components or prepares them for a restart.
 
 use super::candidate::{Candidate, parse_snapshot};
 use super::cluster_setup::Cluster;
@@ -10,7 +14,7 @@ use super::reload::Reloader;
 use super::restart::{RESTART_EXIT_CODE, Restart};
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
 use super::{logging, readiness, restart, takeover};
-use crate::admin::api::command_handler::{CommandHandler, RestartRequest};
+use crate::admin::api::command_handler::{CommandHandler, ReloadRequest, RestartRequest};
 use crate::admin::api::server::ApiServer;
 use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::admin::status::collector::StatusCollector;
@@ -42,12 +46,13 @@ use std::future::pending;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::Signal;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+/// How long a stopping daemon waits for the remaining tasks of its runtime.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// After Raft has failed, the daemon checks this often whether it still serves a VIP.
 const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,6 +87,7 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     })?
 }
 
+/// Runs the node without privileges, and then performs the stop or restart that it ends with.
 fn run_confined(
     config: Arc<Config>,
     confinement: Confinement,
@@ -122,53 +128,62 @@ fn run_confined(
         hangup,
     ));
 
-    if result
-        .as_ref()
-        .is_err_and(|error| error.is::<RestartRequired>())
-    {
-        drop(log);
-        std::process::exit(RESTART_EXIT_CODE.into());
-    }
-
-    // The daemon is not dropped, so that it renews its lease until the process ends.
-    if let Ok(Some((restart, _daemon))) = result {
-        drop(log);
-        if let Restart::Daemon = restart {
-            std::process::exit(RESTART_EXIT_CODE.into());
+    match result {
+        // The daemon is not dropped, so that it renews its lease until the process ends.
+        Ok(NodeExit::Restarting(restart, _daemon)) => {
+            drop(log);
+            end_for_restart(restart)
         }
-        privsep::call_blocking::<()>(&Request::RestartInPlace)?;
-        // The next supervisor kills this process when its own daemon is about to take over.
-        loop {
-            std::thread::park();
+        Err(error) if error.is::<RestartRequired>() => {
+            drop(log);
+            end_for_restart(Restart::Daemon)
+        }
+        result @ (Ok(NodeExit::Stopped) | Err(_)) => {
+            runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+            result.map(drop)
         }
     }
-
-    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
-    result.map(drop)
 }
 
-/// Must precede the first thread, and any parsing.
-fn give_up_privileges(
-    Startup {
-        role,
-        data_dir,
-        runtime_dir,
-        ..
-    }: &Startup,
-) -> Result<Confinement> {
-    let data_dir = Path::new(data_dir);
+/// Makes the supervisor replace this process. Returns only if the request fails.
+fn end_for_restart(restart: Restart) -> Result<()> {
+    match restart {
+        Restart::Daemon => std::process::exit(RESTART_EXIT_CODE.into()),
+        Restart::InPlace => {
+            privsep::call_blocking::<()>(&Request::RestartInPlace)?;
+
+            // The next supervisor kills this process when its own daemon is about to take over.
+            loop {
+                std::thread::park();
+            }
+        }
+    }
+}
+
+/// Confines the process to its directories. Must precede the first thread, and any parsing.
+fn give_up_privileges(startup: &Startup) -> Result<Confinement> {
+    let data_dir = Path::new(&startup.data_dir);
+
     // A mistyped data_dir must not give some other directory to the daemon.
     if !data_dir.join(RECORD_FILE).try_exists().unwrap_or(true) {
         return Err(IdentityError::NotAMember(data_dir.to_owned()).into());
     }
 
-    let confinement = privsep::confine(*role, data_dir, runtime_dir.as_ref());
+    let confinement = privsep::confine(startup.role, data_dir, startup.runtime_dir.as_ref());
     Ok(confinement
         .context("cannot give up privileges")
         .map_err(DaemonError::Unusable)?)
 }
 
-/// Returns the running daemon if it is to be restarted.
+/// How [`run_node`] has ended.
+enum NodeExit {
+    /// The node has released its VIPs, and stopped its components.
+    Stopped,
+    /// The daemon has left the mesh, and is ready to be replaced.
+    Restarting(Restart, Box<Daemon>),
+}
+
+/// Starts the node, runs it until it must exit, and then stops it or prepares its restart.
 async fn run_node(
     config: Arc<Config>,
     follows_crash: bool,
@@ -176,17 +191,17 @@ async fn run_node(
     reports: ReportWriter,
     signals: &mut ExitSignals,
     hangup: Signal,
-) -> Result<Option<(Restart, Daemon)>> {
+) -> Result<NodeExit> {
     let new_log = NewLog::begin(&config, sleep).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
 
     let is_director = config.node.role == Role::Director;
-
     if is_director && !config.node.guard {
         failover::check_no_other_master(&config).await?;
     }
 
-    // A lease that could be resumed would expire during the script.
+    // The startup script runs only on a cold start. A lease that could be resumed would expire
+    // during the script.
     if is_director
         && !follows_crash
         && !restart::is_restarted_in_place()
@@ -194,41 +209,34 @@ async fn run_node(
     {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
-            () = signals.stop.recv() => return Ok(None),
+            () = signals.stop.recv() => return Ok(NodeExit::Stopped),
         }
     }
 
     let mut daemon = Daemon::start(config, identity, new_log, ipvs, reports, hangup).await?;
-    let request = daemon.wait_for_exit(signals).await;
-    if let Ok(ExitRequest::Restart(restart)) = request {
-        daemon.prepare_restart(restart).await;
-        return Ok(Some((restart, daemon)));
-    }
+    let restart = match daemon.wait_for_exit(signals).await {
+        Ok(ExitRequest::Restart(restart)) => restart,
+        Ok(ExitRequest::Rejoin) => {
+            // Another log may have granted the same VIPs, so the gate must not stay open until the
+            // lease ends.
+            daemon.failover.stop_for_restart().await;
+            Restart::Daemon
+        }
+        Ok(ExitRequest::Stop) => {
+            daemon.stop_on_request().await;
+            return Ok(NodeExit::Stopped);
+        }
+        Err(error) => {
+            daemon.stop_on_error(error.to_string()).await;
+            return Err(error);
+        }
+    };
 
-    if let Ok(ExitRequest::Rejoin) = request {
-        // Another log may have granted the same VIPs, so the gate must not stay open until the
-        // lease ends.
-        daemon.failover.stop_for_restart().await;
-        daemon.prepare_restart(Restart::Daemon).await;
-        return Ok(Some((Restart::Daemon, daemon)));
-    }
-
-    tracing::info!("stopping");
-    if request.is_ok() {
-        tokio::spawn(privsep::call::<()>(&Request::Stopping));
-    }
-    daemon.monitor_task.abort();
-    let error = request.as_ref().err().map(ToString::to_string);
-    daemon.history.history().record_stop(error);
-
-    if request.is_ok() {
-        // The VIPs stay up here while the successor starts.
-        daemon.membership.wait_for_successor().await;
-    }
-    daemon.stop().await;
-    request.map(|_| None)
+    daemon.prepare_restart(restart).await;
+    Ok(NodeExit::Restarting(restart, Box::new(daemon)))
 }
 
+/// Returns how this process has come to start, which determines how its routers begin.
 fn start_mode(new_log: Option<&NewLog>) -> StartMode {
     if new_log.is_some_and(|log| log.is_takeover) {
         StartMode::Takeover
@@ -239,8 +247,11 @@ fn start_mode(new_log: Option<&NewLog>) -> StartMode {
     }
 }
 
+/// Why a running daemon must exit, other than for an error.
 enum ExitRequest {
+    /// SIGTERM or SIGINT has arrived.
     Stop,
+    /// Restart, and keep the VIPs.
     Restart(Restart),
     /// Release the VIPs, and restart the daemon.
     Rejoin,
@@ -262,19 +273,24 @@ struct Daemon {
     membership: MembershipManager,
     membership_task: JoinHandle<()>,
     failover: Failover,
+    /// Completes with the cause if the lease thread exits.
     lease_thread_exit: JoinHandle<FailoverError>,
+    /// `None` on a witness.
     health: Option<HealthChecker>,
     trackers: TrackHandle,
     notify: NotifyClient,
     history: HistoryTask,
+    /// Records the beginning and the end of this node's problems in the history.
     monitor_task: JoinHandle<()>,
     reloader: Arc<Reloader>,
+    /// Runs the operator's reloads and the rollouts.
     reload_task: JoinHandle<()>,
     restart_requests: mpsc::Receiver<RestartRequest>,
     api: ApiServer,
 }
 
 impl Daemon {
+    /// Starts all components, each after those that it depends on.
     async fn start(
         initial: Arc<Config>,
         identity: Arc<Identity>,
@@ -309,17 +325,9 @@ impl Daemon {
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
         let membership = MembershipManager::new(&cluster.handle, failover.lease_peers());
 
-        // Reading the stored events takes time, so the lease thread is already running.
-        let history_task = HistoryTask::start(cluster.connect_history(config.clone()));
-        let history_task = history_task
-            .await
-            .context("cannot start the history thread")?;
+        // Reading the stored events takes time, so the lease thread is started first.
+        let history_task = start_history(&cluster, config.clone(), new_log).await?;
         let history = history_task.history().clone();
-        if let Some(log) = new_log {
-            for event in log.events {
-                history.record(event);
-            }
-        }
 
         let wiring = Wiring {
             config: &config,
@@ -337,14 +345,7 @@ impl Daemon {
         let (rejected, reload_rejected) = watch::channel(false);
         let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
         let collector = wiring.create_collector(&checks, &bfd, reload_rejected, rollout_status);
-        cluster
-            .delegates
-            .report
-            .serve(history_task.runtime(), collector.clone(), survey::respond);
-        let monitor_task = history_task.runtime().spawn(monitor::run(
-            collector.clone(),
-            history_task.follows_crash(),
-        ));
+        let monitor_task = wiring.start_problem_monitor(&history_task, &collector);
 
         let static_network = is_director.then(|| StaticNetwork::start(&initial.statics));
         let reloader = wiring.create_reloader(config_sender, rejected, bfd, static_network);
@@ -354,27 +355,11 @@ impl Daemon {
 
         let (reloads, reload_requests) = mpsc::channel(1);
         let (restarts, restart_requests) = mpsc::channel(1);
-        let commands = Arc::new(CommandHandler {
-            config: config.clone(),
-            cluster: cluster.handle.clone(),
-            proposer: cluster.proposer.clone(),
-            admission: cluster.admission.clone(),
-            relocations: cluster.relocations.clone(),
-            collector: collector.clone(),
-            reloads,
-            restarts,
-            rollout: rollout.clone(),
-        });
+        let commands = wiring.create_commands(&collector, &rollout, reloads, restarts);
 
         let admin_thread =
             thread::spawn("admin", pending).context("cannot start the admin thread")?;
-        let delegates = &cluster.delegates;
-        delegates
-            .rollout
-            .serve(&admin_thread, rollout.clone(), Rollout::respond);
-        delegates
-            .counters
-            .serve(&admin_thread, collector.clone(), counters::respond);
+        wiring.serve_peer_requests(&admin_thread, &collector, &rollout);
         let api = ApiServer::start(&admin_thread, collector, commands)?;
 
         // This must be the last fallible step: exiting with an armed watchdog would reset the
@@ -386,8 +371,9 @@ impl Daemon {
         let reloads = reloader.clone().run(reload_requests, hangup);
         let membership_task = tokio::spawn(membership.clone().run());
         let lease_thread_exit = tokio::spawn(exited);
-        let reload_task =
-            admin_thread.spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 });
+        let reload_task = admin_thread.spawn(async move {
+            tokio::join!(reloads, rollout::run(&rollout));
+        });
 
         Ok(Self {
             membership_task,
@@ -453,8 +439,10 @@ impl Daemon {
         request
     }
 
-    /// Leaves the lease thread running. The next process resumes its lease as it would after a
-    /// crash.
+    /// Stops everything that the next process must take over, and leaves the mesh.
+    ///
+    /// The lease thread is not stopped here. The next process resumes its lease as it would
+    /// after a crash.
     async fn prepare_restart(&mut self, restart: Restart) {
         tracing::info!("restarting in place");
         // The restart kills running scripts. Counting that as a failure would release the VIPs.
@@ -462,29 +450,61 @@ impl Daemon {
         self.monitor_task.abort();
         self.history.history().record_restart();
 
-        // The next process cannot clean up objects that are no longer in its configuration.
         if let Some(mut static_network) = self.stop_reloads().await
             && let Restart::InPlace = restart
-            && let Ok(Ok(next)) = Candidate::load(None).await
         {
-            let current = self.config.borrow().clone();
-            static_network.update(&next.config.statics).await;
-            self.notify.send_deleted(&current, &next.config).await;
+            self.remove_deleted_objects(&mut static_network).await;
         }
         if let Restart::InPlace = restart {
-            self.notify.finish(false).await;
+            self.notify.finish().await;
         }
 
         self.leave_mesh().await;
     }
 
+    /// Applies the static addresses, routes and rules of the files on disk, and notifies the
+    /// deletion of the objects that those files lack.
+    ///
+    /// The next process loads only the new files, so it could not clean up after the old ones.
+    async fn remove_deleted_objects(&self, static_network: &mut StaticNetwork) {
+        let Ok(Ok(next)) = Candidate::load(None).await else {
+            return;
+        };
+
+        let current = self.config.borrow().clone();
+        static_network.update(&next.config.statics).await;
+        self.notify.send_deleted(&current, &next.config).await;
+    }
+
+    /// Stops on a signal, after a successor has had time to take over the VIPs.
+    async fn stop_on_request(mut self) {
+        tracing::info!("stopping");
+        tokio::spawn(privsep::call::<()>(&Request::Stopping));
+        self.monitor_task.abort();
+        self.history.history().record_stop(None);
+
+        // The VIPs stay up here while the successor starts.
+        self.membership.wait_for_successor().await;
+        self.stop().await;
+    }
+
+    /// Stops at once, and records `error` in the history.
+    async fn stop_on_error(self, error: String) {
+        tracing::info!("stopping");
+        self.monitor_task.abort();
+        self.history.history().record_stop(Some(error));
+
+        self.stop().await;
+    }
+
+    /// Releases the VIPs, cleans up the host, leaves the mesh, and runs the shutdown script.
     async fn stop(mut self) {
         self.failover.stop().await;
         let static_network = self.stop_reloads().await;
         if let Some(health) = &self.health {
             health.shutdown().await;
         }
-        self.notify.finish(true).await;
+        self.notify.finish_with_stop().await;
         if let Some(mut static_network) = static_network {
             static_network.remove().await;
         }
@@ -518,16 +538,17 @@ impl Daemon {
         }
     }
 
-    /// Waits for a reload that is being applied, and takes the static network over from the
-    /// reloader.
+    /// Waits for a reload that is being applied, and prevents further ones.
+    ///
+    /// Returns the static network, which the reloader has owned until now.
     async fn stop_reloads(&self) -> Option<StaticNetwork> {
         let mut static_network = self.reloader.static_network.lock().await;
         self.reload_task.abort();
         static_network.take()
     }
 
-    /// Resigns and disconnects, so that the peers need not wait for an election or a connection
-    /// timeout.
+    /// Resigns as Raft's leader and disconnects, so that the peers need not wait for an election
+    /// timeout or a connection timeout.
     async fn leave_mesh(&mut self) {
         self.history.flush().await;
         self.membership.resign().await;
@@ -640,6 +661,56 @@ impl Wiring<'_> {
         })
     }
 
+    /// Makes the history thread sample this node's problems, and answer the peers' surveys.
+    fn start_problem_monitor(
+        &self,
+        history: &HistoryTask,
+        collector: &Arc<StatusCollector>,
+    ) -> JoinHandle<()> {
+        let runtime = history.runtime();
+        let surveys = &self.cluster.delegates.report;
+        surveys.serve(runtime, collector.clone(), survey::respond);
+
+        runtime.spawn(monitor::run(collector.clone(), history.follows_crash()))
+    }
+
+    /// Makes `admin_thread` answer the peers' requests for rollouts and counters.
+    fn serve_peer_requests(
+        &self,
+        admin_thread: &Handle,
+        collector: &Arc<StatusCollector>,
+        rollout: &Arc<Rollout>,
+    ) {
+        let delegates = &self.cluster.delegates;
+        delegates
+            .rollout
+            .serve(admin_thread, rollout.clone(), Rollout::respond);
+        delegates
+            .counters
+            .serve(admin_thread, collector.clone(), counters::respond);
+    }
+
+    fn create_commands(
+        &self,
+        collector: &Arc<StatusCollector>,
+        rollout: &Arc<Rollout>,
+        reloads: mpsc::Sender<ReloadRequest>,
+        restarts: mpsc::Sender<RestartRequest>,
+    ) -> Arc<CommandHandler> {
+        let cluster = self.cluster;
+        Arc::new(CommandHandler {
+            config: self.config.clone(),
+            cluster: cluster.handle.clone(),
+            proposer: cluster.proposer.clone(),
+            admission: cluster.admission.clone(),
+            relocations: cluster.relocations.clone(),
+            collector: collector.clone(),
+            reloads,
+            restarts,
+            rollout: rollout.clone(),
+        })
+    }
+
     fn create_reloader(
         &self,
         config: watch::Sender<Arc<Config>>,
@@ -683,6 +754,26 @@ impl Wiring<'_> {
     }
 }
 
+/// Starts the history thread, and records the events that have led to `new_log`.
+async fn start_history(
+    cluster: &Cluster,
+    config: watch::Receiver<Arc<Config>>,
+    new_log: Option<NewLog>,
+) -> Result<HistoryTask> {
+    let task = HistoryTask::start(cluster.connect_history(config))
+        .await
+        .context("cannot start the history thread")?;
+
+    if let Some(log) = new_log {
+        for event in log.events {
+            task.history().record(event);
+        }
+    }
+
+    Ok(task)
+}
+
+/// Returns the test with which power fencing decides whether this node could restore a VIP.
 fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipCheck {
     Arc::new(move || {
         let failover = failover.clone();
@@ -694,8 +785,9 @@ fn vip_check(failover: Failover, config: watch::Receiver<Arc<Config>>) -> VipChe
     })
 }
 
-/// Returns Raft's fatal error once this node serves no VIP. A failed disk is not fatal, because the
-/// store retries.
+/// Waits until Raft has stopped and this node serves no VIP, and returns the cause.
+///
+/// A failed disk does not stop Raft, because the store repeats the write.
 async fn wait_for_raft_failure(cluster: &ClusterHandle, failover: &Failover) -> String {
     let mut status = cluster.raft.status();
     let cause = status
@@ -711,20 +803,20 @@ async fn wait_for_raft_failure(cluster: &ClusterHandle, failover: &Failover) -> 
         "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it"
     );
 
-    while failover
-        .status()
-        .await
-        .director
-        .instances
-        .values()
-        .any(|instance| instance.gate_open)
-    {
+    while serves_any_vip(failover).await {
         sleep(HELD_VIP_POLL_INTERVAL).await;
     }
 
     cause
 }
 
+async fn serves_any_vip(failover: &Failover) -> bool {
+    let status = failover.status().await;
+    let mut instances = status.director.instances.values();
+    instances.any(|instance| instance.gate_open)
+}
+
+/// Makes the supervisor open the watchdog `device`, which starts its timer.
 fn open_watchdog(device: &Path) -> Result<Watchdog> {
     let (descriptor, _) =
         privsep::request_descriptor(&Request::OpenWatchdog).with_context(|| {

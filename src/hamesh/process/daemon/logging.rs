@@ -1,5 +1,8 @@
-//! Writes the log to stderr from a separate thread, so that a blocked reader never delays a lease
-//! renewal.
+//! Writes the log to stderr from a separate thread, so that a blocked reader of stderr never delays
+//! the renewal of a lease.
+//!
+//! The thread that logs an event formats it, and [`EventWriter`] queues it. The log thread writes
+//! the queue through [`LossReporter`], which adds a line if events were dropped.
 
 use chrono::{SecondsFormat, Utc};
 use std::env;
@@ -13,22 +16,29 @@ use tracing_subscriber::fmt::MakeWriter;
 
 const FILTER_VARIABLE: &str = "HAMESH_LOG";
 const FORMAT_VARIABLE: &str = "HAMESH_LOG_FORMAT";
-/// openraft and chitchat log internal IDs and debug output. hamesh reports their failures in its
-/// own messages.
+/// The filter that applies unless [`FILTER_VARIABLE`] is set.
+///
+/// openraft and chitchat are silenced, because they log internal IDs and debug output. hamesh
+/// reports their failures in its own messages.
 const DEFAULT_FILTER: &str = "info,openraft=off,chitchat=off,quinn=warn";
-/// Further lines are dropped and counted.
+/// The capacity of the queue. When it is full, further lines are dropped and counted.
 const MAX_QUEUED_LINES: usize = 4096;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Starts the log thread.
+/// Starts the log thread, and installs the global subscriber. Dropping the guard flushes the log.
 pub fn init() -> LogGuard {
     let style = Style::from_environment();
-    let filter = env::var(FILTER_VARIABLE).ok().map(EnvFilter::try_new);
     let (queue, guard) = non_blocking(io::stderr(), style);
-    let (filter, filter_error) = match filter.transpose() {
-        Ok(filter) => (filter, None),
-        Err(error) => (None, Some(error)),
-    };
+
+    // An invalid filter can only be logged once the subscriber is installed.
+    let mut filter = None;
+    let mut filter_error = None;
+    if let Ok(directives) = env::var(FILTER_VARIABLE) {
+        match EnvFilter::try_new(directives) {
+            Ok(parsed) => filter = Some(parsed),
+            Err(error) => filter_error = Some(error),
+        }
+    }
     tracing::dispatcher::set_global_default(dispatch(style, filter, queue)).ok();
 
     if let Some(error) = filter_error {
@@ -46,29 +56,30 @@ pub fn init() -> LogGuard {
     guard
 }
 
-/// Prints the error that ends the daemon, with the format and priority of a log line. Blocks until
-/// it is written.
+/// Prints the error that ends the daemon, with the format and priority of a log line.
+///
+/// The message bypasses the queue, so this call blocks until it is written.
 pub fn print_fatal_error(message: &str) {
     io::stderr()
         .write_all(&Style::from_environment().format(Level::ERROR, message))
         .ok();
 }
 
+/// The format of log lines.
 #[derive(Clone, Copy, Default)]
 struct Style {
+    /// Whether each line is a JSON object instead of text.
     json: bool,
-    /// The journal adds its own timestamp, and takes the priority from a prefix of each line.
+    /// Whether stderr leads to systemd's journal, which adds its own timestamp and takes the
+    /// priority from a prefix of each line.
     journal: bool,
 }
 
 impl Style {
     fn from_environment() -> Self {
-        // systemd.exec(5): the variable is inherited even if stderr has been redirected since.
-        let stderr =
-            rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
         Self {
             json: env::var(FORMAT_VARIABLE).is_ok_and(|format| format == "json"),
-            journal: stderr.is_ok_and(|stderr| env::var("JOURNAL_STREAM") == Ok(stderr)),
+            journal: is_stderr_journal(),
         }
     }
 
@@ -105,6 +116,19 @@ impl Style {
     }
 }
 
+/// Whether stderr is connected to the journal; see systemd.exec(5).
+///
+/// `JOURNAL_STREAM` is inherited even if stderr has been redirected since, so its device and inode
+/// numbers must match those of stderr.
+fn is_stderr_journal() -> bool {
+    let Ok(stat) = rustix::fs::fstat(io::stderr()) else {
+        return false;
+    };
+
+    env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino))
+}
+
+/// Builds the subscriber that formats events into `queue`. `filter` replaces [`DEFAULT_FILTER`].
 fn dispatch(style: Style, filter: Option<EnvFilter>, queue: NonBlocking) -> Dispatch {
     // The module of a line is useful only for writing a filter.
     let builder = tracing_subscriber::fmt()
@@ -160,6 +184,7 @@ impl Write for EventWriter {
     }
 }
 
+/// Starts the thread that writes to `output`, and returns its queue.
 fn non_blocking(output: impl Write + Send + 'static, style: Style) -> (NonBlocking, LogGuard) {
     let dropped = Arc::new(OnceLock::new());
     let builder = NonBlockingBuilder::default()
@@ -200,7 +225,10 @@ impl Drop for LogGuard {
 struct LossReporter<W> {
     output: W,
     style: Style,
+    /// Counts the dropped lines. It is set afterwards, because the queue is created
+    /// from this writer.
     dropped: Arc<OnceLock<ErrorCounter>>,
+    /// The number of dropped lines that have already been reported.
     reported: usize,
 }
 

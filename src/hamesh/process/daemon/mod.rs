@@ -1,5 +1,10 @@
 //! The daemon process: starts and connects all components, and handles reloads, restarts and
 //! shutdown.
+//!
+//! `lifecycle` is the entry point. It first lets `new_log` complete a pending `takeover` or
+//! `recovery`, and then starts the cluster through `cluster_setup`. While the node runs, `reload`
+//! applies new configurations, and `restart`, `rejoin` and `takeover` can each end the process so
+//! that the supervisor starts another.
 
 mod candidate;
 mod cluster_setup;
@@ -17,5 +22,5 @@ pub mod restart;
 pub mod signals;
 mod takeover;
 
-pub use error::DaemonError;
+pub use error::{DaemonError, TRANSIENT_EXIT_CODE};
 pub use lifecycle::run;

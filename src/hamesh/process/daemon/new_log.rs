@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// A log that this process has begun.
 pub(super) struct NewLog {
-    /// It stays open for Raft, because closing and opening it takes ten flushes.
+    /// The store with the new log. It stays open for Raft, because reopening it takes ten flushes.
     pub(super) store: Store,
     /// Whether the node has taken over from its peer. A forced recovery may have followed.
     pub(super) is_takeover: bool,
@@ -55,8 +55,8 @@ impl NewLog {
 
             match task {
                 StartTask::TakeOver(evidence) => {
-                    // The peer's gate is closed. Without a lease record, this process closes the
-                    // local one.
+                    // The peer's gate is closed, so only a lease of this node can still be in use.
+                    // Without a lease record, the local gate is closed during this start.
                     if has_lease_record(config) {
                         sleep(config.longest_promise(&last.state)).await;
                     }
@@ -97,7 +97,8 @@ fn read_last_state(config: &Config, identity: &Identity, store: &Store) -> Resul
     Ok(LastState { index, state })
 }
 
-/// The state of a node without a complete log. Only the members are known, from `members.toml`.
+/// Builds the state of a node that has no complete log. It contains only the members, which are
+/// read from `members.toml`.
 fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
     let mut members = BTreeMap::new();
     for (node, peer) in read_members(&config.node.data_dir)? {
@@ -113,14 +114,14 @@ fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
     }
 
     let record = &identity.record;
-    let own = NewMember {
+    let local_member = NewMember {
         name: record.name.clone(),
         role: record.role,
         rack: config.node.rack.clone(),
         address: config.node.address.clone(),
         key: identity.credentials().key.hash(),
     };
-    members.insert(record.id, own);
+    members.insert(record.id, local_member);
 
     let cluster = Cluster::new(record.cluster, record.cluster_name.clone(), record.epoch);
     Ok(State::from_members(cluster, members))

@@ -8,8 +8,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// The first node to boot has no quorum, and must neither fail its unit nor block the units ordered
-/// after it.
+/// The longest wait for a quorum before the daemon reports readiness without one.
+///
+/// The first node to boot has no quorum, and must neither fail its unit nor block the units that
+/// are ordered after it.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -34,6 +36,10 @@ pub async fn report_ready(
     }
 }
 
+/// Whether this process is registered in the cluster, and performs its role.
+///
+/// A director must hold a lease. A witness must be connected to the lease port of every node that
+/// has a session.
 async fn is_participating(
     node: NodeId,
     incarnation: u64,

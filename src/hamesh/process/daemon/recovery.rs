@@ -25,13 +25,15 @@ pub struct LastState {
 }
 
 impl LastState {
+    /// Returns the fencing token of the last entry. All tokens of the new log must be higher.
     pub(super) fn last_token(&self) -> u64 {
         self.state.token_at(self.index).0
     }
 }
 
-/// Performs a forced recovery, and returns its event. All leases of the `last` state must have
-/// ended.
+/// Performs a forced recovery, and returns its event.
+///
+/// The caller must first wait until all leases of the `last` state have ended.
 pub(super) fn recover(
     data_dir: &DataDir,
     store: &Store,
@@ -41,7 +43,7 @@ pub(super) fn recover(
 ) -> Result<NewEvent> {
     let epoch = begin_epoch(data_dir.path(), store, record, last, excluded)?;
 
-    // The operator has confirmed what a fence agent otherwise would.
+    // The operator has confirmed that the peer is off, so power fencing need not wait for it.
     if let Some(stored) = power_record::load(data_dir.path())? {
         let cleared = Record {
             stage: Stage::Cleared,

@@ -1,8 +1,13 @@
 //! Reacts to refusals by the other members, and takes a node with an unusable log back into the
 //! cluster.
 //!
-//! Each step is stored, and completed by the next process. [`crate::cluster::refusals`] makes the
-//! decisions.
+//! A member refuses a connection if, for example, this node is a clone, runs from an old copy of
+//! its disk, or has the log of another epoch. [`crate::cluster::refusals`] turns the refusals into
+//! a [`Verdict`]. This module stores the verdict in the data directory and restarts the daemon, so
+//! that the next process puts it into effect.
+//!
+//! [`RefusalHandler::check_start`] runs before Raft starts. [`RefusalHandler::watch`] and
+//! [`RefusalHandler::enter`] then run side by side for the life of the process.
 
 use super::data_dir::DataDir;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
@@ -16,7 +21,7 @@ use hamesh_mesh::pki::identity::{Identity, NodeRecord, Peer, write_record};
 use hamesh_mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity};
 use hamesh_mesh::wall_now;
 use hamesh_raft::{Raft, Store};
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{ClusterEpoch, NodeId};
 use hamesh_state::membership::{Membership, VoterSummary};
 use hamesh_state::state::State;
 use hamesh_state::{LogFault, LogStatus};
@@ -29,17 +34,23 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// How long a node with a new address probes its previous one.
 const PROBE_DURATION: Duration = Duration::from_secs(2);
-/// How long the start of Raft waits for a member that is down. A crashed holder can still resume
-/// the default lease.
+/// How long the start of Raft waits for a member that is down.
+///
+/// This is short enough for a crashed holder to resume a lease of the default length.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Members retry an unreachable node at least this often. VRRP's default master down interval is
-/// longer.
+/// The time within which every running member tries to connect to an unreachable node.
+///
+/// It is shorter than VRRP's default master down interval.
 pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
-/// After losing its quorum, a node follows no other log for this long. A restart of a voter takes
-/// less time.
+/// How long a node that has lost its quorum refuses to follow another log.
+///
+/// This outlasts the restart of a voter.
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
+/// How long a rejoining node waits for its demotion before it logs that a quorum is missing.
+///
 /// With a quorum, a demotion takes about a second.
 const DEMOTION_WARNING_DELAY: Duration = Duration::from_secs(5);
+/// The pause after each attempt to overrule another epoch.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The process has stored a change that only the next one can put into effect.
@@ -55,9 +66,32 @@ pub(super) enum RestartRequired {
 /// The inputs of a verdict that are known only while Raft runs.
 #[derive(Clone, Copy, Default)]
 struct Situation {
+    /// Whether the node has lost its quorum within the last [`QUORUM_GRACE`].
     had_quorum_recently: bool,
-    /// Only then can a removed director have served in an epoch of its own.
+    /// Whether the cluster has a tie-breaker, which may have let a removed director serve in an
+    /// epoch of its own.
     has_tie_breaker: bool,
+}
+
+/// Tracks the [`QUORUM_GRACE`] period that follows each loss of the quorum.
+#[derive(Default)]
+struct QuorumGrace {
+    had_quorum: bool,
+    /// The end of the period, while it lasts.
+    end: Option<Instant>,
+}
+
+impl QuorumGrace {
+    fn update(&mut self, has_quorum: bool) {
+        if self.had_quorum && !has_quorum {
+            self.end = Some(Instant::now() + QUORUM_GRACE);
+        }
+        self.had_quorum = has_quorum;
+
+        if has_quorum || self.end.is_some_and(|end| Instant::now() >= end) {
+            self.end = None;
+        }
+    }
 }
 
 /// Judges the members' refusals of this process, and stores the consequences.
@@ -85,8 +119,10 @@ impl RefusalHandler {
         self.mesh.set_log(log);
     }
 
-    /// Returns the voters for the handshake. `None` while the log is unusable or being replaced, or
-    /// the voters are changing.
+    /// Returns the voters for the handshake.
+    ///
+    /// Returns `None` while the log is unusable or being replaced, or while the
+    /// voters are changing.
     fn summarize(&self, membership: &Membership) -> Option<VoterSummary> {
         let is_current = membership.index >= self.store.status().votes_from();
         if is_current {
@@ -96,12 +132,12 @@ impl RefusalHandler {
         }
     }
 
-    /// Gives the members time to refuse this process. After a change of address, also probes the
-    /// previous one.
+    /// Gives the members time to refuse this process, and probes the node's previous address if
+    /// that has changed.
     ///
-    /// Must finish before Raft starts. A clone of the only voter could grant itself leases, and so
-    /// could the nodes that a forced recovery has left behind. The error can be a
-    /// [`RestartRequired`].
+    /// This must finish before Raft starts. Otherwise a clone of the only voter could grant
+    /// itself leases, and so could the nodes that a forced recovery has left behind. The error
+    /// can be a [`RestartRequired`].
     pub(super) async fn check_start(
         &self,
         node: &NodeConfig,
@@ -110,7 +146,7 @@ impl RefusalHandler {
         let registered = members
             .get(&self.identity.record.id)
             .into_iter()
-            .flat_map(|own| own.address.links());
+            .flat_map(|member| member.address.links());
         let vacated: Vec<_> = registered
             .filter(|link| node.address.listen().all(|listen| listen != link.listen))
             .collect();
@@ -127,7 +163,20 @@ impl RefusalHandler {
         } else {
             PROBE_DURATION
         };
-        let mut contact = std::pin::pin!(self.mesh.contact_members(&vacated, limit));
+        let contact = self.mesh.contact_members(&vacated, limit);
+        if let Some(verdict) = self.judge_during(contact).await {
+            self.mesh.close().await;
+            return Err(self.store_verdict(verdict).await?.into());
+        }
+        if !vacated.is_empty() {
+            self.check_not_reported_as_clone()?;
+        }
+        Ok(())
+    }
+
+    /// Judges each refusal that arrives until `contact` completes, and returns the last verdict.
+    async fn judge_during(&self, contact: impl Future<Output = ()>) -> Option<Verdict> {
+        let mut contact = std::pin::pin!(contact);
         let mut refusals = self.mesh.refused_by();
         let mut refused_peers = self.mesh.refused();
         let mut judge = RefusalJudge::default();
@@ -143,18 +192,14 @@ impl RefusalHandler {
             verdict = self.judge(&mut judge, Situation::default()).or(verdict);
         }
 
-        if let Some(verdict) = verdict {
-            self.mesh.close().await;
-            return Err(self.store_verdict(verdict).await?.into());
-        }
-        if !vacated.is_empty() {
-            self.check_not_reported_as_clone()?;
-        }
-        Ok(())
+        verdict
     }
 
-    /// A witness cannot disable a director. But a director that has moved, and that no member
-    /// accepts, may be a clone.
+    /// Fails if no member has accepted this process, and one has reported it as a duplicate.
+    ///
+    /// A director gets no verdict from the report of a witness, because a witness must not be
+    /// able to disable it for good. After a change of address it may still be a clone, so
+    /// this start fails.
     fn check_not_reported_as_clone(&self) -> Result<()> {
         let is_accepted = self
             .mesh
@@ -178,7 +223,10 @@ impl RefusalHandler {
         Ok(())
     }
 
-    /// Runs until a refusal or the leader's log ends this process.
+    /// Watches the refusals and the state of the log, and returns when one of them
+    /// requires a restart.
+    ///
+    /// Meanwhile, keeps the log that the node presents in handshakes up to date.
     pub(super) async fn watch(&self, raft: &Raft, proposer: &Proposer) -> Result<RestartRequired> {
         let mut views = raft.view();
         let mut connectivity = self.mesh.connectivity();
@@ -186,8 +234,7 @@ impl RefusalHandler {
         let mut refused_peers = self.mesh.refused();
         let mut log_faults = raft.new_log_fault();
         let mut judge = RefusalJudge::default();
-        let mut had_quorum = false;
-        let mut grace_end = None;
+        let mut grace = QuorumGrace::default();
 
         loop {
             let log_fault = *log_faults.borrow();
@@ -200,30 +247,14 @@ impl RefusalHandler {
             let supporters = self.count_supporters(raft);
             self.publish_log(&view.state, &view.effective, supporters);
 
-            if had_quorum && supporters == 0 {
-                grace_end = Some(Instant::now() + QUORUM_GRACE);
-            }
-            had_quorum = supporters > 0;
-            if had_quorum || grace_end.is_some_and(|end| Instant::now() >= end) {
-                grace_end = None;
-            }
-
+            grace.update(supporters > 0);
             let situation = Situation {
-                had_quorum_recently: grace_end.is_some(),
+                had_quorum_recently: grace.end.is_some(),
                 has_tie_breaker: view.state.tie_breaker.is_some(),
             };
             match self.judge(&mut judge, situation) {
-                Some(Verdict::Overrule(other)) => {
-                    tracing::warn!(
-                        epoch = other.counter,
-                        "a director has begun another epoch; overruling it"
-                    );
-                    let current = self.mesh.log().summary.epoch;
-                    if let Err(error) =
-                        advance_epoch(proposer, current.later(other), other.first_token).await
-                    {
-                        tracing::debug!(%error, "cannot advance the epoch");
-                    }
+                Some(Verdict::Overrule(rival)) => {
+                    self.overrule(rival, proposer).await;
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 }
@@ -236,26 +267,42 @@ impl RefusalHandler {
                 None => {}
             }
 
-            let wake_at = grace_end.unwrap_or_else(Instant::now);
+            let wake_at = grace.end.unwrap_or_else(Instant::now);
             tokio::select! {
                 Ok(()) = views.changed() => {}
                 Ok(()) = connectivity.changed() => {}
                 Ok(()) = refusals.changed() => {}
                 Ok(()) = refused_peers.changed() => {}
                 Ok(()) = log_faults.changed() => {}
-                () = sleep_until(wake_at), if grace_end.is_some() => {}
+                () = sleep_until(wake_at), if grace.end.is_some() => {}
             }
         }
     }
 
-    /// See [`hamesh_mesh::transport::LogSummary::supporters`]. A process that no leader has
-    /// registered has none.
+    /// Makes one attempt to move the log to an epoch that supersedes `rival`.
+    async fn overrule(&self, rival: ClusterEpoch, proposer: &Proposer) {
+        tracing::warn!(
+            epoch = rival.counter,
+            "a director has begun another epoch; overruling it"
+        );
+
+        let latest = self.mesh.log().summary.epoch.later(rival);
+        if let Err(error) = advance_epoch(proposer, latest, rival.first_token).await {
+            tracing::debug!(%error, "cannot advance the epoch");
+        }
+    }
+
+    /// Counts the members that this node is connected to, including itself.
+    ///
+    /// Returns zero unless they form a quorum and a leader has registered this process.
     fn count_supporters(&self, raft: &Raft) -> usize {
         let node = self.identity.record.id;
         let view = raft.view().borrow().clone();
         let mut members = PeerConnectivity::participating_peers(&self.mesh.connectivity().borrow());
         members.insert(node);
-        // Its mandate may have lapsed a moment ago, so only the epochs decide.
+
+        // A node that serves alone may have lost the tie-breaker a moment ago. It claims no
+        // supporters, so that only the epochs decide which log prevails.
         if members.len() == 1 && view.state.active_tie_breaker().is_some() {
             return 0;
         }
@@ -264,7 +311,7 @@ impl RefusalHandler {
             .state
             .members
             .get(&node)
-            .is_some_and(|own| own.incarnation == self.incarnation);
+            .is_some_and(|member| member.incarnation == self.incarnation);
         if is_registered && view.effective.is_quorum(&members) {
             members.len()
         } else {
@@ -272,6 +319,7 @@ impl RefusalHandler {
         }
     }
 
+    /// Returns the verdict on the current refusals, both those by the peers and those by this node.
     fn judge(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Verdict> {
         let credentials = self.identity.credentials();
         let local = LocalNode {
@@ -293,7 +341,7 @@ impl RefusalHandler {
         verdict
     }
 
-    /// The fault that `verdict` finds in the log.
+    /// Returns the reason why `verdict` makes the log unusable, or `None` if the log stays in use.
     fn fault_of(&self, verdict: &Verdict) -> Option<LogFault> {
         match verdict {
             Verdict::Follow(_) => Some(LogFault::Superseded),
@@ -305,50 +353,19 @@ impl RefusalHandler {
         }
     }
 
+    /// Writes the consequences of `verdict` to the data directory, and returns how to restart.
+    ///
+    /// Fails with the refusal if the verdict is to stop for good.
     async fn store_verdict(&self, verdict: Verdict) -> Result<RestartRequired> {
-        // The status comes first. A crash must not leave a new number or origin on a log that
-        // counts as usable.
+        // The status comes first. A crash must not leave a new incarnation or log origin on a log
+        // that still counts as usable.
         let fault = self.fault_of(&verdict);
         if let Some(fault) = fault {
             self.save_status(LogStatus::Unusable(fault)).await?;
         }
 
-        let Self {
-            identity,
-            data_dir,
-            store,
-            ..
-        } = self.clone();
-        let write = move || match verdict {
-            Verdict::Stop(refusal) => Err(data_dir.record_refusal(refusal)),
-            Verdict::Follow(log) => {
-                tracing::warn!(
-                    epoch = log.epoch.counter,
-                    "following a director into a newer epoch"
-                );
-                let record = NodeRecord {
-                    log_origin: log.origin,
-                    epoch: log.epoch,
-                    ..identity.record.clone()
-                };
-                Ok(write_record(data_dir.path(), &record)?)
-            }
-            Verdict::Rejoin { known } | Verdict::Renumber { known } => {
-                tracing::warn!(
-                    known,
-                    "a member has seen a start that the data directory lacks"
-                );
-                Ok(store.save_incarnation(known.max(store.incarnation()))?)
-            }
-            Verdict::GiveUpVote => {
-                tracing::warn!(
-                    "a director has a change of the voters that the data directory lacks"
-                );
-                Ok(())
-            }
-            Verdict::Overrule(_) => Ok(()),
-        };
-        spawn_blocking(write).await??;
+        let handler = self.clone();
+        spawn_blocking(move || handler.write_verdict(verdict)).await??;
 
         Ok(if fault.is_some() {
             RestartRequired::EndingLeases
@@ -357,13 +374,51 @@ impl RefusalHandler {
         })
     }
 
+    /// Performs the blocking part of [`Self::store_verdict`].
+    fn write_verdict(&self, verdict: Verdict) -> Result<()> {
+        match verdict {
+            Verdict::Stop(refusal) => return Err(self.data_dir.record_refusal(refusal)),
+            Verdict::Follow(log) => {
+                tracing::warn!(
+                    epoch = log.epoch.counter,
+                    "following a director into a newer epoch"
+                );
+                let record = NodeRecord {
+                    log_origin: log.origin,
+                    epoch: log.epoch,
+                    ..self.identity.record.clone()
+                };
+                write_record(self.data_dir.path(), &record)?;
+            }
+            Verdict::Rejoin { known } | Verdict::Renumber { known } => {
+                tracing::warn!(
+                    known,
+                    "a member has seen a start that the data directory lacks"
+                );
+                self.store
+                    .save_incarnation(known.max(self.store.incarnation()))?;
+            }
+            Verdict::GiveUpVote => {
+                tracing::warn!(
+                    "a director has a change of the voters that the data directory lacks"
+                );
+            }
+            Verdict::Overrule(_) => {}
+        }
+
+        Ok(())
+    }
+
     async fn save_status(&self, status: LogStatus) -> Result<()> {
         let store = self.store.clone();
         Ok(spawn_blocking(move || store.save_status(status)).await??)
     }
 
-    /// Registers this process, and then never returns. With an unusable log, returns once the node
-    /// is demoted.
+    /// Takes this process into the cluster.
+    ///
+    /// With a usable log, registers the process and never returns. With an unusable log, asks the
+    /// leader to demote the node to a learner, and then returns, so that the next process begins
+    /// with an empty log.
     pub(super) async fn enter(
         &self,
         raft: &Raft,

@@ -1,7 +1,7 @@
 //! Applies a changed configuration to the running daemon.
 //!
-//! All steps that can fail come first, so a rejected reload leaves the running configuration in
-//! effect.
+//! A reload starts with `hamesh reload`, SIGHUP or a rollout. All steps that can fail come first,
+//! so a rejected reload leaves the running configuration in effect.
 
 use super::candidate::Candidate;
 use crate::admin::api::command_handler::ReloadRequest;
@@ -44,8 +44,6 @@ enum ReloadError {
          intended"
     )]
     EmptiedFile(PathBuf),
-    #[error("the new text is empty")]
-    EmptyText,
     #[error("the file may be truncated; correct this problem and reload again:\n{}", .0.summary())]
     Truncated(Box<Diagnostic>),
     #[error(
@@ -65,6 +63,7 @@ enum ReloadError {
     Cancelled(#[from] JoinError),
 }
 
+/// Validates new configurations, and passes them to the components that depend on them.
 pub struct Reloader {
     /// Publishes the configuration in effect.
     pub config: watch::Sender<Arc<Config>>,
@@ -75,9 +74,11 @@ pub struct Reloader {
     pub lvs: Lvs,
     pub bfd: Bfd,
     pub history: History,
-    /// Orders the reloads of the operator and those of a rollout.
+    /// Held for the whole of a reload, so that an operator's reload and a rollout never overlap.
     pub exclusive: Mutex<()>,
-    /// `None` on a witness. Locked while a reload is applied, so that a shutdown can wait for it.
+    /// Manages the static addresses, routes and rules. `None` on a witness.
+    ///
+    /// Locked while a reload is applied, so that a shutdown can wait for the reload.
     pub static_network: Mutex<Option<StaticNetwork>>,
 }
 
@@ -136,32 +137,45 @@ impl Reloader {
         ));
     }
 
-    /// Returns a summary of the changes.
+    /// Puts the files on disk into effect, and returns a summary of the changes.
     async fn reload(&self) -> Result<String, ReloadError> {
         let _exclusive = self.exclusive.lock().await;
-        let (old, candidate) = self.load(None).await?;
-        check_complete(&old, &candidate.config)?;
-        self.activate(old, candidate).await
+
+        let transition = self.load(None).await?;
+        transition.check_complete()?;
+        self.activate(transition).await
     }
 
-    /// Returns the running configuration, and a valid new one. `cluster_text` replaces the contents
-    /// of `cluster.toml`.
-    async fn load(
-        &self,
-        cluster_text: Option<String>,
-    ) -> Result<(Arc<Config>, Candidate), ReloadError> {
+    /// Loads the files, and checks that a reload can apply them to the running daemon.
+    ///
+    /// `cluster_text` replaces the contents of `cluster.toml`.
+    async fn load(&self, cluster_text: Option<String>) -> Result<Transition, ReloadError> {
         let candidate = Candidate::load(cluster_text).await??;
         let old = self.config.borrow().clone();
+
         self.validate(&old, &candidate.config).await?;
-        Ok((old, candidate))
+        Ok(Transition { old, candidate })
     }
 
-    async fn activate(
-        &self,
-        old: Arc<Config>,
-        mut candidate: Candidate,
-    ) -> Result<String, ReloadError> {
+    /// Fails if a file other than `cluster.toml` appears to be partly written.
+    ///
+    /// Loads the files together with the running text of `cluster.toml`, so that a difference can
+    /// only come from them. Other errors are ignored, because a new text may resolve them.
+    async fn check_other_files_complete(&self) -> Result<(), ReloadError> {
+        let running = self.config.borrow().clone();
+        let text = running.cluster_text().unwrap_or_default().to_owned();
+
+        match self.load(Some(text)).await {
+            Ok(reread) => reread.check_complete(),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Puts the candidate into effect in both processes, and returns a summary of the changes.
+    async fn activate(&self, transition: Transition) -> Result<String, ReloadError> {
+        let Transition { old, mut candidate } = transition;
         let new = candidate.config.clone();
+
         candidate.perform(ReloadStep::Prepare).await?;
         let bfd_setup = self.bfd.prepare(&new.bfd)?;
 
@@ -182,8 +196,8 @@ impl Reloader {
         }
         self.bfd.apply(bfd_setup);
 
-        // This follows the director's reload, so that removed instances still run their old notify
-        // scripts.
+        // The supervisor switches only after the director has stopped the removed instances, so
+        // that those still run their old notify scripts.
         if let Err(error) = candidate.perform(ReloadStep::Commit).await {
             tracing::error!(
                 %error,
@@ -196,6 +210,7 @@ impl Reloader {
         Ok(diff::summary(&old, &new))
     }
 
+    /// Fails if a reload cannot change `old` into `new` without disrupting traffic or the host.
     async fn validate(&self, old: &Arc<Config>, new: &Arc<Config>) -> Result<(), ReloadError> {
         if let Some(change) = diff::disruptive_change(old, new) {
             return Err(change.into());
@@ -212,8 +227,8 @@ impl Reloader {
         Ok(())
     }
 
-    /// Fails if `new` adds an address, a device or an IPVS service that exists and that hamesh did
-    /// not create.
+    /// Fails if `new` adds an address, a device or an IPVS service that another program
+    /// has already created.
     pub async fn check_nothing_is_taken(
         &self,
         old: &Arc<Config>,
@@ -261,15 +276,12 @@ impl Reloader {
 impl Reload for Reloader {
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>> {
         Box::pin(async move {
-            if text.trim().is_empty() {
-                return Err(ReloadError::EmptyText.into());
-            }
+            let transition = self.load(Some(text)).await?;
+            transition.check_complete()?;
 
-            let (old, mut candidate) = self.load(Some(text)).await?;
-            check_complete(&old, &candidate.config)?;
-            let scripts = candidate
-                .run_track_scripts(new_scripts(&old, &candidate.config))
-                .await?;
+            let Transition { old, mut candidate } = transition;
+            let names = new_scripts(&old, &candidate.config);
+            let scripts = candidate.run_track_scripts(names).await?;
             Ok(Checked {
                 config: candidate.config,
                 scripts,
@@ -281,40 +293,54 @@ impl Reload for Reloader {
         Box::pin(async move {
             let _exclusive = self.exclusive.lock().await;
 
-            // A rollback may have to remove the only VIP, so only the files on disk are checked for
+            // The candidate of `check` is not reused, because the files may have changed since.
+            let transition = self.load(Some(text)).await?;
+
+            // A rollback may have to remove the only VIP, so the text itself is not checked for
             // completeness.
-            let running = self
-                .config
-                .borrow()
-                .cluster_text()
-                .unwrap_or_default()
-                .to_owned();
-            if let Ok((old, reread)) = self.load(Some(running)).await {
-                check_complete(&old, &reread.config)?;
+            if !transition.has_only_cluster_file() {
+                self.check_other_files_complete().await?;
             }
 
-            let (old, candidate) = self.load(Some(text)).await?;
-            let changes = self.activate(old, candidate).await?;
+            let changes = self.activate(transition).await?;
             self.rejected.send_replace(false);
             Ok(changes)
         })
     }
 }
 
-/// Rejects a configuration that appears to come from partly written files.
-fn check_complete(old: &Config, new: &Config) -> Result<(), ReloadError> {
-    if let Some(path) = diff::emptied_file(old, new) {
-        return Err(ReloadError::EmptiedFile(path.to_owned()));
-    }
-    if let Some(warning) = diff::truncation(old, new) {
-        return Err(ReloadError::Truncated(Box::new(warning.clone())));
-    }
-    if new.instances.is_empty() && !old.instances.is_empty() {
-        return Err(ReloadError::NoGroups);
-    }
-    if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
-        return Err(ReloadError::NoServices);
+/// The running configuration, and a validated one that may replace it.
+struct Transition {
+    old: Arc<Config>,
+    candidate: Candidate,
+}
+
+impl Transition {
+    /// Whether both configurations take all their VIPs and services from `cluster.toml`.
+    fn has_only_cluster_file(&self) -> bool {
+        [&self.old, &self.candidate.config]
+            .iter()
+            .all(|config| config.cluster_file.is_some() && !config.uses_keepalived_conf)
     }
 
-    Ok(())
+    /// Rejects a candidate that appears to come from partly written files.
+    fn check_complete(&self) -> Result<(), ReloadError> {
+        let old = &self.old;
+        let new = &self.candidate.config;
+
+        if let Some(path) = diff::emptied_file(old, new) {
+            return Err(ReloadError::EmptiedFile(path.to_owned()));
+        }
+        if let Some(warning) = diff::truncation(old, new) {
+            return Err(ReloadError::Truncated(Box::new(warning.clone())));
+        }
+        if new.instances.is_empty() && !old.instances.is_empty() {
+            return Err(ReloadError::NoGroups);
+        }
+        if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
+            return Err(ReloadError::NoServices);
+        }
+
+        Ok(())
+    }
 }

@@ -14,23 +14,27 @@ use crate::admin::api::server::{ListenError, check_tcp_listener};
 use crate::checks::bfd::BfdError;
 use crate::cluster::history::Severity;
 use crate::failover::FailoverError;
-use crate::host::privsep::{self, ReloadStep, Request};
+use crate::host::privsep::{self, FailedCheck, ReloadStep, Request};
 use hamesh_config::diff::{self, DisruptiveChange};
 use hamesh_config::{Config, ConfigErrors};
 use hamesh_director::{InstanceChange, lease_definition};
 use hamesh_mesh::transport::{bind_links, lease_address};
 use hamesh_state::command::GroupName;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::{env, io};
 use tokio::sync::mpsc;
 
-/// Set for the new supervisor and its first daemon. The value is the process ID of the old daemon.
+/// The environment variable that marks a restart in place.
+///
+/// It is set for the new supervisor and its first daemon, to the process ID of the old daemon.
 pub const RESTARTED_VARIABLE: &str = "HAMESH_RESTARTED_IN_PLACE";
 /// Makes the supervisor start the daemon again. `EX_TEMPFAIL` of sysexits.h.
 pub const RESTART_EXIT_CODE: u8 = 75;
-/// The writes between the last renewal of the old process and the first of the new one.
+/// The number of disk writes between the last renewal of the old process and the first renewal of
+/// the new one.
 const WRITES_PER_RESTART: u32 = 4;
 
+/// Why a restart has been rejected. The daemon then keeps running.
 #[derive(Debug, thiserror::Error)]
 pub enum RestartError {
     #[error("`hamesh config check` failed ({status}): {stderr}")]
@@ -67,15 +71,19 @@ pub enum RestartError {
 }
 
 impl RestartError {
-    /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a
-    /// password.
+    /// Returns the message for API clients and the history.
+    ///
+    /// It omits the output of `hamesh config check`, which quotes the configuration and may
+    /// therefore contain a password.
     fn summary(&self) -> String {
-        if let Self::CheckFailed { status, stderr } = self {
-            let hidden =
-                || format!("`hamesh config check` failed ({status}); run it to see the errors");
-            return format_check::refusal_in(stderr).map_or_else(hidden, str::to_owned);
+        let Self::CheckFailed { status, stderr } = self else {
+            return self.to_string();
+        };
+
+        match format_check::refusal_in(stderr) {
+            Some(refusal) => refusal.to_owned(),
+            None => format!("`hamesh config check` failed ({status}); run it to see the errors"),
         }
-        self.to_string()
     }
 }
 
@@ -84,8 +92,9 @@ impl RestartError {
 pub(super) enum Restart {
     /// Both processes, with the binary and the configuration on disk.
     InPlace,
-    /// Only the daemon, with the running binary and configuration, so that no file can prevent a
-    /// change of epoch.
+    /// Only the daemon, with the running binary and configuration.
+    ///
+    /// This is used to begin a new log, which a broken file on disk must not prevent.
     Daemon,
 }
 
@@ -102,18 +111,7 @@ pub(super) async fn wait_for_request(
         };
 
         let purpose = request.as_ref().map(|request| &request.purpose);
-        let result = match purpose {
-            Some(RestartPurpose::Recover { excluded }) => {
-                let data_dir = DataDir::new(&reloader.config.borrow().node.data_dir);
-                data_dir
-                    .request_recovery(excluded)
-                    .map(|()| Restart::Daemon)
-                    .map_err(Into::into)
-            }
-            Some(RestartPurpose::Upgrade) | None => {
-                validate(reloader).await.map(|()| Restart::InPlace)
-            }
-        };
+        let result = accept_request(purpose, reloader).await;
 
         if let Err(error) = &result {
             tracing::error!(%error, "restart rejected; the daemon keeps running");
@@ -134,10 +132,29 @@ pub(super) async fn wait_for_request(
     }
 }
 
+/// Returns the kind of restart that serves `purpose`, if it can proceed. A signal has no purpose,
+/// and requests an upgrade.
+async fn accept_request(
+    purpose: Option<&RestartPurpose>,
+    reloader: &Reloader,
+) -> Result<Restart, RestartError> {
+    match purpose {
+        Some(RestartPurpose::Recover { excluded }) => {
+            let data_dir = DataDir::new(&reloader.config.borrow().node.data_dir);
+            data_dir.request_recovery(excluded)?;
+            Ok(Restart::Daemon)
+        }
+        Some(RestartPurpose::Upgrade) | None => {
+            validate(reloader).await?;
+            Ok(Restart::InPlace)
+        }
+    }
+}
+
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
 async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     let check = Request::CheckUpgrade(reloader.cluster.raft.stored_format_level());
-    if let Some((status, stderr)) = privsep::call(&check).await? {
+    if let Some(FailedCheck { status, stderr }) = privsep::call(&check).await? {
         return Err(RestartError::CheckFailed { status, stderr });
     }
 
@@ -168,21 +185,31 @@ fn check_mesh_addresses(old: &Config, new: &Config) -> Result<(), RestartError> 
         .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()])
         .collect();
 
-    for endpoint in [|mesh| mesh, lease_address] {
-        let mut addresses: Vec<_> = new.node.address.listen().map(endpoint).collect();
-        for address in &mut addresses {
-            // This process has these ports, so only the IP address can be tested.
-            if current_ports.contains(&address.port()) {
-                address.set_port(0);
-            }
+    let mesh_addresses = new.node.address.listen().collect();
+    check_can_bind(mesh_addresses, &current_ports)?;
+
+    let lease_addresses = new.node.address.listen().map(lease_address).collect();
+    check_can_bind(lease_addresses, &current_ports)
+}
+
+/// Binds `addresses` and closes them again.
+///
+/// This process still has the `current_ports`, so with those only the IP address can be tested.
+fn check_can_bind(
+    mut addresses: Vec<SocketAddr>,
+    current_ports: &[u16],
+) -> Result<(), RestartError> {
+    for address in &mut addresses {
+        if current_ports.contains(&address.port()) {
+            address.set_port(0);
         }
-        bind_links(&addresses)
-            .map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
     }
 
+    bind_links(&addresses).map_err(|error| RestartError::Bind(error.address.ip(), error.source))?;
     Ok(())
 }
 
+/// Checks that a process with the configuration `new` could resume this node's leases in time.
 async fn check_leases_can_resume(
     reloader: &Reloader,
     old: &Config,
@@ -216,9 +243,8 @@ async fn check_leases_can_resume(
         }
 
         let group = new.group_of(&name);
-        if state
-            .holder(group)
-            .is_some_and(|grant| Some(&grant.definition) != lease_definition(new, group).as_ref())
+        if let Some(grant) = state.holder(group)
+            && Some(&grant.definition) != lease_definition(new, group).as_ref()
         {
             return Err(RestartError::AddressPending(name));
         }

@@ -8,19 +8,23 @@ use std::io;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+/// The streams of all signals that hamesh handles.
 pub struct Signals {
     pub exit: ExitSignals,
+    /// SIGHUP, which requests a reload.
     pub hangup: Signal,
     /// SIGUSR1; see [`ignore_dump_requests`].
     pub dump: Signal,
 }
 
+/// The signals that end the daemon process.
 pub struct ExitSignals {
     pub stop: StopSignals,
-    /// SIGUSR2.
+    /// SIGUSR2, which requests a restart in place.
     pub restart: Signal,
 }
 
+/// SIGTERM and SIGINT, which both request a stop.
 pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -55,8 +59,9 @@ impl Signals {
     }
 }
 
-/// Calls `start` with the handled signals blocked, which a process that it starts or executes
-/// inherits.
+/// Calls `start` with the handled signals blocked.
+///
+/// A process that `start` spawns or executes inherits the signal mask.
 pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
     // pthread_sigmask(3) fails only on an invalid argument.
     handled_signals().thread_block().ok();
@@ -66,6 +71,7 @@ pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
 }
 
 impl StopSignals {
+    /// Waits for either signal.
     pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -74,8 +80,9 @@ impl StopSignals {
     }
 }
 
-/// keepalived dumps its state on SIGUSR1, so existing monitoring may still send it. The default
-/// action is to terminate.
+/// Logs a warning for each SIGUSR1, which would terminate the process if it had no handler.
+///
+/// keepalived dumps its state on this signal, so existing monitoring may still send it.
 pub async fn ignore_dump_requests(mut signal: Signal) {
     while signal.recv().await.is_some() {
         tracing::warn!("SIGUSR1 ignored: hamesh writes no dump file. Use `hamesh status`");

@@ -26,10 +26,11 @@ use tokio::time::sleep;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Carries out each takeover that the tie-breaker allows. Returns when one needs a new log, which
-/// the next process begins.
+/// Carries out each takeover that the tie-breaker allows.
 ///
-/// The only voter keeps its log, and just moves it to the new epoch.
+/// If this node is the only voter, it keeps its log and moves it to the new epoch.
+/// Otherwise the takeover needs a new log. The function then writes the marker and returns,
+/// so that the daemon restarts.
 pub(super) async fn follow_tie_breaker(
     cluster: &Cluster,
     failover: &Failover,
@@ -43,26 +44,11 @@ pub(super) async fn follow_tie_breaker(
         };
 
         let view = cluster.handle.raft.view().borrow().clone();
-        if view.effective.is_quorum(&[cluster.handle.node].into())
-            && cluster.handle.mesh.log().fault.is_none()
-        {
-            let command = Command::AdvanceEpoch {
-                epoch,
-                foreign_token: FencingToken(epoch.first_token - 1),
-            };
-            match cluster.proposer.propose(command, PROPOSAL_TIMEOUT).await {
-                Ok(_) => history.record(takeover_event(
-                    &view.state,
-                    cluster.handle.node,
-                    Evidence::TieBreaker,
-                    epoch,
-                )),
-                Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
-            }
+        let is_only_voter = view.effective.is_quorum(&[cluster.handle.node].into());
+        if is_only_voter && cluster.handle.mesh.log().fault.is_none() {
+            advance_epoch(cluster, &view.state, epoch, history).await;
         } else {
-            let data_dir = data_dir.clone();
-            let write = spawn_blocking(move || data_dir.request_takeover());
-            match write.await.map_err(io::Error::from).flatten() {
+            match write_marker(data_dir.clone()).await {
                 Ok(()) => return,
                 Err(error) => {
                     tracing::error!(%error, "cannot store the decision to take over; retrying");
@@ -72,6 +58,26 @@ pub(super) async fn follow_tie_breaker(
 
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Makes one attempt to move the current log to `epoch`, and records the takeover if it succeeds.
+async fn advance_epoch(cluster: &Cluster, state: &State, epoch: ClusterEpoch, history: &History) {
+    let command = Command::AdvanceEpoch {
+        epoch,
+        foreign_token: FencingToken(epoch.first_token - 1),
+    };
+
+    match cluster.proposer.propose(command, PROPOSAL_TIMEOUT).await {
+        Ok(_) => {
+            let event = takeover_event(state, cluster.handle.node, Evidence::TieBreaker, epoch);
+            history.record(event);
+        }
+        Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
+    }
+}
+
+async fn write_marker(data_dir: DataDir) -> io::Result<()> {
+    spawn_blocking(move || data_dir.request_takeover()).await?
 }
 
 /// Completes a takeover that the previous process has decided on, and updates `record`. Returns the
@@ -88,8 +94,9 @@ pub(super) fn complete(
     if let Evidence::PowerOff(power) = evidence
         && power.stage != Stage::PeerOff
     {
-        // The peer may have taken over while this machine was off. The log may already have been
-        // replaced.
+        // This machine has rebooted since it powered off its peer, which may have taken over
+        // meanwhile. An interrupted attempt may have replaced the log, so `node.toml` is updated
+        // to match it.
         if let Some(cluster) = &state.cluster {
             record.log_origin = cluster.log_origin;
             record.epoch = cluster.epoch;
@@ -99,8 +106,8 @@ pub(super) fn complete(
         return Ok(None);
     }
 
-    // A log that was lost meanwhile has no tie-breaker, and its successor would serve without a
-    // mandate.
+    // If the log was lost after the decision, the state has no tie-breaker. A log that continued
+    // this state would grant leases without consulting one.
     if matches!(evidence, Evidence::TieBreaker) && state.active_tie_breaker().is_none() {
         data_dir.remove_durably(Marker::Takeover)?;
         return Ok(None);

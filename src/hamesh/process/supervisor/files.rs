@@ -1,6 +1,5 @@
 //! The files that the supervisor creates or replaces for the daemon. All functions block.
 
-use crate::admin::api::access::READER_GROUP;
 use hamesh_config::{Config, FileInit};
 use hamesh_kernel::files::write_atomically;
 use hamesh_model::digest::digest_of;
@@ -13,6 +12,9 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
+/// The group whose members may connect to the admin socket.
+const READER_GROUP: &str = "hamesh";
+
 /// Removes a socket when it is dropped.
 pub struct SocketFile(PathBuf);
 
@@ -22,6 +24,8 @@ impl Drop for SocketFile {
     }
 }
 
+/// Binds `socket` in place of any existing file, and lets only its owner
+/// and [`READER_GROUP`] connect.
 pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)> {
     if let Some(directory) = socket.parent() {
         fs::create_dir_all(directory)?;
@@ -43,7 +47,8 @@ pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)
     Ok((listener, file))
 }
 
-/// Returns false if the group does not exist, or if this process may not give files to it.
+/// Gives `socket` to [`READER_GROUP`]. Returns false if the group does not exist, or if this
+/// process may not change the group of a file.
 fn assign_to_readers(socket: &Path) -> bool {
     let Ok(Some(group)) = Group::from_name(READER_GROUP) else {
         return false;
@@ -57,11 +62,11 @@ fn assign_to_readers(socket: &Path) -> bool {
     true
 }
 
-/// Returns the file behind a director's `node.cluster` if it may be replaced. A symbolic link stays
-/// in place.
+/// Returns the path of a director's `cluster.toml`, or an error if the file may not be replaced.
 ///
-/// The file's own write permission counts even for root, so that an operator can refuse replicated
-/// configuration.
+/// Symbolic links are resolved, so that replacing the file leaves a link in place. A file
+/// without write permission is refused even for root, which lets an operator opt out of
+/// the replicated configuration.
 pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
     if config.node.role != Role::Director {
         return Err(ErrorKind::NotFound.into());
@@ -79,6 +84,9 @@ pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
     Ok(target)
 }
 
+/// Atomically replaces `cluster.toml` with `text`, and preserves its mode and owner.
+///
+/// With `keeps_copy`, the previous contents are first saved beside it.
 pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io::Result<()> {
     let target = find_writable_cluster_file(config)?;
     let metadata = target.metadata()?;
@@ -96,22 +104,20 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
     Ok(())
 }
 
-/// The daemon owns its data directory, so it could replace any configuration file in there.
+/// Logs a warning for `hamesh.toml` or `cluster.toml` if it is inside the data directory.
+///
+/// The daemon owns that directory, so it could replace the file.
 pub fn warn_of_exposed_config(node_file: &Path, config: &Config) {
     let Ok(data_dir) = config.node.data_dir.canonicalize() else {
         return;
     };
 
-    let files = config
-        .cluster_file
-        .iter()
-        .map(|file| file.path.as_path())
-        .chain([node_file]);
-    for file in files {
-        if file
+    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.as_path());
+    for file in cluster_file.into_iter().chain([node_file]) {
+        let is_exposed = file
             .canonicalize()
-            .is_ok_and(|file| file.starts_with(&data_dir))
-        {
+            .is_ok_and(|file| file.starts_with(&data_dir));
+        if is_exposed {
             tracing::warn!(
                 file = %file.display(),
                 "the unprivileged daemon can change this file; move it out of data_dir"
@@ -123,12 +129,14 @@ pub fn warn_of_exposed_config(node_file: &Path, config: &Config) {
 /// Writes the initial values of the tracked files that `config` has and `previous` lacks.
 pub fn initialize_tracked_files(config: &Config, previous: Option<&Config>) {
     for (path, init) in &config.statics.files {
-        if previous.is_none_or(|previous| previous.statics.files.get(path) != Some(init)) {
+        let previous_init = previous.and_then(|previous| previous.statics.files.get(path));
+        if previous_init != Some(init) {
             initialize_file(path, *init);
         }
     }
 }
 
+/// Writes the initial value to `path`. An existing file is kept, unless `init.overwrite` is set.
 fn initialize_file(path: &Path, init: FileInit) {
     let mut options = OpenOptions::new();
     // Another user may have put a symbolic link or a FIFO at the path.

@@ -1,5 +1,8 @@
-//! Receives the lease thread's reports, for both the supervisor's main loop and its notification
-//! thread.
+//! Receives the reports of the daemon's lease thread.
+//!
+//! Both the supervisor's main loop and its notification thread need the latest reports before they
+//! act, so either can call [`Inbox::read`]. Each report is then queued for the main loop, and lease
+//! events are also sent to the notification thread.
 
 use crate::host::privsep::{Report, ReportReader};
 use hamesh_kernel::thread::lock;
@@ -12,20 +15,26 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 
+/// The connection to the lease thread, and the reports that have been read from it.
 pub struct Inbox {
     source: Mutex<Source>,
+    /// Forwards lease events to the notification thread.
     leases: mpsc::Sender<LeaseEvent>,
+    /// Wakes the main loop when a report has been queued.
     arrived: Notify,
 }
 
 #[derive(Default)]
 struct Source {
+    /// `None` while no daemon is connected.
     reader: Option<ReportReader>,
+    /// The reports that the main loop has not taken yet.
     unread: VecDeque<Report>,
 }
 
 impl Inbox {
-    /// Lease events are also sent to `leases`, as soon as they are read.
+    /// Creates an inbox without a connection. It sends each lease event to `leases`
+    /// when reading it.
     pub fn new(leases: mpsc::Sender<LeaseEvent>) -> Self {
         Self {
             source: Mutex::default(),
@@ -78,8 +87,9 @@ impl Inbox {
         self.arrived.notified().await;
     }
 
-    /// Ends the leases of a daemon that is gone, so that its queued MASTER notifications are
-    /// discarded.
+    /// Closes the connection to a daemon that is gone, and reports all its leases as released.
+    ///
+    /// The notification thread then discards the MASTER notifications that are still queued.
     pub fn disconnect(&self) {
         self.read();
         lock(&self.source).reader = None;

@@ -2,7 +2,7 @@
 
 use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
-use super::state::{LoadedConfig, State};
+use super::state::{FinishReason, LoadedConfig, State};
 use super::upgrade::{self, Predecessor};
 use super::{files, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
@@ -13,7 +13,7 @@ use crate::process::daemon::restart::{
     RESTART_EXIT_CODE, RESTARTED_VARIABLE, is_restarted_in_place,
 };
 use crate::process::daemon::signals::{Signals, with_signals_blocked};
-use crate::process::daemon::{DaemonError, logging};
+use crate::process::daemon::{DaemonError, TRANSIENT_EXIT_CODE, logging};
 use anyhow::{Context, Result};
 use futures_util::FutureExt;
 use hamesh_config::ConfigSnapshot;
@@ -35,9 +35,6 @@ use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
-
-/// The daemon's exit code after an error that another start may resolve.
-const TRANSIENT_FAILURE: u8 = 1;
 
 /// Runs the daemon until it is stopped or fails permanently, and returns its exit code.
 pub fn run(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode, DaemonError> {
@@ -82,16 +79,21 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     Ok(code)
 }
 
+/// The state of the main loop.
 struct Supervisor {
     state: Arc<State>,
     ipvs: IpvsMode,
     signals: Signals,
     predecessor: Arc<Predecessor>,
+    /// `None` between the exit of one daemon and the start of the next.
     daemon: Option<Daemon>,
-    /// The exit code for the way in which the previous daemon ended.
+    /// The exit code of the previous daemon, or `None` if no daemon has exited yet.
+    ///
+    /// A daemon that died or could not be started counts as [`TRANSIENT_EXIT_CODE`].
     last_exit: Option<u8>,
 }
 
+/// A running daemon, and the task that serves its requests.
 struct Daemon {
     process: Child,
     server: Arc<Server>,
@@ -106,6 +108,7 @@ impl Daemon {
 
 enum DaemonEvent {
     Exited(io::Result<ExitStatus>),
+    /// The daemon has requested a restart in place.
     RestartRequested,
 }
 
@@ -127,7 +130,7 @@ impl Supervisor {
                 Some(Action::CleanUp) => self.clean_up().await,
                 Some(Action::Demote(events)) => self.demote(events).await,
                 Some(Action::Exit) => {
-                    self.state.finish_notifier(true).await;
+                    self.state.finish_notifier(FinishReason::Stop).await;
                     return match self.last_exit {
                         None | Some(RESTART_EXIT_CODE) => ExitCode::SUCCESS,
                         Some(code) => code.into(),
@@ -161,6 +164,7 @@ impl Supervisor {
         }
     }
 
+    /// Removes the VIPs of a daemon that is gone, and delivers the BACKUP `events` in its place.
     async fn demote(&self, events: Vec<Event>) {
         tracing::warn!(
             subjects = events.len(),
@@ -176,13 +180,14 @@ impl Supervisor {
         }
     }
 
+    /// Removes the addresses, routes and rules that a daemon has left in the kernel.
     async fn clean_up(&self) {
         match failover::remove_claims(&self.state.config()).await {
             Ok(()) => {
                 tracing::warn!("removed the addresses, routes and rules of the previous daemon");
             }
-            // A daemon that has the lock removes them itself. If it exits instead, this is
-            // repeated.
+            // A new daemon holds the gate's lock, and removes them itself. If it exits before that,
+            // the monitor requests another cleanup.
             Err(FailoverError::Gate(GateError::Locked | GateError::Owned(_))) => {}
             Err(error) => tracing::error!(%error, "cannot clean up after the previous daemon"),
         }
@@ -207,19 +212,19 @@ impl Supervisor {
 
         // This is the running binary even if an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
-        command
-            .arg0(upgrade::binary())
-            .args(["daemon", "--config"])
-            .arg(&self.state.node_file);
+        command.arg0(upgrade::binary()).arg("daemon");
         if self.ipvs == IpvsMode::Disabled {
             command.arg("--no-ipvs");
         }
         command.stdin(input).env_remove("NOTIFY_SOCKET");
-        match self.last_exit {
-            None => &mut command,
-            Some(RESTART_EXIT_CODE) => command.env(RESTARTED_VARIABLE, ""),
-            Some(_) => command.env_remove(RESTARTED_VARIABLE),
-        };
+
+        // The first daemon inherits the variable. A later one gets it only if its predecessor has
+        // requested the restart.
+        if self.last_exit == Some(RESTART_EXIT_CODE) {
+            command.env(RESTARTED_VARIABLE, "");
+        } else if self.last_exit.is_some() {
+            command.env_remove(RESTARTED_VARIABLE);
+        }
 
         let process =
             with_signals_blocked(|| command.spawn()).context("cannot execute /proc/self/exe")?;
@@ -237,7 +242,9 @@ impl Supervisor {
         })
     }
 
-    /// Lets the operator correct a configuration with which the daemon fails.
+    /// Puts the files on disk into effect, unless they are invalid or need a stop or a rejoin.
+    ///
+    /// This lets the operator correct a configuration with which the daemon cannot start.
     async fn reread_config(&self) {
         let snapshot = ConfigSnapshot::new(&self.state.node_file, None);
         let running = self.state.config();
@@ -260,6 +267,7 @@ impl Supervisor {
         }
     }
 
+    /// Cancels the requests of the daemon that has exited, and reports the exit to the monitor.
     async fn on_exit(&mut self, status: io::Result<ExitStatus>) {
         let daemon = self.daemon.take();
         self.predecessor.end(&self.state).await;
@@ -273,27 +281,25 @@ impl Supervisor {
             tokio::task::yield_now().await;
         }
 
-        let code = status
-            .as_ref()
-            .ok()
-            .and_then(ExitStatus::code)
-            .and_then(|code| u8::try_from(code).ok());
-        let ending = match (status, code) {
-            (Err(error), _) => {
+        let code = status.as_ref().ok().and_then(exit_code);
+        let ending = match status {
+            Err(error) => {
                 tracing::error!(%error, "cannot run the daemon");
                 Ending::Failed
             }
-            (Ok(status), None) => {
-                tracing::error!(%status, "the daemon has died");
-                fault_injection::follow_kill_point();
-                Ending::Interrupted
-            }
-            (Ok(_), Some(TRANSIENT_FAILURE)) => Ending::Failed,
-            (Ok(_), Some(RESTART_EXIT_CODE)) => Ending::Interrupted,
-            (Ok(_), Some(_)) => Ending::Final,
+            Ok(status) => match code {
+                Some(TRANSIENT_EXIT_CODE) => Ending::Failed,
+                Some(RESTART_EXIT_CODE) => Ending::Interrupted,
+                Some(_) => Ending::Final,
+                None => {
+                    tracing::error!(%status, "the daemon has died");
+                    fault_injection::follow_kill_point();
+                    Ending::Interrupted
+                }
+            },
         };
 
-        self.last_exit = Some(code.unwrap_or(TRANSIENT_FAILURE));
+        self.last_exit = Some(code.unwrap_or(TRANSIENT_EXIT_CODE));
         lock(&self.state.monitor).on_exit(lease_now(), ending);
     }
 
@@ -307,16 +313,18 @@ impl Supervisor {
         }
     }
 
-    /// Returns only on failure. The daemon has left the mesh by now, so it is then restarted from
-    /// the old binary.
+    /// Replaces this process with the binary on disk. Returns only if that fails.
+    ///
+    /// The daemon has left the mesh by then. After a failure it is therefore killed, so that the
+    /// monitor starts it again from the running binary.
     fn restart_in_place(&mut self) {
         let Some(daemon_id) = self.daemon.as_ref().map(|daemon| daemon.server.daemon_id) else {
             return;
         };
 
         let error = with_signals_blocked(|| {
-            // The daemon no longer handles a stop request, so it is left pending for the next
-            // supervisor.
+            // The daemon no longer handles a stop request. Raise it again as a blocked signal,
+            // which the next supervisor inherits.
             let has_stop_signal = self.signals.exit.stop.recv().now_or_never().is_some();
             if has_stop_signal || lock(&self.state.monitor).is_stop_requested() {
                 nix::sys::signal::raise(nix::sys::signal::SIGTERM).ok();
@@ -332,7 +340,7 @@ impl Supervisor {
     }
 }
 
-/// Cancel safe. Never returns without a daemon.
+/// Waits until `daemon` exits or requests a restart, or forever if it is `None`. Cancel safe.
 async fn wait_for_daemon(daemon: Option<&mut Daemon>) -> DaemonEvent {
     let Some(daemon) = daemon else {
         return pending().await;
@@ -342,4 +350,9 @@ async fn wait_for_daemon(daemon: Option<&mut Daemon>) -> DaemonEvent {
         status = daemon.process.wait() => DaemonEvent::Exited(status),
         () = daemon.server.restart_requested.notified() => DaemonEvent::RestartRequested,
     }
+}
+
+/// Returns `None` if a signal has ended the process.
+fn exit_code(status: &ExitStatus) -> Option<u8> {
+    u8::try_from(status.code()?).ok()
 }

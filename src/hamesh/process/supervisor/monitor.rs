@@ -1,5 +1,11 @@
-//! Decides when to kill and start the daemon, and when to demote this node in its place. Performs
-//! no I/O.
+//! Decides when to kill and start the daemon, and when to demote this node in its place.
+//!
+//! A subject is an instance or a sync group. If the daemon dies while a subject is MASTER, that
+//! subject becomes an *orphan*: its addresses stay in the kernel, so that the next daemon can
+//! resume the lease. If the lease ends first, the supervisor *demotes* the orphans. It removes
+//! their addresses, and notifies BACKUP.
+//!
+//! The [`Monitor`] performs no I/O and reads no clock.
 
 use crate::host::privsep::HEARTBEAT_INTERVAL;
 use hamesh_fencing::clock::LeaseInstant;
@@ -17,8 +23,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A longer time between two polls shows that the supervisor was paused too, for example with its
 /// virtual machine.
 const MAX_POLL_GAP: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
-/// The first restart is immediate, so that the daemon can resume its lease. The delay then doubles
-/// within these limits.
+/// The delay before the second restart in a row, which doubles with each further one.
+///
+/// The first restart is immediate, so that the daemon can resume its lease.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(100);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// A daemon that has run for this long resets the delay.
@@ -35,61 +42,75 @@ pub enum Ending {
     Interrupted,
 }
 
+/// A step that the supervisor must perform; see [`Monitor::poll`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Start the daemon. If `rereads_config` is set, the previous daemon could not start with the
-    /// one in effect.
+    /// Start the daemon. With `rereads_config`, first read the configuration files again, because
+    /// the previous daemon failed with the configuration in effect.
     Start { rereads_config: bool },
     /// Kill the daemon, because the named threads are hung.
     Kill(&'static str),
     /// Remove the addresses, routes and rules of all VIPs, unless a daemon holds the gate's lock.
     CleanUp,
-    /// Do the same, and then deliver these BACKUP notifications.
+    /// Clean up as for [`Self::CleanUp`], and then deliver these BACKUP notifications.
     Demote(Vec<Event>),
-    /// Exit as the daemon did.
+    /// Exit with the daemon's exit code.
     Exit,
 }
 
+/// The state of the daemon process.
 #[derive(Debug)]
 enum Phase {
+    /// No daemon runs. The next one starts at `until`.
     Waiting {
         until: LeaseInstant,
         rereads_config: bool,
     },
+    /// A daemon has been started, and is not known to be hung.
     Running {
         started: LeaseInstant,
+        /// The time of the last heartbeat of the tokio runtime, which runs Raft and the mesh.
         runtime_heard: Option<LeaseInstant>,
+        /// The time of the last heartbeat of the lease thread.
         lease_thread_heard: Option<LeaseInstant>,
     },
-    Killed {
-        started: LeaseInstant,
-    },
+    /// A hung daemon has been sent SIGKILL, but has not exited yet.
+    Killed { started: LeaseInstant },
+    /// No daemon runs, and none will be started.
     Exiting,
 }
 
+/// Tracks the daemon's liveness and its MASTER subjects, and derives the supervisor's actions.
 #[derive(Debug)]
 pub struct Monitor {
     phase: Phase,
     last_poll: LeaseInstant,
+    /// The delay between the next exit of the daemon and the following start.
     restart_delay: Duration,
-    /// Errors end the supervisor until a daemon has been ready once, so that `hamesh run` reports
-    /// them.
+    /// Whether any daemon has reported readiness. Until then an error ends the supervisor too, so
+    /// that `hamesh run` reports it.
     has_been_ready: bool,
     is_stop_requested: bool,
-    /// The subjects that the running daemon reports as MASTER, and the end of its lease.
+    /// The MASTER event of each subject that the running daemon serves.
     masters: BTreeMap<Subject, Event>,
+    /// The end of the running daemon's lease.
     lease_end: LeaseInstant,
-    /// The same for a daemon that is gone. A subject leaves this set when the next daemon reports
-    /// its state.
+    /// The MASTER events of a daemon that is gone. A subject is removed when the next daemon
+    /// reports its state, or when it is demoted.
     orphans: BTreeMap<Subject, Event>,
+    /// The end of the lease that covers the orphans.
     orphans_end: LeaseInstant,
     /// Whether the addresses and routes of the orphans may still be in the kernel.
     needs_cleanup: bool,
-    /// The subjects for which the next daemon's first BACKUP would repeat a notification.
+    /// The subjects that the supervisor has demoted. If the next daemon first reports BACKUP for
+    /// one of them, that is not notified again.
     demoted: BTreeSet<Subject>,
 }
 
 impl Monitor {
+    /// Creates a monitor whose first action starts the daemon.
+    ///
+    /// After a restart in place, the node counts as having been ready.
     pub fn new(now: LeaseInstant, is_restarted_in_place: bool) -> Self {
         Self {
             phase: Phase::Waiting {
@@ -109,8 +130,7 @@ impl Monitor {
         }
     }
 
-    /// Takes responsibility for the MASTER events of a daemon that has ended, and whose lease ends
-    /// at `lease_end`.
+    /// Records `masters` as orphans, which are demoted unless a daemon resumes them by `lease_end`.
     pub fn adopt(&mut self, masters: impl IntoIterator<Item = Event>, lease_end: LeaseInstant) {
         for event in masters {
             self.orphans.insert(event.subject.clone(), event);
@@ -131,8 +151,11 @@ impl Monitor {
         } = &mut self.phase
         {
             *lease_thread_heard = Some(now);
-            // By now, the daemon has removed everything that it does not resume.
-            self.needs_cleanup &= !self.orphans.is_empty();
+
+            // By its first heartbeat, the daemon has removed everything that it does not resume.
+            if self.orphans.is_empty() {
+                self.needs_cleanup = false;
+            }
         }
     }
 
@@ -140,7 +163,8 @@ impl Monitor {
         self.lease_end = lease_end;
     }
 
-    /// Returns whether the event is to be notified.
+    /// Records an event of the daemon. Returns false if it repeats the BACKUP notification of a
+    /// demotion, and must therefore be dropped.
     pub fn on_event(&mut self, event: &Event) -> bool {
         if !event.kind.is_transition() {
             return true;
@@ -161,13 +185,14 @@ impl Monitor {
         self.has_been_ready = true;
     }
 
-    /// The daemon has released its VIPs, and STOP has been notified.
+    /// Forgets all subjects, because the node has released its VIPs and notifies STOP.
     pub fn on_released(&mut self) {
         self.masters.clear();
         self.orphans.clear();
         self.demoted.clear();
     }
 
+    /// Prevents any further start of the daemon. The caller must stop a daemon that is running.
     pub fn on_stop_request(&mut self) {
         self.is_stop_requested = true;
         if matches!(self.phase, Phase::Waiting { .. }) {
@@ -179,6 +204,8 @@ impl Monitor {
         self.is_stop_requested
     }
 
+    /// Records the exit of the daemon, and schedules either the next start or
+    /// the supervisor's exit.
     pub fn on_exit(&mut self, now: LeaseInstant, ending: Ending) {
         let (started, has_run) = match self.phase {
             Phase::Running {
@@ -191,10 +218,9 @@ impl Monitor {
         };
 
         self.orphan_masters();
-        if self.is_stop_requested
-            || ending == Ending::Final
-            || (ending == Ending::Failed && !self.has_been_ready)
-        {
+
+        let is_startup_failure = ending == Ending::Failed && !self.has_been_ready;
+        if self.is_stop_requested || ending == Ending::Final || is_startup_failure {
             self.phase = Phase::Exiting;
             return;
         }
@@ -223,7 +249,10 @@ impl Monitor {
         let has_daemon = matches!(self.phase, Phase::Running { .. } | Phase::Killed { .. });
         if has_lease_ended && !self.orphans.is_empty() {
             let events = self.demote_orphans();
-            self.needs_cleanup &= has_daemon;
+            // A daemon may hold the gate's lock, in which case the demotion cannot clean up.
+            if !has_daemon {
+                self.needs_cleanup = false;
+            }
             return Some(Action::Demote(events));
         }
 
@@ -248,8 +277,7 @@ impl Monitor {
             Phase::Running { started, .. } => {
                 let threads = self.find_hung_threads(now, is_cleanup_due)?;
                 self.phase = Phase::Killed { started };
-                // The process may be stuck in the kernel, so the notifications do not wait for its
-                // exit.
+                // The process may be stuck in the kernel, so the demotion must not await its exit.
                 self.orphan_masters();
                 Some(Action::Kill(threads))
             }
@@ -258,7 +286,8 @@ impl Monitor {
         }
     }
 
-    /// Keeps a pause of the supervisor from counting against the daemon.
+    /// Restarts all heartbeat timeouts at `now`, so that a pause of the supervisor does not make
+    /// the daemon appear hung.
     fn restart_timeouts(&mut self, now: LeaseInstant) {
         let Phase::Running {
             started,
@@ -278,7 +307,7 @@ impl Monitor {
         }
     }
 
-    /// Returns a BACKUP event for each orphan.
+    /// Marks all orphans as demoted, and returns a BACKUP event for each.
     fn demote_orphans(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         for mut event in take(&mut self.orphans).into_values() {
@@ -307,34 +336,38 @@ impl Monitor {
             HANG_TIMEOUT
         };
 
-        let threads = match (lease_thread_heard, runtime_heard) {
-            (Some(heard), _) if now.since(heard) >= lease_thread_timeout => "the lease thread",
-            (_, Some(heard)) if now.since(heard) >= HANG_TIMEOUT => "the worker threads",
-            (None, _) if is_cleanup_due && now.since(started) >= HANG_TIMEOUT => "the main thread",
-            (_, None) if now.since(started) >= START_TIMEOUT => "the main thread",
-            _ => return None,
-        };
-        Some(threads)
+        if lease_thread_heard.is_some_and(|heard| now.since(heard) >= lease_thread_timeout) {
+            return Some("the lease thread");
+        }
+        if runtime_heard.is_some_and(|heard| now.since(heard) >= HANG_TIMEOUT) {
+            return Some("the worker threads");
+        }
+
+        // A daemon that is still starting gets less time if it delays the cleanup of the orphans.
+        let run_time = now.since(started);
+        let delays_cleanup =
+            lease_thread_heard.is_none() && is_cleanup_due && run_time >= HANG_TIMEOUT;
+        let has_not_started = runtime_heard.is_none() && run_time >= START_TIMEOUT;
+        (delays_cleanup || has_not_started).then_some("the main thread")
     }
 
     /// The longest time until the next call of [`Self::poll`].
     pub fn timeout(&self, now: LeaseInstant) -> Duration {
-        let restart = if let Phase::Waiting { until, .. } = self.phase {
-            Some(until)
-        } else {
-            None
-        };
-        let deadlines = [self.lease_end, self.orphans_end]
-            .into_iter()
-            .chain(restart);
-        let pending = deadlines
-            .map(|deadline| now.until(deadline))
-            .filter(|remaining| !remaining.is_zero());
+        let mut deadlines = vec![self.lease_end, self.orphans_end];
+        if let Phase::Waiting { until, .. } = self.phase {
+            deadlines.push(until);
+        }
 
-        // Normally the next heartbeat comes first.
-        pending.fold(HEARTBEAT_INTERVAL * 5 / 4, Ord::min)
+        // The upper limit is a little longer than the interval, so a heartbeat usually comes first.
+        let limit = HEARTBEAT_INTERVAL * 5 / 4;
+        deadlines
+            .into_iter()
+            .map(|deadline| now.until(deadline))
+            .filter(|remaining| !remaining.is_zero())
+            .fold(limit, Ord::min)
     }
 
+    /// Turns the MASTER subjects of the running daemon into orphans.
     fn orphan_masters(&mut self) {
         let masters = take(&mut self.masters);
         self.adopt(masters.into_values(), self.lease_end);

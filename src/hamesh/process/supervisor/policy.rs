@@ -1,11 +1,14 @@
 //! Limits the daemon to the scripts and files that its configuration names.
 
 use crate::admin::status::host_check::FIREWALL_FILES;
-use hamesh_config::{Config, Probe, ScriptCommand, ServiceConfig, TrackTarget};
+use hamesh_config::{Config, Probe, ScriptCommand, ScriptOrigin, TrackTarget};
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+/// The scripts that the daemon may have the supervisor run, and the files that it may have opened.
+///
+/// The default policy permits nothing.
 #[derive(Debug, Default)]
 pub struct Policy {
     /// A command must match with all its arguments, its user and its input.
@@ -14,6 +17,7 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Derives the policy from `config`. A witness may only read its `cluster.toml`.
     pub fn new(config: &Config) -> Self {
         let mut policy = Self::default();
         if let Some(file) = &config.cluster_file {
@@ -23,35 +27,44 @@ impl Policy {
             return policy;
         }
 
-        policy.permit_node_scripts(config);
-        for service in config.services.values() {
-            policy.permit_service(service);
-        }
-        policy.permit_node_files(config);
+        policy.permit_scripts(config);
+        policy.permit_files(config);
         policy
     }
 
-    fn permit_node_scripts(&mut self, config: &Config) {
-        for script in config.scripts.values() {
-            self.commands.insert(script.command.clone());
-        }
-
-        if let Some(fencing) = &config.power_fencing {
-            self.commands.insert(fencing.off.command.clone());
-            self.commands.insert(fencing.status.command.clone());
-        }
-
-        for script in config.notify.startup.iter().chain(&config.notify.shutdown) {
-            self.commands.insert(script.command.clone());
+    fn permit_scripts(&mut self, config: &Config) {
+        for script in config.all_scripts() {
+            match script.origin {
+                ScriptOrigin::Tracked(_)
+                | ScriptOrigin::Service(_)
+                | ScriptOrigin::Lifecycle
+                | ScriptOrigin::PowerFencing => {
+                    self.commands.insert(script.command.clone());
+                }
+                // The supervisor selects these itself, so the daemon never requests them.
+                ScriptOrigin::Instance(_)
+                | ScriptOrigin::SyncGroup(_)
+                | ScriptOrigin::FifoReader => {}
+            }
         }
     }
 
-    fn permit_node_files(&mut self, config: &Config) {
+    fn permit_files(&mut self, config: &Config) {
         for instance in config.instances.values() {
             for track in &instance.track {
                 if let TrackTarget::File(path) = &track.target {
                     self.files.insert(path.clone());
                 }
+            }
+        }
+
+        let servers = config
+            .services
+            .values()
+            .flat_map(|service| &service.servers);
+        for check in servers.flat_map(|server| server.checks.iter()) {
+            if let Probe::File { path, .. } = &check.probe {
+                self.files.insert(path.clone());
             }
         }
 
@@ -64,27 +77,6 @@ impl Policy {
         self.files.extend(FIREWALL_FILES.map(PathBuf::from));
     }
 
-    fn permit_service(&mut self, service: &ServiceConfig) {
-        let quorum_scripts = service.quorum_up.iter().chain(&service.quorum_down);
-        self.commands.extend(quorum_scripts.cloned());
-
-        for server in &service.servers {
-            self.commands.extend(server.notify_scripts().cloned());
-            for check in server.checks.iter() {
-                self.permit_probe(&check.probe);
-            }
-        }
-    }
-
-    fn permit_probe(&mut self, probe: &Probe) {
-        if let Probe::Script { command, .. } = probe {
-            self.commands.insert(command.clone());
-        } else if let Probe::File { path, .. } = probe {
-            self.files.insert(path.clone());
-        }
-    }
-
-    /// The notify scripts of VIPs are not included: the supervisor selects those itself.
     pub fn permits_command(&self, command: &ScriptCommand) -> bool {
         self.commands.contains(command)
     }

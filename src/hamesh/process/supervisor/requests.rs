@@ -1,6 +1,9 @@
 //! Serves the requests of one daemon.
+//!
+//! Each [`Request`] arrives on a connection of its own, and is handled by a task of its own. Work
+//! that can block runs on tokio's blocking threads, so that it never delays the main loop.
 
-use super::state::{LoadedConfig, State};
+use super::state::{FinishReason, LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::notify::{Notice, ServiceChange, open_fifos};
@@ -14,6 +17,7 @@ use hamesh_kernel::realtime::{self, LEASE_THREAD_PRIORITY};
 use hamesh_kernel::thread::lock;
 use hamesh_kernel::{memory, process};
 use hamesh_state::command::Role;
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -26,13 +30,18 @@ use tokio::time::timeout;
 /// The context of one daemon's requests.
 pub struct Server {
     pub state: Arc<State>,
+    /// The process ID of the daemon.
     pub daemon_id: u32,
+    /// The daemon that this one replaces in a restart in place.
     pub predecessor: Arc<upgrade::Predecessor>,
+    /// Wakes the main loop when the daemon requests a restart in place.
     pub restart_requested: Notify,
 }
 
 impl Server {
-    /// Never returns. Dropping the future cancels all requests, which kills their scripts.
+    /// Accepts and serves the daemon's connections, and never returns.
+    ///
+    /// Dropping the future cancels all requests, which kills their scripts.
     pub async fn run(self: Arc<Self>, listener: Listener) {
         let mut handlers = JoinSet::new();
         let mut is_open = true;
@@ -53,23 +62,15 @@ impl Server {
         }
     }
 
-    /// An error means that the daemon has closed the connection.
+    /// Serves one request. An error means that the daemon has closed the connection.
+    ///
+    /// Some requests last as long as the daemon. Each arm therefore fetches the configuration only
+    /// if it needs it, so that a replaced configuration does not stay in memory.
     async fn serve(self: Arc<Self>, mut connection: Connection) -> io::Result<()> {
-        // Some requests last as long as the daemon, so they must not keep a configuration in
-        // memory.
         let state = &self.state;
+
         match connection.receive().await? {
-            Request::Start => {
-                let config = state.config();
-                let startup = Startup {
-                    role: config.node.role,
-                    data_dir: config.node.data_dir.clone().into(),
-                    runtime_dir: config.admin.runtime_dir().into(),
-                    config: state.loaded().snapshot.clone(),
-                    follows_crash: state.notifier().is_some(),
-                };
-                release_memory_after(connection.reply(Ok(startup))).await
-            }
+            Request::Start => release_memory_after(connection.reply(Ok(self.startup()))).await,
             Request::Reports => {
                 self.predecessor.end(state).await;
                 connection.reply(Ok(())).await?;
@@ -80,75 +81,52 @@ impl Server {
                 Some(mail) = state.next_mail() => connection.reply(Ok(mail)).await,
                 () = connection.closed() => Ok(()),
             },
-            Request::Heartbeats => loop {
-                connection.receive::<()>().await?;
-                lock(&state.monitor).on_runtime_heartbeat(lease_now());
-                connection.reply(Ok(())).await?;
-            },
+            Request::Heartbeats => self.serve_heartbeats(connection).await,
+
             Request::Ready => {
                 lock(&state.monitor).on_ready();
-                let result = blocking(systemd::report_ready).await;
-                connection.reply(result).await
+                reply_blocking(connection, systemd::report_ready).await
             }
-            Request::Stopping => {
-                let result = blocking(systemd::report_stopping).await;
-                connection.reply(result).await
-            }
+            Request::Stopping => reply_blocking(connection, systemd::report_stopping).await,
             Request::Failed(error) => {
-                let result = blocking(move || systemd::report_failure(&error)).await;
-                connection.reply(result).await
+                reply_blocking(connection, move || systemd::report_failure(&error)).await
             }
+
             Request::LoadConfig { cluster_text } => {
                 release_memory_after(self.serve_reload(connection, cluster_text)).await
             }
-            Request::FindEditedFile => {
-                let snapshot = state.loaded().snapshot.clone();
-                let config = state.config();
-                let find = move || {
-                    let cluster_file = config.cluster_file.as_ref().map(|file| &*file.path);
-                    Ok(snapshot.find_edited_file(cluster_file))
-                };
-                connection.reply(blocking(find).await).await
-            }
+            Request::FindEditedFile => self.serve_edited_file(connection).await,
             Request::CheckClusterFile => {
                 let config = state.config();
                 let check = move || files::find_writable_cluster_file(&config).map(drop);
-                connection.reply(blocking(check).await).await
+                reply_blocking(connection, check).await
             }
             Request::WriteClusterFile { text, keeps_copy } => {
                 let config = state.config();
                 let write = move || files::replace_cluster_file(&config, &text, keeps_copy);
-                connection.reply(blocking(write).await).await
+                reply_blocking(connection, write).await
             }
+
             Request::Run(job) => self.serve_script(connection, &job).await,
             Request::CommandLines(name) => {
-                let result = blocking(move || process::list_command_lines(&name)).await;
-                connection.reply(result).await
+                reply_blocking(connection, move || process::list_command_lines(&name)).await
             }
             Request::OpenFile(path) => {
-                let permitted = state.permits(|policy| policy.permits_file(&path));
-                let file = blocking(move || permitted.and_then(|()| open_regular(&path))).await;
-                connection.reply_with_descriptor(file.map(Into::into)).await
+                let permission = state.authorize_file(&path);
+                let open = move || permission.and_then(|()| open_regular(&path));
+                reply_with_file(connection, open).await
             }
             Request::OpenWatchdog => {
                 let config = state.config();
-                let open = move || {
-                    let path = config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?;
-                    File::options().write(true).open(path)
-                };
-                let file = blocking(open).await;
-                connection.reply_with_descriptor(file.map(Into::into)).await
+                reply_with_file(connection, move || open_watchdog(&config)).await
             }
             Request::BindAdminSocket => self.serve_admin_socket(connection).await,
             Request::Realtime { thread, priority } => {
-                // The thread must belong to the daemon.
-                let task = Path::new("/proc")
-                    .join(format!("{}/task/{thread}", self.daemon_id))
-                    .metadata();
-                let priority = priority.min(LEASE_THREAD_PRIORITY);
-                let result = task.and_then(|_| realtime::schedule(thread, priority));
-                connection.reply(result).await
+                connection
+                    .reply(self.schedule_realtime(thread, priority))
+                    .await
             }
+
             Request::CheckUpgrade(level) => {
                 connection.reply(upgrade::check(state, level).await).await
             }
@@ -160,11 +138,52 @@ impl Server {
         }
     }
 
+    fn startup(&self) -> Startup {
+        let config = self.state.config();
+
+        Startup {
+            role: config.node.role,
+            data_dir: config.node.data_dir.clone().into(),
+            runtime_dir: config.admin.runtime_dir().into(),
+            config: self.state.loaded().snapshot.clone(),
+            // A daemon that stops or restarts in place ends the notification thread.
+            follows_crash: self.state.notifier().is_some(),
+        }
+    }
+
+    /// Records and answers each heartbeat of the daemon's tokio runtime.
+    async fn serve_heartbeats(&self, mut connection: Connection) -> io::Result<()> {
+        loop {
+            connection.receive::<()>().await?;
+            lock(&self.state.monitor).on_runtime_heartbeat(lease_now());
+            connection.reply(Ok(())).await?;
+        }
+    }
+
+    /// Replies with a configuration file that has changed since it was loaded, if there is one.
+    async fn serve_edited_file(&self, connection: Connection) -> io::Result<()> {
+        let snapshot = self.state.loaded().snapshot.clone();
+        let config = self.state.config();
+
+        let find = move || {
+            let cluster_file = config.cluster_file.as_ref().map(|file| &*file.path);
+            Ok(snapshot.find_edited_file(cluster_file))
+        };
+        reply_blocking(connection, find).await
+    }
+
+    /// Gives `thread` real-time scheduling, with at most the priority of the lease thread.
+    fn schedule_realtime(&self, thread: i32, priority: i32) -> io::Result<()> {
+        // This path exists only if the thread belongs to the daemon.
+        let task = format!("/proc/{}/task/{thread}", self.daemon_id);
+        Path::new(&task).metadata()?;
+
+        realtime::schedule(thread, priority.min(LEASE_THREAD_PRIORITY))
+    }
+
+    /// Runs a configured script. The daemon can kill it by closing `connection`.
     async fn serve_script(&self, mut connection: Connection, job: &Job) -> io::Result<()> {
-        if let Err(error) = self
-            .state
-            .permits(|policy| policy.permits_command(&job.command))
-        {
+        if let Err(error) = self.state.authorize_command(&job.command) {
             tracing::error!(
                 command = %job.command,
                 "the daemon requested a script that is not configured"
@@ -179,7 +198,7 @@ impl Server {
         }
     }
 
-    /// The socket is removed when the daemon closes `connection`.
+    /// Binds the admin socket for the daemon, and removes it when the daemon closes `connection`.
     async fn serve_admin_socket(&self, mut connection: Connection) -> io::Result<()> {
         let path = self.state.config().admin.socket.clone();
         let (listener, _file) = match blocking(move || files::bind_admin_socket(&path)).await {
@@ -194,9 +213,11 @@ impl Server {
         Ok(())
     }
 
+    /// Starts the notification thread, and forwards the daemon's notices to it.
     async fn serve_notices(&self, mut connection: Connection) -> io::Result<()> {
         let state = &self.state;
-        // The files keep their values across a crash of the daemon.
+
+        // After a crash, the thread is still running, and the tracked files keep their values.
         if state.notifier().is_none() && state.config().node.role == Role::Director {
             let config = state.config();
             spawn_blocking(move || files::initialize_tracked_files(&config, None)).await?;
@@ -208,20 +229,23 @@ impl Server {
                 Notice::Event(event) => state.notify(event),
                 Notice::Service(change) => self.notify_service_change(change).await,
                 Notice::Finish { is_stopped } => {
-                    state.finish_notifier(is_stopped).await;
+                    let reason = if is_stopped {
+                        FinishReason::Stop
+                    } else {
+                        FinishReason::Restart
+                    };
+                    state.finish_notifier(reason).await;
                     return connection.reply(Ok(())).await;
                 }
             }
         }
     }
 
-    /// A script that is not configured is left out, and the rest of the notification is sent.
+    /// Notifies a change of a service. If its script is not configured, only the script
+    /// is left out.
     async fn notify_service_change(&self, mut change: ServiceChange) {
         if let Some(command) = &change.script
-            && self
-                .state
-                .permits(|policy| policy.permits_command(command))
-                .is_err()
+            && self.state.authorize_command(command).is_err()
         {
             tracing::error!(%command, "the daemon requested a script that is not configured");
             change.script = None;
@@ -232,6 +256,7 @@ impl Server {
         }
     }
 
+    /// Loads the configuration, sends its snapshot to the daemon, and serves the steps that follow.
     async fn serve_reload(
         &self,
         mut connection: Connection,
@@ -245,8 +270,7 @@ impl Server {
         let current = running.clone();
         let source = snapshot.clone();
         let load = move || {
-            // A text can name any script or file, so it needs the same permission as replacing the
-            // file.
+            // A new text can name any script, so it needs the permission to replace cluster.toml.
             if is_new_text && current.node.role == Role::Director {
                 files::find_writable_cluster_file(&current)?;
             }
@@ -264,6 +288,8 @@ impl Server {
         self.serve_reload_steps(connection, running, loaded).await
     }
 
+    /// Performs each [`ReloadStep`] on `loaded`, until the daemon commits it
+    /// or closes `connection`.
     async fn serve_reload_steps(
         &self,
         mut connection: Connection,
@@ -312,8 +338,10 @@ impl Server {
     }
 }
 
-/// The daemon gains nothing by this: it could also commit `config`, which would permit these
-/// scripts.
+/// Runs the named tracking scripts of `config` once, and returns the outcomes that arrive in time.
+///
+/// The policy is not consulted. The daemon could also commit `config`, which would permit
+/// the same scripts.
 async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
     if config.node.role != Role::Director {
         return BTreeMap::new();
@@ -341,7 +369,31 @@ async fn release_memory_after<T>(request: impl Future<Output = T>) -> T {
     result
 }
 
-/// Keeps a slow disk or directory service from delaying the supervisor's main loop.
+fn open_watchdog(config: &Config) -> io::Result<File> {
+    let path = config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?;
+    File::options().write(true).open(path)
+}
+
+/// Runs `work` on a blocking thread, and replies with its result.
+async fn reply_blocking<T: Serialize + Send + Sync + 'static>(
+    mut connection: Connection,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<()> {
+    let result = blocking(work).await;
+    connection.reply(result).await
+}
+
+/// Runs `open` on a blocking thread, and passes the file's descriptor to the daemon.
+async fn reply_with_file(
+    mut connection: Connection,
+    open: impl FnOnce() -> io::Result<File> + Send + 'static,
+) -> io::Result<()> {
+    let file = blocking(open).await;
+    connection.reply_with_descriptor(file.map(Into::into)).await
+}
+
+/// Runs `work` on a blocking thread, so that a slow disk or user database cannot delay the
+/// supervisor's main loop.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,11 +1,16 @@
-//! The state that the supervisor's main loop shares with the handlers of requests.
+//! The state that the supervisor's main loop shares with the handlers of the daemon's requests.
+//!
+//! It has three parts: the configuration in effect, the [`Monitor`] with the reports that feed it,
+//! and the notification thread. All of them outlive a daemon that crashes.
 
 use super::inbox::Inbox;
 use super::monitor::Monitor;
 use super::policy::Policy;
 use crate::host::notify::{Fifo, LeaseTracker, Mail, NotifyHandle};
 use crate::host::privsep::Report;
-use hamesh_config::{Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig};
+use hamesh_config::{
+    Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig, ScriptCommand,
+};
 use hamesh_gate::lease_now;
 use hamesh_kernel::memory;
 use hamesh_kernel::thread::lock;
@@ -17,19 +22,21 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-/// Mail waits here while no daemon runs.
+/// Limits the mails that wait for the daemon to send them, for example while it restarts.
 const MAX_QUEUED_MAILS: usize = 8192;
 
-/// The parts of a configuration that the supervisor needs.
+/// A parsed configuration, reduced to the parts that the supervisor needs.
 pub struct LoadedConfig {
+    /// The files that were read. The daemon parses the same snapshot.
     pub snapshot: ConfigSnapshot,
-    /// Has no services, because they can take a lot of memory.
+    /// The configuration without its services and warnings, which can take a lot of memory.
     pub config: Arc<Config>,
+    /// The scripts and files that the complete configuration names.
     policy: Arc<Policy>,
 }
 
 impl LoadedConfig {
-    /// Blocks.
+    /// Reads the configuration files into `snapshot`, and parses them. Blocks on the disk.
     pub fn load(snapshot: ConfigSnapshot) -> Result<Self, ConfigErrors> {
         let loaded = snapshot
             .load_privileged()
@@ -39,12 +46,12 @@ impl LoadedConfig {
     }
 
     fn new(snapshot: ConfigSnapshot, mut config: Config) -> Self {
+        // The policy includes the scripts of services, so it is derived before they are dropped.
         let policy = Arc::new(Policy::new(&config));
-
         config.services.clear();
         config.warnings.clear();
 
-        // A witness starts no script, whatever its daemon reports.
+        // A witness must run no notify script, even if its daemon reports a state change.
         if config.node.role == Role::Witness {
             config.notify = NotifyConfig::default();
             config.instances.clear();
@@ -58,53 +65,74 @@ impl LoadedConfig {
     }
 }
 
+/// The supervisor's shared state.
 pub struct State {
+    /// The path of `hamesh.toml`.
     pub node_file: PathBuf,
+    /// Decides when to start, kill and demote the daemon.
     pub monitor: Mutex<Monitor>,
+    /// Receives the reports of the daemon's lease thread.
     pub inbox: Arc<Inbox>,
-    /// The configuration in effect, and the policy of the previous one.
-    loaded: Mutex<(Arc<LoadedConfig>, Arc<Policy>)>,
+    active: Mutex<ActiveConfig>,
+    /// Lets the notification thread check that a lease is still valid before it notifies MASTER.
     leases: LeaseTracker,
-    /// Outlives a daemon that crashes, so that the notifications of one subject stay in order.
+    /// The notification thread, while it runs.
+    ///
+    /// The same thread serves the daemon that follows a crash, which keeps the notifications of
+    /// each instance in order.
     notifier: Mutex<Option<NotifyHandle>>,
-    mail_sender: mpsc::Sender<(MailConfig, Mail)>,
-    mails: tokio::sync::Mutex<mpsc::Receiver<(MailConfig, Mail)>>,
+    mails: MailQueue,
 }
 
 impl State {
+    /// Creates the state with `loaded` in effect, and without a notification thread.
     pub fn new(node_file: &Path, loaded: LoadedConfig, monitor: Monitor) -> Self {
         let (lease_sender, lease_events) = std::sync::mpsc::channel();
-        let (mail_sender, mails) = mpsc::channel(MAX_QUEUED_MAILS);
         let inbox = Arc::new(Inbox::new(lease_sender));
-        let source = inbox.clone();
+
+        // Before each check, the tracker makes the inbox forward all pending lease events.
+        let tracker_inbox = inbox.clone();
+        let leases = LeaseTracker::new(lease_events, move || {
+            tracker_inbox.read();
+        });
 
         Self {
             node_file: node_file.to_owned(),
             monitor: Mutex::new(monitor),
             inbox,
-            loaded: Mutex::new((Arc::new(loaded), Arc::default())),
-            leases: LeaseTracker::new(lease_events, move || {
-                source.read();
+            active: Mutex::new(ActiveConfig {
+                loaded: Arc::new(loaded),
+                previous_policy: Arc::default(),
             }),
+            leases,
             notifier: Mutex::new(None),
-            mail_sender,
-            mails: mails.into(),
+            mails: MailQueue::new(),
         }
     }
 
+    /// Returns the configuration in effect, together with its snapshot.
     pub fn loaded(&self) -> Arc<LoadedConfig> {
-        lock(&self.loaded).0.clone()
+        lock(&self.active).loaded.clone()
     }
 
+    /// Returns the configuration in effect, without its services.
     pub fn config(&self) -> Arc<Config> {
         self.loaded().config.clone()
     }
 
-    /// Also applies the previous policy, because the daemon still notifies the removal of old
-    /// services after a reload.
-    pub fn permits(&self, check: impl Fn(&Policy) -> bool) -> io::Result<()> {
-        let (current, previous) = &*lock(&self.loaded);
-        if check(&current.policy) || check(previous) {
+    /// Fails unless the current or the previous configuration names the script `command`.
+    pub fn authorize_command(&self, command: &ScriptCommand) -> io::Result<()> {
+        self.authorize(|policy| policy.permits_command(command))
+    }
+
+    /// Fails unless the current or the previous configuration names the file at `path`.
+    pub fn authorize_file(&self, path: &Path) -> io::Result<()> {
+        self.authorize(|policy| policy.permits_file(path))
+    }
+
+    fn authorize(&self, permits: impl Fn(&Policy) -> bool) -> io::Result<()> {
+        let active = lock(&self.active);
+        if permits(&active.loaded.policy) || permits(&active.previous_policy) {
             return Ok(());
         }
 
@@ -113,20 +141,24 @@ impl State {
         ))
     }
 
+    /// Puts `loaded` into effect. `fifos` are its notification FIFOs, which the caller has opened.
     pub async fn activate(&self, loaded: LoadedConfig, fifos: Vec<Fifo>) {
-        // Instances that the reload has removed still run their old notify scripts.
+        // Pending events go first, so that a removed instance still runs its old notify scripts.
         self.process_reports();
 
         let config = loaded.config.clone();
-        let previous = self.loaded().policy.clone();
-        *lock(&self.loaded) = (Arc::new(loaded), previous);
+        let previous_policy = self.loaded().policy.clone();
+        *lock(&self.active) = ActiveConfig {
+            loaded: Arc::new(loaded),
+            previous_policy,
+        };
 
         if let Some(notifier) = self.notifier() {
             notifier.reload(&config, fifos).await;
         }
     }
 
-    /// Passes the lease thread's reports to the monitor and the notification thread.
+    /// Passes the lease thread's pending reports to the monitor and the notification thread.
     pub fn process_reports(&self) {
         let reports = self.inbox.take();
         let now = lease_now();
@@ -136,6 +168,7 @@ impl State {
             match report {
                 Report::Heartbeat => monitor.on_lease_heartbeat(now),
                 Report::Lease(LeaseEvent::Renewed(lease_end)) => monitor.on_renewal(lease_end),
+                // The inbox has already passed these to the lease tracker.
                 Report::Lease(_) => {}
                 Report::Event(event) => {
                     let should_notify = monitor.on_event(&event);
@@ -147,10 +180,12 @@ impl State {
         }
     }
 
+    /// Returns a handle to the notification thread, or `None` if the thread is not running.
     pub fn notifier(&self) -> Option<NotifyHandle> {
         lock(&self.notifier).clone()
     }
 
+    /// Queues `event` for the notification thread. Drops it if the thread is not running.
     pub fn notify(&self, event: Event) {
         if let Some(notifier) = &*lock(&self.notifier) {
             notifier.send(event);
@@ -168,7 +203,7 @@ impl State {
             NotifyHandle::start(
                 &state.config(),
                 state.leases.clone(),
-                state.mail_sender.clone(),
+                state.mails.sender.clone(),
             )
         };
         let notifier = spawn_blocking(start).await??;
@@ -177,10 +212,11 @@ impl State {
         Ok(())
     }
 
-    /// Ends the notification thread after its queued scripts. If `is_stopped` is set, STOP is
-    /// notified first.
-    pub async fn finish_notifier(&self, is_stopped: bool) {
+    /// Delivers the pending notifications, and then ends the notification thread.
+    pub async fn finish_notifier(&self, reason: FinishReason) {
         self.process_reports();
+
+        let is_stopped = reason == FinishReason::Stop;
         if is_stopped {
             lock(&self.monitor).on_released();
         }
@@ -191,8 +227,48 @@ impl State {
         }
     }
 
-    /// Cancel safe.
-    pub async fn next_mail(&self) -> Option<(MailConfig, Mail)> {
-        self.mails.lock().await.recv().await
+    /// Waits for the next notification that the daemon is to send by mail. Cancel safe.
+    pub async fn next_mail(&self) -> Option<OutgoingMail> {
+        self.mails.receiver.lock().await.recv().await
+    }
+}
+
+/// Why the notification thread ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FinishReason {
+    /// The node stops, and has released its VIPs. The last notification is STOP.
+    Stop,
+    /// The node restarts in place and keeps its VIPs, so STOP is not notified.
+    Restart,
+}
+
+/// The configuration in effect.
+struct ActiveConfig {
+    loaded: Arc<LoadedConfig>,
+    /// The policy from before the last reload.
+    ///
+    /// It stays valid, because the daemon runs the notify scripts of removed services only after
+    /// the reload.
+    previous_policy: Arc<Policy>,
+}
+
+/// A message, and the settings with which to send it.
+type OutgoingMail = (MailConfig, Mail);
+
+/// Carries mail from the notification thread to the daemon.
+///
+/// The daemon sends the mail, because the supervisor opens no network socket.
+struct MailQueue {
+    sender: mpsc::Sender<OutgoingMail>,
+    receiver: tokio::sync::Mutex<mpsc::Receiver<OutgoingMail>>,
+}
+
+impl MailQueue {
+    fn new() -> Self {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_MAILS);
+        Self {
+            sender,
+            receiver: tokio::sync::Mutex::new(receiver),
+        }
     }
 }

@@ -6,10 +6,12 @@ use std::io;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Most of the timeout stays available for a restart in place, during which the watchdog is not
-/// fed.
+/// How often the watchdog is fed within its timeout.
+///
+/// A restart in place interrupts the feeding, so most of the timeout must remain at any moment.
 const FEEDS_PER_WATCHDOG_TIMEOUT: u32 = 10;
 
+/// Reports that the unit has started, and clears the message of an earlier failure.
 pub fn report_ready() -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Ready, NotifyState::Status("")])
 }
@@ -18,16 +20,16 @@ pub fn report_stopping() -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Stopping])
 }
 
-/// Shows the start of `error` in `systemctl status`. A configuration error has its location in the
-/// second line.
+/// Shows the first two lines of `error` in `systemctl status`.
+///
+/// The second line of a configuration error contains its location.
 pub fn report_failure(error: &str) -> io::Result<()> {
     let lines: Vec<_> = error.lines().take(2).map(str::trim).collect();
     let summary = lines.join(" ");
     sd_notify::notify(&[NotifyState::Status(&summary)])
 }
 
-/// Feeds the watchdog of the unit, if it has one, for as long as the supervisor's main thread makes
-/// progress.
+/// Feeds the unit's watchdog, if it has one, while the supervisor's main thread makes progress.
 pub async fn feed_watchdog() {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;

@@ -5,6 +5,7 @@
 //! new daemon resumes the lease.
 
 use super::state::State;
+use crate::host::privsep::FailedCheck;
 use crate::process::daemon::format_check;
 use crate::process::daemon::restart::RESTARTED_VARIABLE;
 use hamesh_config::Config;
@@ -27,14 +28,14 @@ use std::{env, fs, io, process};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// A binary that needs longer to check its configuration would not start within a lease either.
+/// Limits `hamesh config check`. A binary that needs longer could not start before the lease ends.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs `hamesh config check` with the binary on disk. If it fails, returns its exit status and its
-/// error output.
+/// Tests whether the binary on disk accepts the configuration and the format `level`.
 ///
-/// Fails if the next supervisor would not find the network namespace.
-pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<(String, String)>> {
+/// Runs its `hamesh config check`, and returns `None` if that succeeds. Fails if the command cannot
+/// be run, or if the next supervisor would not find the network namespace.
+pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<FailedCheck>> {
     if let Some(name) = &state.config().net_namespace
         && !netns::is_current(name)
     {
@@ -62,11 +63,15 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<(Stri
         return Ok(None);
     }
 
-    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Ok(Some((output.status.to_string(), stderr)))
+    Ok(Some(FailedCheck {
+        status: output.status.to_string(),
+        stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+    }))
 }
 
-/// Executes the original command line again. Returns only on failure.
+/// Executes the binary on disk with the original arguments. Returns only on failure.
+///
+/// `daemon_id` is the running daemon, which becomes the next supervisor's [`Predecessor`].
 pub fn exec(daemon_id: u32) -> io::Error {
     Command::new(binary())
         .args(env::args_os().skip(1))
@@ -74,20 +79,26 @@ pub fn exec(daemon_id: u32) -> io::Error {
         .exec()
 }
 
-/// Uses `argv[0]`, because `/proc/self/exe` still refers to the old file after an upgrade.
+/// Returns the path of the binary on disk.
+///
+/// This is `argv[0]`, because `/proc/self/exe` still refers to the old file after an upgrade.
 pub fn binary() -> PathBuf {
     env::args_os()
         .next()
         .map_or_else(|| "hamesh".into(), PathBuf::from)
 }
 
-/// The daemon from before the exec, until it has been ended.
+/// The daemon that the previous supervisor started before a restart in place.
+///
+/// Empty after an ordinary start, and once that daemon has been killed.
 #[derive(Default)]
 pub struct Predecessor(Mutex<Option<Pid>>);
 
 impl Predecessor {
-    /// Also kills the scripts from before the exec, whose timeouts are no longer enforced. Call it
-    /// before starting any.
+    /// Finds the old daemon through [`RESTARTED_VARIABLE`].
+    ///
+    /// Also kills the previous supervisor's scripts, whose timeouts are no longer enforced. Call
+    /// this before starting any script.
     pub fn find() -> Self {
         let Ok(daemon) = env::var(RESTARTED_VARIABLE) else {
             return Self::default();
@@ -121,6 +132,7 @@ impl Predecessor {
 
         kill_process(daemon, Signal::KILL).ok();
 
+        // If the new daemon does not resume the lease, the monitor must demote its VIPs.
         let config = state.config();
         if let Ok(Some(record)) = RecordFile::in_directory(&config.admin.runtime_dir()).read() {
             lock(&state.monitor).adopt(master_events(&config, &record), lease_now() + record.ttl);
@@ -148,6 +160,7 @@ fn parse_pid(id: &str) -> Option<Pid> {
     Pid::from_raw(id.parse().ok()?)
 }
 
+/// Returns a MASTER event for each instance and sync group that `record` holds a lease for.
 fn master_events(config: &Config, record: &LeaseRecord) -> Vec<Event> {
     let mut events = Vec::new();
     for (group, token) in &record.grants {
