@@ -224,7 +224,7 @@ impl Director {
             servers.len() == expected.servers.len()
                 && servers
                     .iter()
-                    .all(|(endpoint, server, ..)| expected.servers.get(endpoint) == Some(server))
+                    .all(|entry| expected.servers.get(&entry.endpoint) == Some(&entry.server))
         })
     }
 

@@ -103,7 +103,7 @@ impl Candidacy {
         self.proposed_at = Some(now);
 
         let group = group.to_owned();
-        if !self.wanted {
+        if !self.is_wanted() {
             return Some(Command::WithdrawCandidacy { sid, group });
         }
 

@@ -9,7 +9,7 @@ use hamesh_config::Config;
 use hamesh_mesh::join::{JoinToken, Registrar};
 use hamesh_mesh::pki::authority::{Authority, KeyHash};
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::{ConnectError, HandlerError};
+use hamesh_mesh::transport::{CertifiedPeer, ConnectError, HandlerError};
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::sha256;
 use hamesh_state::command::{Command, InvitationId, NewMember, NodeId, Outcome, Role, WallTime};
@@ -20,10 +20,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+/// The time limit for committing a join, and again for applying it on this node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Each director adds about 50 characters to a token, and 10 for each further link.
+/// The maximum number of directors that a token lists. Each adds about 50 characters, and 10 more
+/// for each further link.
 const MAX_TOKEN_DIRECTORS: usize = 3;
 
+/// Admits new nodes: creates their tokens, and serves their join requests as the [`Registrar`].
 #[derive(Clone)]
 pub struct Admission {
     pub identity: Arc<Identity>,
@@ -34,7 +37,10 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// The token becomes valid once its [`Command::Invite`] is committed.
+    /// Creates a token with which a node can join in `role`.
+    ///
+    /// The token lists the addresses and keys of some directors for the new node to contact. It
+    /// becomes valid once its [`Command::Invite`] is committed.
     pub fn generate_token(
         &self,
         role: Role,
@@ -54,9 +60,13 @@ impl Admission {
         }
 
         for (node, member) in &self.state().members {
-            // With a key from the state, a witness could make the joining node send the secret to
-            // it.
-            if let Some((Role::Director, key)) = self.cluster.mesh.certified(*node)
+            // The key comes from the member's certificate. A witness could forge a key in
+            // the replicated state, and so make the joining node send the token's secret
+            // to the witness.
+            if let Some(CertifiedPeer {
+                role: Role::Director,
+                key,
+            }) = self.cluster.mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
                 let links = member.address.links();
@@ -73,10 +83,14 @@ impl Admission {
                 .director_secret(token.invitation, expires_at);
         }
 
-        // A witness must not vouch for a configuration, because the file can name scripts that run
-        // as root.
+        // The hash lets the joining node verify the `cluster.toml` that it receives. Only a
+        // director may vouch for that file, because it can name scripts that run as root.
         let text = self.cluster_toml();
-        token.config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
+        token.config_hash = if is_director && !text.is_empty() {
+            Some(sha256(text.as_bytes()))
+        } else {
+            None
+        };
 
         if token.director_keys.is_empty() {
             Err(CertificateError::NoDirector)

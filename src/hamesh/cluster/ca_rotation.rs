@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A failed CA rotation. The strings list the members that failed, with the causes.
 #[derive(Debug, thiserror::Error)]
 pub enum CaRotationError {
     #[error("cannot rotate the CA: {0}")]
@@ -52,16 +53,20 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
         .copied()
         .collect();
     members.insert(certificates.identity.record.id);
+
     let rotation = Rotation {
         certificates,
         ca: authority.certificate().to_vec(),
         members,
     };
 
+    // Change nothing unless every member can take part.
     rotation
         .broadcast(|_| Ok(RotationStep::Probe))
         .await
         .map_err(NotStarted)?;
+
+    // Every member must trust the new CA before any member uses a certificate from it.
     rotation
         .broadcast(|_| Ok(RotationStep::Trust))
         .await
@@ -81,8 +86,9 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
             ca_key: authority.export_key(role),
         })
     };
-
     rotation.broadcast(install).await.map_err(Incomplete)?;
+
+    // All members have their new certificates, so the old CA is no longer needed.
     rotation
         .broadcast(|_| Ok(RotationStep::Retire))
         .await
@@ -98,12 +104,11 @@ pub(super) async fn handle_step(
 ) -> Result<Vec<u8>, CertificateError> {
     let state = certificates.cluster.state();
     let cluster = certificates.identity.record.cluster;
-    if let Some((_, member)) = state
-        .members
-        .iter()
-        .find(|(node, _)| !members.contains(node))
-    {
-        return Err(CertificateError::MemberOmitted(member.name.clone()));
+
+    for (node, member) in &state.members {
+        if !members.contains(node) {
+            return Err(CertificateError::MemberOmitted(member.name.clone()));
+        }
     }
 
     certificates
@@ -112,9 +117,12 @@ pub(super) async fn handle_step(
     Ok(certificates.identity.credentials().key.signing_request()?)
 }
 
+/// A rotation in progress, on the director that coordinates it.
 struct Rotation<'a> {
     certificates: &'a Certificates,
+    /// The certificate of the new CA, in DER format.
     ca: Vec<u8>,
+    /// The members that must apply every step, including this node.
     members: BTreeSet<NodeId>,
 }
 
@@ -172,6 +180,7 @@ impl Rotation<'_> {
         }
     }
 
+    /// Performs a step on `node`, which may be this node, and returns its signing request.
     async fn send(&self, node: NodeId, request: RotateCa) -> Result<Vec<u8>, CertificateError> {
         if node == self.certificates.identity.record.id {
             return handle_step(self.certificates, request).await;

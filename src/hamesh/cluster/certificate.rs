@@ -25,9 +25,12 @@ use tokio::time::sleep;
 /// The renewal time is recomputed this often, because the wall clock can be stepped.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The time limit for a signing request to one director.
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which the registration of a key is retried.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A failure to issue, obtain or store a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     #[error("{0} is a witness and has no CA key. Run the command on a director")]
@@ -59,6 +62,7 @@ pub enum CertificateError {
     Task(#[from] JoinError),
 }
 
+/// A failure of [`Certificates::rotate_key`].
 #[derive(Debug, thiserror::Error)]
 pub enum KeyRotationError {
     #[error("cannot rotate the key: {0}. Nothing was changed")]
@@ -72,6 +76,7 @@ pub enum KeyRotationError {
     NotRegistered(ProposalError),
 }
 
+/// Manages this node's key and certificate. On a director, it also signs for other members.
 #[derive(Clone)]
 pub struct Certificates {
     pub(super) identity: Arc<Identity>,
@@ -91,8 +96,10 @@ impl Certificates {
         }
     }
 
-    /// Returns the CA with its key. Fails during a CA rotation, which could miss the certificates
-    /// that it issues.
+    /// Returns the CA with its key.
+    ///
+    /// Fails during a CA rotation, because the rotation could miss a certificate that
+    /// is issued meanwhile.
     pub fn authority(&self) -> Result<Arc<Authority>, CertificateError> {
         self.ensure_director()?;
         let credentials = self.identity.credentials();
@@ -120,7 +127,7 @@ impl Certificates {
             return Ok(self.identity.record.role);
         }
 
-        let role = self.cluster.mesh.certified(node).map(|(role, _)| role);
+        let role = self.cluster.mesh.certified(node).map(|peer| peer.role);
         role.ok_or_else(|| CertificateError::NotConnected(self.cluster.state().node_name(node)))
     }
 
@@ -137,6 +144,7 @@ impl Certificates {
         Ok(certificate)
     }
 
+    /// Renews this node's certificate whenever that is due, and retries failures. Never returns.
     pub async fn renew_when_due(self) {
         loop {
             if time_until_renewal(&self.identity).is_zero()
@@ -163,8 +171,7 @@ impl Certificates {
         Ok(())
     }
 
-    /// Replaces this node's key and certificate, and returns the expiry time of the new
-    /// certificate.
+    /// Replaces this node's key and certificate, and returns the new expiry time.
     ///
     /// The peers accept the new key before it is registered, because the old key endorses it. An
     /// interruption at any point therefore leaves the node connected.
@@ -176,8 +183,8 @@ impl Certificates {
             proposer.propose(Command::ReplaceKey { node, key }, QUORUM_TIMEOUT)
         };
 
-        // Completes an interrupted rotation. Repeated failures would otherwise discard the
-        // registered key's endorsement.
+        // Register the current key first, which completes an interrupted rotation. After repeated
+        // failures, the node would otherwise lose the endorsement by its registered key.
         register().await.map_err(KeyRotationError::NoQuorum)?;
         let expiry = self.switch_to_new_key().await?;
         register().await.map_err(KeyRotationError::NotRegistered)?;
@@ -194,6 +201,7 @@ impl Certificates {
         Ok(expiry)
     }
 
+    /// Obtains a certificate for `key`. A node without the CA key tries each director in turn.
     async fn obtain_certificate(
         &self,
         key: &PrivateKey,
@@ -232,7 +240,9 @@ impl Certificates {
     }
 }
 
-/// Lets a director reconnect even if its certificate expired while it was stopped.
+/// Renews a director's certificate before the mesh starts, if the renewal is due.
+///
+/// This lets a director reconnect even if its certificate expired while it was stopped.
 pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
     let record = &identity.record;
     let credentials = identity.credentials();
@@ -253,6 +263,7 @@ pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
     }
 }
 
+/// The time until only a third of the certificate's lifetime remains.
 fn time_until_renewal(identity: &Identity) -> Duration {
     let expiry = expires_at(&identity.credentials().certificate).unwrap_or(Duration::MAX);
     expiry.saturating_sub(wall_now() + LIFETIME / 3)

@@ -8,7 +8,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
-/// Further requests fail, and their senders retry.
+/// The number of requests that one handler may have in progress. Further requests fail, and
+/// their senders retry.
 const MAX_PENDING_REQUESTS: usize = 64;
 
 /// The handlers that run on other threads.
@@ -24,15 +25,20 @@ pub struct Delegates {
     pub counters: Delegate<GetCounters>,
 }
 
+/// Spawns the handler for a request from a node. The task holds the permit until it finishes.
 type Spawner<Request, Reply> = Box<
     dyn Fn(NodeId, Request, OwnedSemaphorePermit) -> JoinHandle<Result<Reply, HandlerError>>
         + Send
         + Sync,
 >;
 
-/// The handler of one kind of request. It belongs to a component that starts after the mesh.
+/// The handler of one kind of request.
+///
+/// The handler belongs to a component that starts after the mesh, so it is installed
+/// later with [`Self::serve`].
 pub struct Delegate<Request: Call> {
     spawner: OnceLock<Spawner<Request, Request::Reply>>,
+    /// Limits the requests in progress to [`MAX_PENDING_REQUESTS`].
     slots: Arc<Semaphore>,
 }
 
@@ -69,7 +75,9 @@ where
         self.spawner.get_or_init(|| spawner);
     }
 
-    /// Fails at once before [`Self::serve`], or if too many requests are pending.
+    /// Runs the handler on its thread, and waits for the reply.
+    ///
+    /// Fails at once if [`Self::serve`] was not called yet, or if too many requests are pending.
     pub(super) async fn call(
         &self,
         from: NodeId,

@@ -1,7 +1,8 @@
 //! The registry of the gossip facts whose values are JSON.
 //!
-//! Each kind has a golden file, `tests/formats/golden/gossip-KEY.jsonl`. Health checks publish
-//! further facts in compact encodings of their own; see [`hamesh_gossip::observation`].
+//! A fact is a value that a node publishes about itself under a key, and that gossip copies to all
+//! members. Each kind has a golden file, `tests/formats/golden/gossip-KEY.jsonl`. Health checks
+//! publish further facts in compact encodings of their own; see [`hamesh_gossip::observation`].
 
 use hamesh_director::{PeerLinkState, PeerLinks};
 use hamesh_gossip::Facts;
@@ -45,8 +46,8 @@ registry! {
 
 pub type MemberSet = BTreeSet<NodeId>;
 pub type AddressList = Vec<IpAddr>;
-/// Hosts by LAN. Interface names can differ between nodes, so a LAN is identified by one of its
-/// instances.
+/// Hosts by LAN. A LAN is identified by the name of one of its instances, because interface names
+/// can differ between nodes.
 pub type HostsByLan = BTreeMap<InstanceName, AddressList>;
 /// The values or digests of settings, by name.
 pub type Settings = BTreeMap<String, String>;

@@ -1,4 +1,7 @@
 //! Compares the format levels that the members support with the level of the cluster.
+//!
+//! A format level is a version of the messages and stored types. The cluster's level may only be
+//! raised to one that every member supports.
 
 use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_state::codec::{FormatLevel, LEVELS, LevelRange};
@@ -26,16 +29,20 @@ pub enum RaiseError {
     },
 }
 
-/// Returns the levels of `local` and of its connected peers, as they announced them in the
-/// handshake.
+/// Returns the levels of `local`, and those that its connected peers announced in the handshake.
 pub fn supported_levels(
     local: NodeId,
     peers: &BTreeMap<NodeId, PeerConnectivity>,
 ) -> SupportedLevels {
-    let peers = peers
-        .iter()
-        .filter_map(|(node, peer)| Some((*node, peer.outgoing?.levels)));
-    peers.chain([(local, LEVELS)]).collect()
+    let mut supported = SupportedLevels::new();
+    for (node, peer) in peers {
+        if let Some(connection) = peer.outgoing {
+            supported.insert(*node, connection.levels);
+        }
+    }
+
+    supported.insert(local, LEVELS);
+    supported
 }
 
 /// Checks that every member is known to support `level`.

@@ -1,22 +1,22 @@
-//! Relates the leases in the replicated state to VIPs. Needs no configuration, which a witness may
-//! lack.
+//! Relates the leases in the replicated state to VIPs.
+//!
+//! These functions do not use the configuration, because a witness may have none.
 
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupDefinition, NodeId, split_anycast_group};
 use hamesh_state::state::State;
 
-/// The name by which operators know the lease of `group`: `web` for `web@lb1`, and otherwise
-/// `group` itself.
-pub fn public_name(group: &str) -> &str {
-    split_anycast_group(group).map_or(group, |(vip, _)| vip)
-}
+pub use hamesh_config::public_name;
 
 /// The mode of the VIP that `group` leases. For a sync group, that of its first member.
 pub fn lease_mode(group: &str, definition: &GroupDefinition) -> VipMode {
-    match (definition.vrid, split_anycast_group(group)) {
-        (0, Some(_)) => VipMode::Anycast,
-        (0, None) => VipMode::Routed,
-        _ => VipMode::Vrrp,
+    // VRRP has no VRID 0, which therefore marks a VIP that is announced as a route.
+    if definition.vrid != 0 {
+        VipMode::Vrrp
+    } else if split_anycast_group(group).is_some() {
+        VipMode::Anycast
+    } else {
+        VipMode::Routed
     }
 }
 
@@ -28,8 +28,7 @@ pub fn anycast_holders(state: &State, vip: &str) -> Vec<NodeId> {
         .collect()
 }
 
-/// Whether another director also holds a lease for the VIP of `group`, which is possible only with
-/// anycast.
+/// Whether another director holds a lease for the same anycast VIP as `group`.
 pub fn has_other_holder(state: &State, group: &str) -> bool {
     state
         .anycast_groups(public_name(group))

@@ -8,12 +8,15 @@ use hamesh_state::ClusterView;
 use hamesh_state::entry::{EntryPayload, LogEntry};
 use std::sync::{Arc, Mutex};
 
-/// Updates the voter synchronously, so that it knows of a fence before Raft acknowledges the entry.
+/// Passes each change of the Raft log to the [`Voter`].
+///
+/// The calls are synchronous, so that the voter knows of a `Fence` command before Raft
+/// acknowledges its entry.
 pub struct VoterObserver(pub Arc<Mutex<Voter>>);
 
 impl VoterObserver {
     fn notify(&self, event: Event<'_>) {
-        // The clock must be read under the lock (rule "atomic promise").
+        // The clock must be read under the lock; see "atomic promise" in `fencing/src/safety.md`.
         let mut voter = lock(&self.0);
         voter.handle(lease_now(), event);
     }

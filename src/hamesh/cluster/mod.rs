@@ -1,5 +1,9 @@
 //! This node's participation in the cluster: Raft proposals, requests between members, membership,
 //! certificates and the history of events.
+//!
+//! Most modules reach Raft, the mesh and gossip through a `ClusterHandle`. They change the
+//! replicated state through `proposer`, and send the requests in `rpc`, which `rpc_server`
+//! dispatches on the receiving node.
 
 pub(crate) mod admission;
 pub(crate) mod ca_rotation;

@@ -1,4 +1,8 @@
 //! Delivers commands to the Raft leader, and authorises them there.
+//!
+//! [`Proposer::propose`] sends a command to the leader, and follows redirects. A voter that
+//! receives a command but is not the leader forwards it. The leader checks in
+//! [`Proposer::propose_as_leader`] that the sender may issue the command, and then commits it.
 
 use super::formats::{check_raise, supported_levels};
 use super::handle::ClusterHandle;
@@ -21,21 +25,31 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A leader that has lost its quorum may never reply.
+/// The time limit for one attempt, because a leader that has lost its quorum may never reply.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A commit can wait for a pending write and then its own, and the local disk is only a sample.
+/// The number of local disk write times that are added to [`ATTEMPT_TIMEOUT`].
+///
+/// A commit can wait for a pending write and then for its own. The third is a margin, because the
+/// voters' disks may be slower than the local one.
 const WRITES_PER_COMMIT: u32 = 3;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Short, so that the holder's next attempt reaches a new leader soon.
+/// The time limit for a command of the lease holder. It is short, so that the next attempt reaches
+/// a new leader soon.
 const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Allows for a slow disk. A lost leadership fails the proposal immediately.
+/// The time limit for a command of the grantor. It can be long enough for a slow disk, because a
+/// lost leadership fails the proposal immediately.
 const GRANTOR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A command from the lease thread. The grantor's commands are valid only under the given
-/// leadership.
-type QueuedProposal = (Option<Leadership>, Command);
+/// A command from the lease thread.
+#[derive(serde::Serialize)]
+pub struct QueuedProposal {
+    /// For a command of the grantor, the leadership under which it is valid. `None` for a command
+    /// of the holder, which is sent to any leader.
+    pub leadership: Option<Leadership>,
+    pub command: Command,
+}
 
-/// Unless the command was refused, it may still be applied later.
+/// A failed proposal. Unless the command was refused, it may still be applied later.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposalError {
     #[error("{0}")]
@@ -56,6 +70,7 @@ pub enum ProposalError {
     Rpc(#[from] RpcError),
 }
 
+/// A cloneable handle that proposes commands, whether or not this node is the leader.
 #[derive(Clone)]
 pub struct Proposer {
     cluster: ClusterHandle,
@@ -76,18 +91,11 @@ impl Proposer {
         let deadline = Instant::now() + retry_for;
         let mut last_error = ProposalError::NoLeader;
         let mut redirect = None;
-        // Callers that make a single attempt at a time must not always try the same member.
+        // Start at a random voter, so that repeated single attempts do not all go to the same one.
         let mut cursor = usize::from(fastrand::u8(..));
 
         loop {
-            // A rejoining node receives no heartbeats, so its last known leader may be long gone.
-            let leader = self.cluster.raft.status().borrow().leader;
-            let leader = if self.cluster.mesh.log().fault.is_none() {
-                leader
-            } else {
-                None
-            };
-
+            let leader = self.known_leader();
             let target = redirect
                 .take()
                 .or(leader)
@@ -122,27 +130,38 @@ impl Proposer {
         }
     }
 
-    /// Submits the lease thread's commands. Failures are only logged, because that thread repeats
-    /// its commands.
+    /// The last known leader, unless this node's log is unusable. Such a node receives no Raft
+    /// heartbeats, so its last known leader may be long gone.
+    fn known_leader(&self) -> Option<NodeId> {
+        let leader = self.cluster.raft.status().borrow().leader;
+        if self.cluster.mesh.log().fault.is_some() {
+            return None;
+        }
+
+        leader
+    }
+
+    /// Submits the lease thread's commands until the queue is closed.
+    ///
+    /// Failures are only logged, because that thread repeats its commands.
     pub async fn serve_queue(self, queue: mpsc::UnboundedReceiver<QueuedProposal>) {
         submit_without_duplicates(queue, |proposal| self.clone().submit(proposal)).await;
     }
 
-    async fn submit(self, (leadership, command): QueuedProposal) {
+    async fn submit(self, queued: QueuedProposal) {
+        let QueuedProposal {
+            leadership,
+            command,
+        } = queued;
         let result = if let Some(leadership) = leadership {
             self.log_grantor_command(&command);
             let proposal = self.cluster.raft.propose_under(leadership, command.clone());
-            timeout(GRANTOR_PROPOSAL_TIMEOUT, async {
-                Ok(proposal.await?.outcome)
-            })
-            .await
+            let outcome = async { Ok(proposal.await?.outcome) };
+            timeout(GRANTOR_PROPOSAL_TIMEOUT, outcome).await
         } else {
             tracing::trace!(?command, "proposing");
-            timeout(
-                HOLDER_PROPOSAL_TIMEOUT,
-                self.propose(command.clone(), HOLDER_PROPOSAL_TIMEOUT),
-            )
-            .await
+            let outcome = self.propose(command.clone(), HOLDER_PROPOSAL_TIMEOUT);
+            timeout(HOLDER_PROPOSAL_TIMEOUT, outcome).await
         };
 
         if let Err(error) = result.unwrap_or(Err(ProposalError::Timeout)) {
@@ -188,8 +207,10 @@ impl Proposer {
         }
     }
 
-    /// Selects the other voters in round-robin order. A node with an empty or outdated log tries
-    /// all members.
+    /// Returns the next of the other voters in round-robin order, and advances `cursor`.
+    ///
+    /// A node with an empty or outdated log does not know the voters, and tries
+    /// all connected peers.
     fn next_voter(&self, cursor: &mut usize) -> Option<NodeId> {
         let mut voters = self.cluster.raft.view().borrow().effective.voters();
         if voters.is_empty() || self.cluster.mesh.log().fault.is_some() {
@@ -198,12 +219,11 @@ impl Proposer {
         voters.remove(&self.cluster.node);
 
         *cursor += 1;
-        voters
-            .iter()
-            .nth(cursor.checked_rem(voters.len())?)
-            .copied()
+        let index = cursor.checked_rem(voters.len())?;
+        voters.iter().nth(index).copied()
     }
 
+    /// Makes one attempt to propose `command` on `target`, which may be this node.
     async fn send(&self, target: NodeId, command: Command) -> Result<ProposalReply, ProposalError> {
         if target == self.cluster.node {
             return self.propose_as_leader(self.cluster.node, command).await;
@@ -213,7 +233,9 @@ impl Proposer {
         Ok(rpc::call(&self.cluster.mesh, target, Propose(command), limit).await?)
     }
 
-    /// Grows while this node's disk is slow, because the voters' disks are probably slow too.
+    /// The time limit for one attempt.
+    ///
+    /// It grows while this node's disk is slow, because the voters' disks are probably slow too.
     fn attempt_timeout(&self) -> Duration {
         let disk = self.cluster.raft.disk_health();
         if disk.fault.is_some() {
@@ -223,7 +245,10 @@ impl Proposer {
         }
     }
 
-    /// Handles a proposal from another member, which may have no connection to the leader.
+    /// Handles a proposal from the member `origin`.
+    ///
+    /// If this node is not the leader, it forwards the proposal, because `origin` may have no
+    /// connection to the leader.
     pub(super) async fn propose_or_forward(
         &self,
         origin: NodeId,
@@ -242,7 +267,9 @@ impl Proposer {
             let limit = self.attempt_timeout();
             return match rpc::call(&self.cluster.mesh, leader, request, limit).await {
                 Err(error @ RpcError::Remote(_)) => Err(error.into()),
-                forwarded => Ok(forwarded.unwrap_or(reply)),
+                // The leader did not answer, so let `origin` try to reach it.
+                Err(_) => Ok(reply),
+                Ok(forwarded) => Ok(forwarded),
             };
         }
 
@@ -278,7 +305,8 @@ impl Proposer {
         let command = lock(&self.grantor).assign_successors(command);
         let proposal = self.cluster.raft.propose_under(leadership, command);
         match timeout(self.attempt_timeout(), proposal).await {
-            // Only an entry that follows the demotion allows the node to discard its log.
+            // A rejoining node discards its log when it receives this outcome. That is safe only if
+            // the node had left the Raft membership before the entry was proposed.
             Ok(Ok(Applied {
                 outcome: Outcome::Rejoining(..),
                 ..
@@ -297,8 +325,8 @@ impl Proposer {
 
     /// Returns the reason to refuse `command`, if it conflicts with the members that are running.
     fn find_refusal(&self, state: &State, origin: NodeId, command: &Command) -> Option<String> {
-        // A stopping follower may remove itself. The state refuses that while the node has a
-        // session.
+        // A stopping follower may remove itself, although it is running. The state still refuses
+        // that while the node has a session.
         let is_leaving = origin != self.cluster.node
             && matches!(*command, Command::Remove { node } if node == origin);
         if let Command::Remove { node } = *command
@@ -333,7 +361,9 @@ impl Proposer {
         None
     }
 
-    /// A member may change only its own registration, sessions and leases.
+    /// Whether the member `origin` may propose `command`.
+    ///
+    /// In general, a member may change only its own registration, sessions and leases.
     fn is_authorised(&self, state: &State, origin: NodeId, command: &Command) -> bool {
         let owns = |sid: &SessionId| {
             state
@@ -341,13 +371,18 @@ impl Proposer {
                 .get(sid)
                 .is_none_or(|session| session.node == origin)
         };
+        let is_director = state
+            .members
+            .get(&origin)
+            .is_some_and(|member| member.role == Role::Director);
 
         match command {
             Command::Register { node, .. }
             | Command::Rejoin { node, .. }
             | Command::AnnounceStop { node, .. }
             | Command::ReplaceKey { node, .. } => *node == origin,
-            // If the node fails, its VIPs are unreachable for the duration of the promise.
+            // The promise is limited, because the VIPs of a failed node are unreachable
+            // until it ends.
             Command::OpenSession { node, promise, .. } => {
                 *node == origin && *promise < MAX_LEASE_TTL * 2
             }
@@ -375,30 +410,23 @@ impl Proposer {
             | Command::Remove { .. }
             | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. } => true,
-            // Any member can meet another log, and a later epoch takes a VIP from nobody.
+            // Any member can encounter another log of the cluster, and a later epoch
+            // revokes no lease.
             Command::AdvanceEpoch { .. } => true,
-            Command::StartTrial(_) | Command::SetTieBreaker { .. } => state
-                .members
-                .get(&origin)
-                .is_some_and(|member| member.role == Role::Director),
+            Command::StartTrial(_) | Command::SetTieBreaker { .. } => is_director,
             // The leader ends a trial, even if it is a witness.
-            Command::EndTrial { .. } => {
-                origin == self.cluster.node
-                    || state
-                        .members
-                        .get(&origin)
-                        .is_some_and(|member| member.role == Role::Director)
-            }
+            Command::EndTrial { .. } => origin == self.cluster.node || is_director,
             Command::Bootstrap { .. } => origin == self.cluster.node,
             // Reserved for the leader's grantor.
             Command::Fence { .. } | Command::Expire { .. } | Command::Grant { .. } => false,
         }
     }
 
-    /// Whether `command` would change the address of a member that this node is still connected to.
+    /// Whether `command` would change the address of a member that is still running
+    /// as another process.
     ///
-    /// A voter that cannot reach the original may forward the registration of a clone to the
-    /// leader.
+    /// This detects a clone of a member. The leader must check it, because a voter that cannot
+    /// reach the original may accept the clone and forward its registration.
     fn evicts_connected_member(&self, state: &State, command: &Command) -> bool {
         let (Command::Register {
             node,
@@ -414,23 +442,25 @@ impl Proposer {
         else {
             return false;
         };
-        let running = if *node == self.cluster.node {
-            Some(self.cluster.incarnation)
-        } else {
-            let connection = self
-                .cluster
-                .mesh
-                .connectivity()
-                .borrow()
-                .get(node)
-                .and_then(|peer| peer.outgoing);
-            connection.map(|connection| connection.incarnation)
+        let Some(running) = self.running_incarnation(*node) else {
+            return false;
         };
-        running.is_some_and(|running| running != *incarnation)
-            && state
-                .members
-                .get(node)
-                .is_some_and(|member| member.address != *address)
+        let Some(member) = state.members.get(node) else {
+            return false;
+        };
+
+        running != *incarnation && member.address != *address
+    }
+
+    /// The incarnation of `node`, if it is this node or this node has a connection to it.
+    fn running_incarnation(&self, node: NodeId) -> Option<u64> {
+        if node == self.cluster.node {
+            return Some(self.cluster.incarnation);
+        }
+
+        let connectivity = self.cluster.mesh.connectivity();
+        let connection = connectivity.borrow().get(&node)?.outgoing?;
+        Some(connection.incarnation)
     }
 
     /// Whether `node` is this node or is connected to it.
@@ -446,8 +476,10 @@ impl Proposer {
     }
 }
 
-/// Drops proposals that equal one in flight. With a slow disk, retries for hundreds of groups would
-/// slow it further.
+/// Spawns `submit` for each proposal in `queue`, unless an equal proposal is still in flight.
+///
+/// The lease thread repeats its commands. With a slow disk, the repetitions for hundreds of groups
+/// would slow it further.
 async fn submit_without_duplicates<F: Future<Output = ()> + Send + 'static>(
     mut queue: mpsc::UnboundedReceiver<QueuedProposal>,
     submit: impl Fn(QueuedProposal) -> F,
@@ -495,13 +527,13 @@ mod tests {
                 node: NodeId(1),
             });
             queue
-                .send((
+                .send(QueuedProposal {
                     leadership,
-                    Command::Fence {
+                    command: Command::Fence {
                         sid: SessionId(sid),
                         cause: FenceCause::Idle,
                     },
-                ))
+                })
                 .unwrap();
             tokio::task::yield_now().await;
             submissions.try_recv().ok()

@@ -1,9 +1,12 @@
-//! Decides how a node reacts when a member refuses its connection. Performs no I/O and reads no
-//! clock.
+//! Decides how a node reacts when a member refuses its connection.
 //!
-//! The refusing member may be damaged, outdated or hostile. Its word alone therefore stops no
-//! majority: a claim must be verifiable, or come from a director. The argument is under "Forced
-//! recovery" and "Lost logs" in `fencing/src/safety.md`.
+//! A refusal can reveal that this node runs from an old copy of its disk, is a clone, or follows
+//! another log than its peers. The result is a [`Verdict`] for the caller to carry out; this module
+//! performs no I/O and reads no clock.
+//!
+//! The refusing member may be damaged, outdated or hostile, and must not be able to stop a
+//! majority. Its claim therefore counts only if it is verifiable or comes from a director. The
+//! argument is under "Forced recovery" and "Lost logs" in `fencing/src/safety.md`.
 
 use hamesh_mesh::pki::authority::PrivateKey;
 use hamesh_mesh::pki::incarnation;
@@ -14,8 +17,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// An epoch begins at its node's clock. One that is further ahead of the local clock is not
-/// believed.
+/// How far the epoch of a removed node may be ahead of the local clock before it is ignored.
+///
+/// The first token of an epoch is the wall-clock time of its creation, in microseconds.
 const MAX_EPOCH_LEAD: Duration = Duration::from_secs(60);
 
 /// The local node, as far as it affects a [`Verdict`].
@@ -38,21 +42,23 @@ pub struct LocalNode<'a> {
 pub enum Verdict {
     /// Stop, and never start with this data directory again.
     Stop(HandshakeRefusal),
-    /// Discard the log, and rejoin in this one.
+    /// Discard the local log, and rejoin as a member of the peer's log.
     Follow(LogSummary),
-    /// The disk lacks the start `known`. Restart with a later incarnation, and rejoin.
+    /// The disk is an old copy that lacks the incarnation `known`. Restart with a later
+    /// incarnation, and rejoin.
     Rejoin { known: u64 },
-    /// The same, but a quorum has already accepted this node's log. Only restart with a later
-    /// incarnation.
+    /// As for `Rejoin`, but a quorum has already accepted this node's log. Only restart with
+    /// a later incarnation.
     Renumber { known: u64 },
-    /// The disk was reverted to a time when this node was the only voter. Discard the log, and
-    /// rejoin.
+    /// The disk was reverted to a time when this node was the only voter. Discard the
+    /// log and rejoin.
     GiveUpVote,
-    /// Keep the log, and move it to an epoch that supersedes this one.
+    /// Keep the local log, and move it to an epoch that supersedes the given one.
     Overrule(ClusterEpoch),
 }
 
 impl Verdict {
+    /// The rank among several verdicts, of which the lowest is carried out.
     fn precedence(&self) -> u8 {
         match self {
             Self::Stop(_) => 0,
@@ -66,15 +72,15 @@ impl Verdict {
 /// Judges the refusals that one process receives.
 #[derive(Default)]
 pub struct RefusalJudge {
-    /// The peers that have named an incarnation that this node never had. They get no second guess.
+    /// The peers that have named an incarnation that this node never had. Their later claims are
+    /// ignored, so that they cannot find a valid incarnation by guessing.
     discredited: BTreeSet<NodeId>,
     /// The first epoch that each removed director has presented.
     removed_epochs: BTreeMap<NodeId, ClusterEpoch>,
 }
 
 impl RefusalJudge {
-    /// Returns the most urgent reaction to the current `refusals`, or `None` if they are to be
-    /// ignored.
+    /// Returns the most urgent reaction to the current `refusals`, or `None` to ignore them.
     pub fn judge(
         &mut self,
         local: LocalNode<'_>,
@@ -86,11 +92,12 @@ impl RefusalJudge {
         verdicts.min_by_key(Verdict::precedence)
     }
 
-    /// Raises the tokens above those of a removed director, which the tie-breaker has let serve in
-    /// an epoch of its own.
+    /// Returns [`Verdict::Overrule`] if a removed director has presented a later epoch than
+    /// the local one.
     ///
-    /// A removed node may be hostile, so only its first claim counts, and only if it agrees with
-    /// the clock.
+    /// The tie-breaker can have let that director serve in an epoch of its own, so the cluster's
+    /// fencing tokens must be raised above it. A removed node may be hostile, so only its first
+    /// claim counts, and only if it agrees with the clock.
     pub fn judge_removed(
         &mut self,
         local: LocalNode<'_>,
@@ -116,10 +123,14 @@ impl RefusalJudge {
             .copied()
             .reduce(ClusterEpoch::later)?;
 
-        (local.log.supporters > 0 && latest.supersedes(local.log.epoch))
-            .then_some(Verdict::Overrule(latest))
+        if has_quorum(local.log) && latest.supersedes(local.log.epoch) {
+            Some(Verdict::Overrule(latest))
+        } else {
+            None
+        }
     }
 
+    /// Returns the reaction to the refusal by `peer`.
     fn judge_one(
         &mut self,
         local: LocalNode<'_>,
@@ -134,8 +145,11 @@ impl RefusalJudge {
                 // A copy of the only voter is a quorum by itself, so only the support of other
                 // members counts.
                 let is_accepted_by_others = local.log.supporters > 1;
-                (has_authority && !is_accepted_by_others)
-                    .then(|| Verdict::Stop(refusal.reason.clone()))
+                if has_authority && !is_accepted_by_others {
+                    Some(Verdict::Stop(refusal.reason.clone()))
+                } else {
+                    None
+                }
             }
             HandshakeRefusal::OtherLog {
                 expected, listing, ..
@@ -152,6 +166,8 @@ impl RefusalJudge {
         }
     }
 
+    /// Judges the claim of `peer` that this node has already run with the
+    /// later incarnation `known`.
     fn judge_stale(&mut self, local: LocalNode<'_>, peer: NodeId, known: u64) -> Option<Verdict> {
         if !incarnation::is_stale(local.incarnation, known)
             || !incarnation::is_authentic(local.key, known)
@@ -162,7 +178,7 @@ impl RefusalJudge {
             return None;
         }
 
-        Some(if local.log.supporters > 0 {
+        Some(if has_quorum(local.log) {
             Verdict::Renumber { known }
         } else {
             Verdict::Rejoin { known }
@@ -176,30 +192,35 @@ pub fn judge_refused(
     local: LocalNode<'_>,
     refused: &BTreeMap<NodeId, RefusedPeer>,
 ) -> Option<Verdict> {
-    let own = local.voters?;
+    let voters = local.voters?;
     let has_lost_vote = refused.values().any(|peer| {
         let HandshakeRefusal::FormerSoleVoter { node, later } = peer.reason else {
             return false;
         };
-        node == local.id && own.is_lost_vote(node, later)
+        node == local.id && voters.is_lost_vote(node, later)
     });
     has_lost_vote.then_some(Verdict::GiveUpVote)
 }
 
+/// Judges a refusal by a director that follows the log `other`.
+///
+/// `listing` is the standing of this node in that log.
 fn judge_other_log(
     local: LocalNode<'_>,
     other: LogSummary,
     listing: Listing,
     refusal: &HandshakeRefusal,
 ) -> Option<Verdict> {
-    // The peer never connects to an excluded node again, so both would serve for ever.
+    // The peer never connects to an excluded node again, so both would keep serving unless
+    // this node stops.
     if listing == Listing::Excluded {
         return Some(Verdict::Stop(refusal.clone()));
     }
 
-    let has_quorum = local.log.supporters > 0;
     let is_superseded = other.epoch.supersedes(local.log.epoch);
-    if has_quorum && rank(local.log) > rank(other) {
+
+    // The local log prevails, but its tokens must be higher than those of the other log.
+    if has_quorum(local.log) && rank(local.log) > rank(other) {
         return is_superseded.then_some(Verdict::Overrule(other.epoch));
     }
     if local.had_quorum_recently {
@@ -210,13 +231,18 @@ fn judge_other_log(
         return is_superseded.then_some(Verdict::Follow(other));
     }
 
-    // A peer without a quorum may have an outdated member list.
-    let has_lost = other.supporters > 0 && (is_superseded || has_quorum);
+    // This node is not listed in the other log. That counts only if the peer has a quorum, because
+    // its member list may otherwise be outdated.
+    let has_lost = has_quorum(other) && (is_superseded || has_quorum(local.log));
     has_lost.then(|| Verdict::Stop(refusal.clone()))
 }
 
-/// Of two logs that both have a quorum, the one with more members prevails, and then the one that
-/// was there first.
+/// Whether the node that `log` describes is connected to a quorum.
+fn has_quorum(log: LogSummary) -> bool {
+    log.supporters > 0
+}
+
+/// Orders competing logs. The log with more connected members prevails, and then the older one.
 fn rank(log: LogSummary) -> impl Ord {
     (log.supporters, Reverse(log.origin))
 }

@@ -1,4 +1,11 @@
 //! Records a starting or rejoining node in the replicated state, and removes a leaving one.
+//!
+//! At startup, [`replay_membership`] and [`last_known_members`] find the peers to contact. The
+//! first node of a new cluster calls [`bootstrap`], and every node announces its start with
+//! [`register`]. A node whose Raft log is unusable must first give up its vote with
+//! [`request_demotion`]. A node that leaves the cluster for good calls [`deregister`].
+//!
+//! Each start of a node is identified by its *incarnation*, a number that grows with every start.
 
 use super::handle::ClusterHandle;
 use super::proposer::{ProposalError, Proposer};
@@ -16,11 +23,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
+/// The time for which one call of the proposer retries its command.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time to wait for a command to take effect in the replicated state.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Each request adds a log entry.
+/// The time between two requests for demotion. It is long because each request adds a log entry.
 const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(150);
+/// The time between two attempts while the leadership is changing.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The `retry_for` argument that makes the proposer try only once.
+const SINGLE_ATTEMPT: Duration = Duration::ZERO;
 
 /// Writes the first log entries of a new cluster. It is safe to repeat this after a crash.
 pub async fn bootstrap(
@@ -46,7 +58,7 @@ pub async fn bootstrap(
         },
     };
 
-    // The level comes first, because it determines which fields the other entries keep.
+    // The format level comes first, because it determines which fields later entries can store.
     propose_until(raft, Command::RaiseFormatLevel(LEVELS.newest), |state| {
         state.format_level() >= LEVELS.newest
     })
@@ -54,7 +66,9 @@ pub async fn bootstrap(
     propose_until(raft, command, |state| state.cluster.is_some()).await
 }
 
-/// Proposes `command` on the only voter, unless or until `is_applied` holds.
+/// Proposes `command` to the local Raft node until `is_applied` holds for the state.
+///
+/// This node must be the only voter. The proposal is repeated while it has not elected itself yet.
 async fn propose_until(
     raft: &Raft,
     command: Command,
@@ -71,10 +85,10 @@ async fn propose_until(
     Ok(())
 }
 
-/// Registers this start of the node. Retries until the cluster accepts it.
+/// Records the incarnation, rack and address of this node. Retries until the cluster accepts them.
 ///
-/// A refusal is not final, because the leader may be a witness. The handshakes detect a stale or
-/// removed node.
+/// Even a refusal is retried, because the leader may be a witness, which is not trusted to stop a
+/// director. If this node really is stale or removed, the mesh handshake detects that instead.
 pub async fn register(
     raft: &Raft,
     proposer: &Proposer,
@@ -113,8 +127,10 @@ pub async fn register(
     tracing::info!("registered with the cluster");
 }
 
-/// Reports this node's log as unusable, until the other voters have demoted the node. Returns
-/// [`LogStatus::Demoted`].
+/// Reports this node's log as unusable, and waits until the other voters have demoted the node.
+///
+/// Demotion removes the node from the Raft membership, after which it can safely discard its log.
+/// Always returns [`LogStatus::Demoted`].
 pub async fn request_demotion(
     proposer: &Proposer,
     node: NodeId,
@@ -128,7 +144,7 @@ pub async fn request_demotion(
     };
 
     loop {
-        match proposer.propose(command.clone(), Duration::ZERO).await {
+        match proposer.propose(command.clone(), SINGLE_ATTEMPT).await {
             Ok(Outcome::Rejoining(index, leadership)) => {
                 return LogStatus::Demoted { index, leadership };
             }
@@ -138,7 +154,9 @@ pub async fn request_demotion(
     }
 }
 
-/// Moves the cluster to an epoch that follows `current`, and begins above `last_token`.
+/// Moves the cluster to the epoch after `current`, whose fencing tokens begin above `last_token`.
+///
+/// This is needed when another copy of the log may have issued tokens up to `last_token`.
 pub async fn advance_epoch(
     proposer: &Proposer,
     current: ClusterEpoch,
@@ -152,7 +170,9 @@ pub async fn advance_epoch(
     proposer.propose(command, PROPOSAL_TIMEOUT).await.map(drop)
 }
 
-/// Removes this node from the cluster. It must have closed its session and must not be the leader.
+/// Removes this node from the cluster.
+///
+/// The node must have closed its lease session, and must not be the leader.
 pub async fn deregister(cluster: &ClusterHandle, proposer: &Proposer) -> Result<(), ProposalError> {
     let node = cluster.node;
     if cluster.raft.view().borrow().effective.voters() == [node].into() {
@@ -161,29 +181,34 @@ pub async fn deregister(cluster: &ClusterHandle, proposer: &Proposer) -> Result<
         ));
     }
 
-    let deadline = Instant::now() + APPLY_TIMEOUT;
-    let propose = async {
-        loop {
-            match proposer
-                .propose(Command::Remove { node }, Duration::ZERO)
-                .await
-            {
-                // The end of the session or of the leadership may not have been applied yet.
-                Err(_) if Instant::now() < deadline => sleep(ELECTION_POLL_INTERVAL).await,
-                result => return result.map(drop),
-            }
-        }
-    };
-
     tokio::select! {
-        result = propose => result,
-        // The leader disconnects a removed node, often before its reply is sent.
+        result = propose_removal(proposer, node) => result,
+        // The leader disconnects a removed node, often before it has sent the reply. Being refused
+        // as a non-member therefore also confirms the removal.
         () = cluster.mesh.refused_as_non_member() => Ok(()),
     }
 }
 
-/// The members that a starting node contacts: those in the `state` of `store`, or else the `saved`
-/// list from `members.toml`.
+/// Proposes the removal of `node`, and retries any error for [`APPLY_TIMEOUT`].
+async fn propose_removal(proposer: &Proposer, node: NodeId) -> Result<(), ProposalError> {
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    loop {
+        let command = Command::Remove { node };
+        match proposer.propose(command, SINGLE_ATTEMPT).await {
+            Ok(_) => return Ok(()),
+            // The end of the node's session or leadership may not have been applied yet.
+            Err(_) if Instant::now() < deadline => sleep(ELECTION_POLL_INTERVAL).await,
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Returns the members that `node` contacts when it starts.
+///
+/// They normally come from `state`, the result of [`replay_membership`]. The list `saved`, from
+/// `members.toml`, is used instead while the log is incomplete or does not contain `node` yet.
+///
+/// The result stays in use until the node has applied the log up to [`MemberList::applied`].
 pub fn last_known_members(
     node: NodeId,
     store: &Store,
@@ -191,8 +216,8 @@ pub fn last_known_members(
     mut saved: BTreeMap<NodeId, Peer>,
 ) -> MemberList {
     if store.is_catching_up() {
-        // The log is being replayed from its start, and passes through lists that are long out of
-        // date.
+        // The node has discarded its log and receives it again from the start. The member lists in
+        // the early entries are long out of date, so keep `saved` until the node has caught up.
         forget_incarnations(&mut saved);
         return MemberList {
             applied: store.status().votes_from(),
@@ -200,57 +225,58 @@ pub fn last_known_members(
         };
     }
 
-    if state.members.contains_key(&node) {
-        return MemberList {
-            applied: 0,
-            members: peers(state),
-        };
-    }
+    let members = if state.members.contains_key(&node) {
+        peers(state)
+    } else {
+        if store.status().fault().is_some() {
+            forget_incarnations(&mut saved);
+        }
+        saved
+    };
 
-    if store.status().fault().is_some() {
-        forget_incarnations(&mut saved);
-    }
+    // With index 0, any state from Raft that contains this node replaces the list.
     MemberList {
         applied: 0,
-        members: saved,
+        members,
     }
 }
 
-/// The list may be from another log, and a member that was restored from a backup counts its starts
-/// anew.
+/// Resets the known incarnation of every member, so that no member is refused as stale.
+///
+/// The saved incarnations can be too high: they may come from another log, and a member that was
+/// restored from a backup continues from an older incarnation.
 fn forget_incarnations(members: &mut BTreeMap<NodeId, Peer>) {
     for peer in members.values_mut() {
         peer.incarnation = 0;
     }
 }
 
-/// The state as of the last committed entry in `store`. Only the members and the epoch are up to
-/// date.
+/// Rebuilds the members and the epoch from the committed entries in `store`, before Raft runs.
+///
+/// The other parts of the returned state are out of date. Entries about leases are skipped, because
+/// replaying them would delay a restarted daemon that must renew its lease in time.
 pub fn replay_membership(store: &Store) -> State {
-    use Command::{
-        AdvanceEpoch, Bootstrap, Invite, Join, Register, Rejoin, Remove, ReplaceKey,
-        RevokeInvitation,
-    };
-
     let (snapshot, entries) = store.history();
-    // Skips the lease entries, which would delay a daemon that resumes its lease.
     let commands = entries
         .iter()
         .filter_map(LogEntry::command)
-        .filter(|(_, _, command)| {
-            matches!(
-                command,
-                Bootstrap { .. }
-                    | Invite { .. }
-                    | RevokeInvitation { .. }
-                    | Join { .. }
-                    | Register { .. }
-                    | Rejoin { .. }
-                    | AdvanceEpoch { .. }
-                    | ReplaceKey { .. }
-                    | Remove { .. }
-            )
-        });
+        .filter(|(_, _, command)| affects_membership(command));
 
     snapshot.replayed(commands)
+}
+
+/// Whether `command` is needed to reconstruct the members or the epoch.
+fn affects_membership(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Bootstrap { .. }
+            | Command::Invite { .. }
+            | Command::RevokeInvitation { .. }
+            | Command::Join { .. }
+            | Command::Register { .. }
+            | Command::Rejoin { .. }
+            | Command::AdvanceEpoch { .. }
+            | Command::ReplaceKey { .. }
+            | Command::Remove { .. }
+    )
 }

@@ -142,9 +142,9 @@ pub struct Forward {
 pub enum ProposalReply {
     /// The leader has applied the command.
     Applied(Outcome),
-    /// Names the leader, if it is known.
+    /// The recipient is not the leader. It names the leader, if it knows one.
     NotLeader(Option<NodeId>),
-    /// A permanent error.
+    /// The command was refused for this reason, and a retry would not help.
     Refused(String),
 }
 
@@ -171,6 +171,7 @@ pub struct GetMembers;
 /// The members as of a log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
+    /// The index of the last log entry that the list reflects.
     pub applied: u64,
     pub members: BTreeMap<NodeId, Peer>,
 }
@@ -205,20 +206,19 @@ pub struct GetReport;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CheckText(pub String);
 
-/// Delivers the text of the revision that the sender is about to propose. Only a director may send
-/// it.
+/// Delivers the text of the revision that the sender will propose. Only a director may send it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StageText(pub String);
 
-/// Requests the running text if it has this digest.
+/// Requests the text of the running `cluster.toml`, if it has this digest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GetRunningText(pub ConfigDigest);
 
-/// Requests the text of any revision. Only a director may send it.
+/// Requests the text of the revision with this digest. Only a director may send it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GetStoredText(pub ConfigDigest);
 
-/// Requests the recipient's state during a trial.
+/// Requests the recipient's state while a new configuration is on trial.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GetTrialReport;
 
@@ -231,6 +231,7 @@ pub enum RpcError {
     Call(#[from] CallError),
     #[error("malformed reply: {0}")]
     Decode(#[from] DecodeError),
+    /// The recipient's handler failed with this message.
     #[error("{0}")]
     Remote(String),
     #[error("unexpected message type")]

@@ -20,8 +20,10 @@ use hamesh_state::command::NodeId;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-/// Rejects all requests until [`Self::enable`] is called. The handlers need the mesh, which needs
-/// this server first.
+/// The mesh's handler for Raft messages, gossip, join requests and [requests](Request).
+///
+/// It rejects all of them until [`Self::enable`] is called. The server must exist before the mesh,
+/// but its handlers can only be created with the mesh.
 #[derive(Default)]
 pub struct RpcServer(OnceLock<Arc<RpcHandlers>>);
 
@@ -37,6 +39,7 @@ pub struct RpcHandlers {
 }
 
 impl RpcServer {
+    /// Starts answering with `handlers`. Only the first call has an effect.
     pub fn enable(&self, handlers: RpcHandlers) {
         self.0.get_or_init(|| Arc::new(handlers));
     }
@@ -83,6 +86,7 @@ impl MeshHandler for RpcServer {
 }
 
 impl RpcHandlers {
+    /// Checks that the member `from` may send `request`, and passes it to its handler.
     async fn handle_request(&self, from: NodeId, request: Request) -> Result<Reply, HandlerError> {
         let view = self.cluster.raft.view().borrow().clone();
         let delegates = &self.delegates;

@@ -6,7 +6,7 @@
 
 use super::facts::{CONFIG_DIGESTS, CONFIG_SECTIONS, Settings};
 use hamesh_config::sections::setting_digests;
-use hamesh_config::{Config, VipMode};
+use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_gossip::{Facts, Gossip};
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::NodeId;
@@ -15,9 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Keeps [`CONFIG_DIGESTS`] well within a gossip message.
+/// The maximum number of digests, which keeps [`CONFIG_DIGESTS`] well within a gossip message.
 const MAX_DIGESTS: usize = 128;
-/// A longer list is replaced by its digest, so that it fits into a gossip message.
+/// The maximum number of addresses in a published list. A longer list is replaced by its digest, so
+/// that it fits into a gossip message.
 const MAX_LISTED_ADDRESSES: usize = 255;
 
 /// The nodes that use each value of a setting.
@@ -63,8 +64,10 @@ impl Drift {
     }
 }
 
-/// Compares each setting only between the nodes that publish it. A witness, for example, may have
-/// no VIPs.
+/// Returns the published settings that have more than one value.
+///
+/// A setting is compared only between the nodes that publish it, because a witness, for example,
+/// may have no VIPs.
 fn differing_values(nodes: &BTreeMap<NodeId, Arc<Facts>>) -> BTreeMap<String, NodesByValue> {
     let mut settings = BTreeMap::<String, NodesByValue>::new();
     for (node, facts) in nodes {
@@ -80,8 +83,9 @@ fn differing_values(nodes: &BTreeMap<NodeId, Arc<Facts>>) -> BTreeMap<String, No
     settings
 }
 
-/// Returns the mode that one of `nodes` has published for `vip`. VRRP is the default, and is not
-/// published.
+/// Returns the mode that one of `nodes` has published for `vip`.
+///
+/// The result is `None` for VRRP, which is the default and is not published.
 pub fn published_mode<'a>(
     mut nodes: impl Iterator<Item = &'a Facts>,
     vip: &str,
@@ -109,8 +113,9 @@ pub fn publish_config(gossip: &Gossip, config: &Config, previous: Option<&Config
     }
 }
 
-/// Publishes the digests of the running `cluster.toml`. This parses the text again, which can take
-/// a while.
+/// Publishes the digests of the running `cluster.toml`.
+///
+/// This parses the text again, which can take a while.
 pub fn publish_digests(gossip: &Gossip, config: &Config) {
     match config.cluster_text() {
         Some(text) => CONFIG_DIGESTS.publish(gossip, &setting_digests(text, MAX_DIGESTS)),
@@ -118,40 +123,46 @@ pub fn publish_digests(gossip: &Gossip, config: &Config) {
     }
 }
 
-/// Uses one fact per section, because the cost of a gossip round grows with the number of facts.
+/// Returns the settings that a failover depends on, by section.
+///
+/// Each section becomes one fact, because the cost of a gossip round grows with their number.
 fn encode_config(config: &Config) -> BTreeMap<String, Settings> {
-    let lease = BTreeMap::from([("ttl", encode_duration(config.lease.ttl))]);
-    let instances = config.instances.iter().map(|(name, instance)| {
-        let mut settings = BTreeMap::from([
-            ("vrid", instance.vrid.to_string()),
-            ("version", instance.version.number().to_string()),
-            ("advertisement_interval", encode_duration(instance.interval)),
-            ("addresses", encode_addresses(&instance.addresses)),
-        ]);
-        if !instance.uses_vrrp() {
-            settings.insert("mode", instance.mode.to_string());
-        }
-        if let Some(group) = &instance.sync_group {
-            settings.insert("sync", group.clone());
-        }
-        if !instance.excluded.is_empty() {
-            settings.insert("excluded_addresses", encode_addresses(&instance.excluded));
-        }
+    let mut sections = BTreeMap::new();
+    for (name, instance) in &config.instances {
+        sections.insert(format!("vip.{name}"), encode_instance(instance));
+    }
 
-        (format!("vip.{name}"), settings)
-    });
-
-    let sections = instances.chain([("lease".to_owned(), lease)]);
+    let lease = Settings::from([("ttl".to_owned(), encode_duration(config.lease.ttl))]);
+    sections.insert("lease".to_owned(), lease);
     sections
-        .map(|(section, values)| {
-            let settings = values
-                .into_iter()
-                .map(|(name, value)| (name.to_owned(), value));
-            (section, settings.collect())
-        })
-        .collect()
 }
 
+/// Returns the published settings of one `[vip.NAME]` section.
+fn encode_instance(instance: &InstanceConfig) -> Settings {
+    let mut settings = Settings::new();
+    let mut set = |name: &str, value: String| {
+        settings.insert(name.to_owned(), value);
+    };
+
+    set("vrid", instance.vrid.to_string());
+    set("version", instance.version.number().to_string());
+    set("advertisement_interval", encode_duration(instance.interval));
+    set("addresses", encode_addresses(&instance.addresses));
+
+    if !instance.uses_vrrp() {
+        set("mode", instance.mode.to_string());
+    }
+    if let Some(group) = &instance.sync_group {
+        set("sync", group.clone());
+    }
+    if !instance.excluded.is_empty() {
+        set("excluded_addresses", encode_addresses(&instance.excluded));
+    }
+
+    settings
+}
+
+/// Lists `addresses`, or summarises them if there are more than [`MAX_LISTED_ADDRESSES`].
 fn encode_addresses(addresses: &[IpNet]) -> String {
     let words: Vec<_> = addresses.iter().map(IpNet::to_string).collect();
     let text = words.join(" ");
@@ -163,6 +174,8 @@ fn encode_addresses(addresses: &[IpNet]) -> String {
     format!("{} addresses (digest {digest})", addresses.len())
 }
 
+/// Formats `duration` in seconds, or in milliseconds if it is shorter than a second.
+///
 /// Nodes compare this text, so it must not change between versions.
 fn encode_duration(duration: Duration) -> String {
     match (duration.as_secs(), duration.subsec_nanos()) {

@@ -9,22 +9,38 @@ use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
+/// Holds the unfinished bursts, and decides which packet is sent when.
 #[derive(Default)]
 pub(super) struct Announcer {
-    /// The queue `None` holds the bursts that have no pause between packets.
-    queues: BTreeMap<Option<String>, Queue>,
+    queues: BTreeMap<QueueId, Queue>,
 }
 
+/// Selects the queue of a burst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum QueueId {
+    /// Shared by all bursts that have no pause between packets.
+    Unpaced,
+    /// Shared by the bursts that have a pause and this [`Announcement::queue`].
+    Paced(String),
+}
+
+/// Bursts that send one round at a time, in turn.
 #[derive(Default)]
 struct Queue {
+    /// The burst that is in the middle of a round.
     current: Option<Burst>,
+    /// The bursts that have not sent anything yet.
     first_rounds: VecDeque<Burst>,
+    /// The bursts that have finished a round and wait for their next one.
     later_rounds: VecDeque<Burst>,
+    /// The end of the pause after the previous packet.
     ready_at: LeaseInstant,
 }
 
+/// An announcement and its progress. `announcement.rounds` counts the remaining rounds.
 struct Burst {
     announcement: Announcement,
+    /// An index into `announcement.addresses`.
     next_address: usize,
     consecutive_drops: usize,
 }
@@ -36,8 +52,9 @@ impl Queue {
         (!empty).then_some(self.ready_at)
     }
 
-    /// Queues `burst` instead of any that waits for the same addresses, with the higher number of
-    /// rounds. It keeps the place of a first round.
+    /// Queues `burst`, and merges any waiting burst for the same addresses into it.
+    ///
+    /// If the replaced burst was waiting for its first round, `burst` takes its position.
     fn replace(&mut self, mut burst: Burst) {
         burst.absorb_from(&mut self.later_rounds);
         match burst.absorb_from(&mut self.first_rounds) {
@@ -53,6 +70,7 @@ impl Queue {
             .or_else(|| self.later_rounds.pop_front())
     }
 
+    /// Sends the next packet, and requeues its burst unless that has finished or is abandoned.
     fn send_next(
         &mut self,
         now: LeaseInstant,
@@ -62,7 +80,8 @@ impl Queue {
         let addresses = &burst.announcement.addresses;
         let count = addresses.len();
 
-        if send(&burst.announcement, addresses[burst.next_address]) {
+        let was_sent = send(&burst.announcement, addresses[burst.next_address]);
+        if was_sent {
             burst.consecutive_drops = 0;
         } else {
             burst.consecutive_drops += 1;
@@ -86,7 +105,8 @@ impl Queue {
 }
 
 impl Burst {
-    /// Removes the burst for the same addresses from `waiting`, and returns its position.
+    /// Removes the burst for the same addresses from `waiting`, and returns its position. `self`
+    /// keeps the higher of the two round counts.
     fn absorb_from(&mut self, waiting: &mut VecDeque<Self>) -> Option<usize> {
         let position = waiting
             .iter()
@@ -98,10 +118,15 @@ impl Burst {
 }
 
 impl Announcer {
+    /// Queues a burst for `announcement`.
     pub(super) fn push(&mut self, announcement: Announcement) {
         let is_paced = !announcement.interval.is_zero();
-        let name = is_paced.then(|| announcement.queue.clone());
-        let queue = self.queues.entry(name).or_default();
+        let id = if is_paced {
+            QueueId::Paced(announcement.queue.clone())
+        } else {
+            QueueId::Unpaced
+        };
+        let queue = self.queues.entry(id).or_default();
 
         let burst = Burst {
             announcement,

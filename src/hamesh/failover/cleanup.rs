@@ -4,8 +4,7 @@ use super::error::FailoverError;
 use crate::host::lvs;
 use hamesh_config::Config;
 use hamesh_director::localnode_addresses;
-use hamesh_gate::RecordFile;
-use hamesh_gate::{Gate, GateConfig};
+use hamesh_gate::{Gate, GateConfig, RecordFile};
 use hamesh_kernel::link;
 use hamesh_kernel::routing::Routes;
 use std::collections::BTreeSet;
@@ -13,7 +12,9 @@ use std::net::IpAddr;
 use std::path::Path;
 use tokio::runtime::Builder;
 
-/// The last step of a clean stop, after addresses and services have been removed. Blocks.
+/// Removes this daemon's gate and the NAT mappings of its VIPs. Blocks.
+///
+/// This is the last step of a clean stop, after addresses and services have been removed.
 pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
     delete_nat_mappings(&gate.addresses())?;
     Ok(gate.remove()?)
@@ -29,6 +30,8 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
     record
         .write(None)
         .map_err(FailoverError::io("delete the lease record"))?;
+
+    // In guard mode, the addresses and routes belong to keepalived.
     if config.node.guard {
         return Ok(());
     }

@@ -6,15 +6,17 @@
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// This much work may run without a pause, which is enough to take over a thousand instances.
+/// How far work may run ahead of its share before it is paused. This is enough to take over
+/// a thousand instances.
 const MAX_BURST: Duration = Duration::from_secs(1);
 
 /// The cause of some work, which determines its share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Work {
-    /// Any host on the LAN can cause this work, and reading the packets costs further time.
+    /// Handling packets. Its share is low, because any host on the LAN can cause this work, and
+    /// reading the packets costs further time.
     ReceivedPackets,
-    /// Only the configuration causes this work.
+    /// Handling timers. Only the configuration determines the amount of this work.
     Timers,
 }
 
@@ -28,6 +30,7 @@ impl Work {
     }
 }
 
+/// Tracks how much idle time the lease thread owes for its recent work.
 #[derive(Debug, Default)]
 pub(super) struct CpuBudget {
     /// The instant by which past work will have been followed by enough idle time.
@@ -35,13 +38,16 @@ pub(super) struct CpuBudget {
 }
 
 impl CpuBudget {
+    /// Accounts for `work` that ran from `started` until `now`.
     pub(super) fn charge(&mut self, work: Work, started: LeaseInstant, now: LeaseInstant) {
         let elapsed = now.since(started);
         let cost = elapsed * 100 / work.share();
         let balanced_at = self.balanced_at.later(started) + cost;
 
-        // Lease work is never paused, so limit the debt that it adds.
-        let limit = now + MAX_BURST + (cost - elapsed);
+        // Lease work continues during a pause and is charged too. Cap the pause at the idle time
+        // for this piece of work, so that it cannot grow without bound.
+        let idle_time = cost - elapsed;
+        let limit = now + MAX_BURST + idle_time;
         self.balanced_at = balanced_at.earlier(limit);
     }
 

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 /// A failure to start, reconfigure or clean up a director.
 #[derive(Debug, thiserror::Error)]
 pub enum FailoverError {
+    /// A system call failed. The string names the operation.
     #[error("cannot {0}: {1}")]
     Io(String, io::Error),
     #[error(transparent)]
@@ -51,11 +52,13 @@ pub enum FailoverError {
 }
 
 impl FailoverError {
-    /// For `map_err`. `operation` completes the sentence "cannot ...".
+    /// Returns a function for `map_err` that builds [`Self::Io`]. `operation` completes the
+    /// sentence "cannot ...".
     pub(super) fn io(operation: impl Display) -> impl FnOnce(io::Error) -> Self {
         move |cause| Self::Io(operation.to_string(), cause)
     }
 
+    /// Wraps a failure to connect to route netlink.
     pub(super) fn netlink(cause: io::Error) -> Self {
         Self::io("open a route netlink socket")(cause)
     }

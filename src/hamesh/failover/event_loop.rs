@@ -13,8 +13,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::Losses;
 use hamesh_fencing::grantor::{self, LogProgress};
 use hamesh_fencing::tie_breaker;
-use hamesh_gate::Gate;
-use hamesh_gate::lease_now;
+use hamesh_gate::{Gate, lease_now};
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_mesh::transport::{ConnectionTiming, Datagram, LeaseEndpoint, PeerConnectivity};
 use hamesh_raft::{RaftStatus, ReplicationStatus};
@@ -28,22 +27,26 @@ use tokio::time::sleep;
 
 /// A request from another thread.
 pub(super) enum Command {
+    /// Passes an event to the director.
     Event(Event),
+    /// Switches the director to a new configuration.
     Reload(Arc<Config>, oneshot::Sender<Result<(), ReloadError>>),
     Status(oneshot::Sender<FailoverStatus>),
+    /// Makes the loop feed this watchdog from now on.
     AttachWatchdog(Watchdog),
-    /// Stops the director. The voter and the grantor keep running.
+    /// Stops the director, and replies with the gate if the caller is to remove it. The voter and
+    /// the grantor keep running.
     Stop(oneshot::Sender<Option<Gate>>),
 }
 
 /// A snapshot of the lease thread.
 #[derive(Clone, Debug, Default)]
 pub struct FailoverStatus {
-    /// Empty on a witness.
+    /// The state of the instances. Empty on a witness.
     pub director: DirectorStatus,
-    /// `None` on a witness.
+    /// The capabilities of the gate. `None` on a witness.
     pub gate: Option<GateStatus>,
-    /// `None` unless the cluster is a pair with a tie-breaker.
+    /// The state of the tie-breaker. `None` unless the cluster is a pair that has one.
     pub tie_breaker: Option<tie_breaker::Status>,
     /// The members that are connected on the lease port.
     pub lease_peers: BTreeSet<NodeId>,
@@ -55,26 +58,30 @@ pub struct FailoverStatus {
     pub dropped_neighbour_packets: u64,
 }
 
+/// The state machines of the lease thread, and the channels that feed them.
 pub(super) struct EventLoop {
     leases: LeaseService,
-    /// `None` on a witness.
+    /// Runs the director. `None` on a witness.
     executor: Option<Executor>,
+    /// Sends heartbeats and state changes to the supervisor.
     reports: ReportWriter,
     watchdog: Option<Watchdog>,
     commands: mpsc::UnboundedReceiver<Command>,
     datagrams: mpsc::Receiver<Datagram>,
+    /// The replicated state, as far as this node has applied the Raft log.
     view: watch::Receiver<ClusterView>,
     raft_status: watch::Receiver<RaftStatus>,
     replication: watch::Receiver<ReplicationStatus>,
     lease_connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+    /// Publishes the members that are connected on the lease port.
     lease_peers: watch::Sender<BTreeSet<NodeId>>,
-    /// Each new view costs a pass over all groups. During a burst of log entries, views get half of
-    /// the thread's time.
+    /// The earliest time to process another view. Each view costs a pass over all groups, so during
+    /// a burst of log entries views are limited to half of the thread's time.
     next_view_at: LeaseInstant,
 }
 
 impl EventLoop {
-    /// Binds the lease port.
+    /// Binds the lease port, and subscribes to the state of Raft.
     pub(super) fn new(
         inputs: LeaseInputs,
         executor: Option<Executor>,
@@ -140,6 +147,7 @@ impl EventLoop {
         }
     }
 
+    /// Handles all queued datagrams and commands, runs the state machines, and feeds the watchdog.
     fn do_work(&mut self) {
         while let Ok(datagram) = self.datagrams.try_recv() {
             self.on_datagram(&datagram);
@@ -161,7 +169,9 @@ impl EventLoop {
         }
     }
 
-    /// The heartbeats also wake the thread often enough to feed a watchdog.
+    /// How long the loop may sleep if no input arrives.
+    ///
+    /// The next heartbeat to the supervisor bounds this, which is often enough to feed a watchdog.
     fn timeout(&self, now: LeaseInstant) -> Duration {
         let mut timeout = self.reports.timeout(now);
         if let Some(deadline) = self.leases.next_deadline() {
@@ -201,6 +211,7 @@ impl EventLoop {
         }
     }
 
+    /// Passes the latest replicated state to the grantor and the director.
     fn on_view(&mut self) {
         let started = lease_now();
         let view = self.view.borrow_and_update().clone();
@@ -210,6 +221,8 @@ impl EventLoop {
         }
 
         self.do_work();
+
+        // Wait for as long as this view took before accepting the next one.
         self.next_view_at = started + lease_now().since(started) * 2;
     }
 
@@ -227,6 +240,7 @@ impl EventLoop {
         self.on_replication();
     }
 
+    /// Passes the progress of log replication, and the nodes that respond to it, to the grantor.
     fn on_replication(&mut self) {
         let ReplicationStatus {
             last_log_index,
@@ -295,19 +309,19 @@ impl EventLoop {
 
     fn status(&self) -> FailoverStatus {
         let now = lease_now();
-        let executor = self.executor.as_ref();
-
-        FailoverStatus {
-            director: executor
-                .map(|executor| executor.director().status(now))
-                .unwrap_or_default(),
-            gate: executor.map(Executor::gate_status),
-            tie_breaker: executor.and_then(|executor| executor.tie_breaker_status(now)),
+        let mut status = FailoverStatus {
             lease_peers: self.lease_peers.borrow().clone(),
             losses: self.leases.losses(now),
-            dropped_adverts: executor.map_or(0, |executor| executor.packets().dropped_adverts()),
-            dropped_neighbour_packets: executor
-                .map_or(0, |executor| executor.packets().dropped_neighbour_packets()),
+            ..FailoverStatus::default()
+        };
+
+        if let Some(executor) = &self.executor {
+            status.director = executor.director().status(now);
+            status.gate = Some(executor.gate_status());
+            status.tie_breaker = executor.tie_breaker_status(now);
+            status.dropped_adverts = executor.packets().dropped_adverts();
+            status.dropped_neighbour_packets = executor.packets().dropped_neighbour_packets();
         }
+        status
     }
 }

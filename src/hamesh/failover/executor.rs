@@ -1,4 +1,8 @@
 //! Polls the director and performs its actions.
+//!
+//! Changes to the gate and packet sends happen at once, on the lease thread. Slow operations go to
+//! the netlink or the IPVS thread, and their results return to the director as events. The director
+//! runs in time slices, and a [`CpuBudget`] postpones all of its work except that for leases.
 
 use super::announcer::Announcer;
 use super::cpu_budget::CpuBudget;
@@ -8,7 +12,7 @@ use super::gate_driver::{GateDriver, GateStatus};
 use super::lease_service::{LeaseInputs, LeaseService};
 use super::netlink::{Netlink, Request, Response};
 use super::off_lan_file;
-use super::recovery::{self, AddressListFile, PreparedHost};
+use super::recovery::{self, AddressListFile, OpenLink, PreparedHost};
 use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
 use super::tie_breaker::{Parts, TieBreakerDriver};
@@ -24,8 +28,7 @@ use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::tie_breaker;
-use hamesh_gate::Gate;
-use hamesh_gate::lease_now;
+use hamesh_gate::{Gate, lease_now};
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_state::ClusterView;
@@ -41,39 +44,59 @@ const TIME_SLICE: Duration = Duration::from_millis(5);
 /// Announcements get this much time even if the director has used the whole slice.
 const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
 
+/// A change of the link state that this node gossips for an instance.
+pub(super) struct LinkStateUpdate {
+    pub(super) instance: InstanceName,
+    /// `None` withdraws the state.
+    pub(super) state: Option<PeerLinkState>,
+}
+
 /// The consumers of the director's output outside the lease thread. Sending to them never blocks.
 pub(super) struct Outputs {
     pub(super) lvs: Lvs,
-    pub(super) link_states: mpsc::UnboundedSender<(InstanceName, Option<PeerLinkState>)>,
+    pub(super) link_states: mpsc::UnboundedSender<LinkStateUpdate>,
+    /// Whether each watched interface is up.
     pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
+    /// Requests a new scan for LAN hosts to probe.
     pub(super) scan_requests: Arc<Notify>,
+    /// The epoch to begin, while the tie-breaker lets this node take over from its peer.
     pub(super) takeover: watch::Sender<Option<ClusterEpoch>>,
 }
 
+/// Owns the director, and connects it to the gate, the netlink thread and the LAN.
 pub(super) struct Executor {
     director: Director,
     tie_breaker: TieBreakerDriver,
     /// True if the last time slice ended before the director was idle.
     preempted: bool,
     budget: CpuBudget,
+
     gate_driver: GateDriver,
     netlink: Netlink,
+    /// Lets the tasks that wait for the IPVS thread report to `responses`.
     response_sender: mpsc::UnboundedSender<Response>,
+    /// The results of operations, and the changes of interfaces.
     responses: mpsc::UnboundedReceiver<Response>,
+
     packets: PacketQueues,
+    /// The tasks that fill `packets`, by interface.
     readers: BTreeMap<String, JoinSet<()>>,
     /// The latest [`Operation::OpenLink`] of each interface. Sockets from any other are discarded.
     opening: BTreeMap<String, OperationId>,
     transmitter: Transmitter,
     announcer: Announcer,
+
     address_list_file: AddressListFile,
+    /// Each value is saved to disk; see [`off_lan_file`].
     off_lan: watch::Sender<OffLanVerdicts>,
     outputs: Outputs,
+    /// The callers of the unfinished reloads, oldest first.
     reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
     stop_reply: Option<oneshot::Sender<Option<Gate>>>,
 }
 
 impl Executor {
+    /// Starts the netlink thread and the packet readers, and creates the director for `host`.
     pub(super) fn new(
         host: PreparedHost,
         config: Arc<Config>,
@@ -88,28 +111,18 @@ impl Executor {
             outputs.interface_states.clone(),
         );
 
-        let ttl = config.lease.ttl;
-        let gate = host.gate.as_ref();
         let off_lan = off_lan_file::open(&config.node.data_dir);
         let tie_breaker = TieBreakerDriver::new(inputs, config.clone(), outputs.takeover.clone());
 
+        let gate = host.gate.as_ref();
         let setup = Setup {
-            identity: Identity {
-                node: inputs.cluster.node,
-                incarnation: inputs.cluster.incarnation,
-                process: u64::from_be_bytes(recovery::random_bytes()?),
-                gate: recovery::gate_id(gate.map(Gate::id))?,
-            },
-            timing: LeaseTiming {
-                ttl,
-                promise: promise_duration(ttl, MAX_CLOSE_DELAY),
-                renew_interval: config.lease.renew,
-            },
+            identity: holder_identity(inputs, gate)?,
+            timing: lease_timing(&config),
             config,
             resumed: host.resumed,
             open_definitions: gate.map(|gate| gate.held().to_vec()).unwrap_or_default(),
             persistent_gate: gate.is_some_and(Gate::is_persistent),
-            links: host.links.iter().map(|(link, _)| link.clone()).collect(),
+            links: host.links.iter().map(|open| open.link.clone()).collect(),
             address_lists: host.address_list_file.read(),
             off_lan: off_lan.borrow().clone(),
             mode,
@@ -137,7 +150,7 @@ impl Executor {
             stop_reply: None,
         };
 
-        for (link, sockets) in host.links {
+        for OpenLink { link, sockets } in host.links {
             executor.replace_sockets(link.interface.name, Some(sockets));
         }
         Ok(executor)
@@ -159,6 +172,7 @@ impl Executor {
         self.tie_breaker.status(now)
     }
 
+    /// Passes a new replicated state to the gate driver, the tie-breaker and the director.
     pub(super) fn on_view(&mut self, leases: &LeaseService, view: ClusterView) {
         self.gate_driver.set_format_level(view.state.format_level());
         self.with_tie_breaker(leases, |driver, parts| driver.on_view(parts, &view));
@@ -181,6 +195,7 @@ impl Executor {
         }
     }
 
+    /// Calls `step` with the tie-breaker's driver and the parts of this thread that it borrows.
     fn with_tie_breaker(
         &mut self,
         leases: &LeaseService,
@@ -207,8 +222,8 @@ impl Executor {
         self.handle_event(Event::Reload(config));
     }
 
-    /// `reply` receives the gate if it is to be removed. Removal blocks, and the voter must keep
-    /// running.
+    /// Begins to stop the director. Once it has stopped, `reply` receives the gate if that is to be
+    /// removed. The caller removes it, because removal blocks and the voter must keep running.
     pub(super) fn stop(&mut self, reply: oneshot::Sender<Option<Gate>>) {
         self.stop_reply = Some(reply);
         self.handle_event(Event::Stop);
@@ -274,6 +289,7 @@ impl Executor {
         self.with_tie_breaker(leases, TieBreakerDriver::poll);
     }
 
+    /// Feeds the queued inputs to the director, and performs its actions for up to one time slice.
     fn run_director(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
@@ -327,19 +343,13 @@ impl Executor {
     }
 
     fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
+        // Batched advertisements must leave before a later action, such as closing the gate.
         if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
             self.transmitter.flush();
         }
 
         match action {
-            Action::Fence(op) => {
-                let result = self.gate_driver.apply(&op);
-                if let (FenceOp::Arm(deadline), Ok(())) = (&op, &result) {
-                    self.netlink.set_lease_deadline(*deadline);
-                }
-                self.director
-                    .complete_fence(lease_now(), wall_now(), op, result);
-            }
+            Action::Fence(op) => self.fence(op),
             Action::Start(id, operation) => self.start(id, operation),
             Action::DisableServices(groups) => {
                 for group in groups {
@@ -371,7 +381,10 @@ impl Executor {
             }
             Action::Propose(command) => leases.propose(None, command),
             Action::Publish(instance, state) => {
-                self.outputs.link_states.send((instance, state)).ok();
+                self.outputs
+                    .link_states
+                    .send(LinkStateUpdate { instance, state })
+                    .ok();
             }
             Action::AllowRefresh(deadline) => self.netlink.set_lease_deadline(deadline),
             Action::Notify(event) => reports.send(&Report::Event(event)),
@@ -391,6 +404,19 @@ impl Executor {
         }
     }
 
+    /// Applies `op` to the gate or the lease record, and passes the result to the director.
+    fn fence(&mut self, op: FenceOp) {
+        let result = self.gate_driver.apply(&op);
+        if result.is_ok()
+            && let FenceOp::Arm(deadline) = &op
+        {
+            self.netlink.set_lease_deadline(*deadline);
+        }
+        self.director
+            .complete_fence(lease_now(), wall_now(), op, result);
+    }
+
+    /// Answers the caller of [`Self::stop`].
     fn finish_stop(&mut self, remove_gate: bool) {
         let Some(reply) = self.stop_reply.take() else {
             return;
@@ -403,6 +429,7 @@ impl Executor {
         reply.send(gate).ok();
     }
 
+    /// Hands `operation` to the IPVS or the netlink thread. It ends with an [`Event::Completed`].
     fn start(&mut self, id: OperationId, operation: Operation) {
         let lvs = self.outputs.lvs.clone();
         match &operation {
@@ -430,6 +457,7 @@ impl Executor {
         self.netlink.send(Request::Perform(id, operation));
     }
 
+    /// Spawns a task that awaits `operation`, and then reports `id` as successful.
     fn complete_after(
         &self,
         id: OperationId,
@@ -444,6 +472,7 @@ impl Executor {
         });
     }
 
+    /// Sets or removes the sockets of `interface`. The old ones are closed in the background.
     fn replace_sockets(&mut self, interface: String, sockets: Option<LinkSockets>) {
         self.opening.remove(&interface);
         let mut old_readers = self.readers.remove(&interface).unwrap_or_default();
@@ -463,10 +492,30 @@ impl Executor {
     }
 }
 
+/// Identifies this process and its gate to the voters.
+fn holder_identity(inputs: &LeaseInputs, gate: Option<&Gate>) -> Result<Identity, FailoverError> {
+    Ok(Identity {
+        node: inputs.cluster.node,
+        incarnation: inputs.cluster.incarnation,
+        process: u64::from_be_bytes(recovery::random_bytes()?),
+        gate: recovery::gate_id(gate.map(Gate::id))?,
+    })
+}
+
+fn lease_timing(config: &Config) -> LeaseTiming {
+    let ttl = config.lease.ttl;
+    LeaseTiming {
+        ttl,
+        promise: promise_duration(ttl, MAX_CLOSE_DELAY),
+        renew_interval: config.lease.renew,
+    }
+}
+
 fn is_due(now: LeaseInstant, deadline: Option<LeaseInstant>) -> bool {
     deadline.is_some_and(|deadline| now.reached(deadline))
 }
 
+/// Passes a received packet to the director. The tie-breaker also gets ARP and NDP packets.
 fn deliver(director: &mut Director, tie_breaker: &mut TieBreakerDriver, packet: Event) {
     if let Event::Neighbour(packet) = &packet {
         tie_breaker.on_neighbour(director.lan_view(), packet);

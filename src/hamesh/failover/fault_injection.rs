@@ -3,8 +3,8 @@
 //! Without the cargo feature `fault-injection` these functions do nothing and the binary does not
 //! contain the variable names, so the environment cannot disable fencing in an installed daemon.
 
-/// Returns true if `HAMESH_UNSAFE_NO_GATE=1`. The negative control uses this to show that tests
-/// detect two owners.
+/// Returns true if `HAMESH_UNSAFE_NO_GATE=1`. Tests run without the gate to prove that they would
+/// detect two owners of a VIP.
 #[cfg(feature = "fault-injection")]
 pub(super) fn gate_disabled() -> bool {
     std::env::var("HAMESH_UNSAFE_NO_GATE").is_ok_and(|value| value == "1")
@@ -21,7 +21,8 @@ pub(super) fn kill_point(sequence: &str, step: u8) {
     }
 }
 
-/// Makes the supervisor die with a daemon that has a kill point, instead of restarting it.
+/// Sends SIGKILL to this process if any kill point is set. The supervisor calls this so that it
+/// dies with the daemon instead of restarting it.
 #[cfg(feature = "fault-injection")]
 pub fn follow_kill_point() {
     use rustix::process::{Signal, getpid, kill_process};

@@ -71,6 +71,7 @@ async fn check_new_addresses(
     Ok(())
 }
 
+/// The instances that this node can hold.
 fn local_instances(config: &Config) -> impl Iterator<Item = &InstanceConfig> {
     config
         .instances
@@ -78,8 +79,9 @@ fn local_instances(config: &Config) -> impl Iterator<Item = &InstanceConfig> {
         .filter(|instance| instance.priority.is_some())
 }
 
-/// Real servers with direct routing, and kube-proxy, put a VIP as a host address on a device of
-/// their own.
+/// Whether `copy` is a host address (/32 or /128) on a device where no instance puts it.
+///
+/// Real servers with direct routing, and kube-proxy, keep such a copy of a VIP on purpose.
 fn is_deliberate_copy(config: &Config, copy: Vip, device: &str) -> bool {
     let is_configured_there = |instance: &InstanceConfig| {
         instance
@@ -90,34 +92,45 @@ fn is_deliberate_copy(config: &Config, copy: Vip, device: &str) -> bool {
         && !config.instances.values().any(is_configured_there)
 }
 
+/// The family of an address, and whether it is an IPv6 link-local one.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AddressScope {
+    family: Family,
+    is_link_local: bool,
+}
+
+impl AddressScope {
+    fn of(address: IpAddr) -> Self {
+        Self {
+            family: Family::of(address),
+            is_link_local: matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()),
+        }
+    }
+}
+
 /// Selects the `vips` that a keepalived has left among the `assigned` addresses of one interface.
 ///
-/// keepalived does not mark its addresses. At its own start, it deletes any copy of a VIP. This
-/// spares the last address of an interface that `sends_adverts`, because that must be the host's
-/// own.
+/// keepalived does not mark its addresses, so any permanent copy of a VIP counts, as it does when
+/// keepalived starts. There is one exception: if the interface `sends_adverts` and has no other
+/// address of the same scope, the copy must be the host's own address.
 pub(super) fn left_by_keepalived(
     assigned: &[AssignedAddress],
     vips: &BTreeSet<IpAddr>,
     sends_adverts: bool,
 ) -> Vec<Vip> {
-    let scope = |address: IpAddr| {
-        let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        (Family::of(address), is_link_local)
-    };
-
     let (copies, others): (Vec<&AssignedAddress>, Vec<_>) = assigned
         .iter()
         .partition(|found| vips.contains(&found.vip.address));
     let own_scopes: BTreeSet<_> = others
         .iter()
-        .map(|found| scope(found.vip.address))
+        .map(|found| AddressScope::of(found.vip.address))
         .collect();
 
     copies
         .into_iter()
         .filter(|found| found.lifetime.is_none())
         .map(|found| found.vip)
-        .filter(|vip| !sends_adverts || own_scopes.contains(&scope(vip.address)))
+        .filter(|vip| !sends_adverts || own_scopes.contains(&AddressScope::of(vip.address)))
         .collect()
 }
 

@@ -4,9 +4,9 @@ use super::fault_injection::kill_point;
 use hamesh_config::{Config, InstanceConfig, ServiceConfig};
 use hamesh_director::{FenceOp, Hold, HostError};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::RecordFile;
-use hamesh_gate::lease_now;
-use hamesh_gate::{Gate, GateConfig, GateError, RulesetMonitor};
+use hamesh_gate::{
+    Gate, GateConfig, GateError, RecordFile, RulesetMonitor, ServiceEndpoint, VirtualMac, lease_now,
+};
 use hamesh_kernel::socket::register_descriptor;
 use hamesh_mesh::transport::lease_address;
 use hamesh_model::advertisement::ObservedAdvertisement;
@@ -36,20 +36,32 @@ pub enum GateStatus {
     Disabled,
 }
 
+/// Owns the gate and the lease record on the lease thread.
 pub(super) struct GateDriver {
     /// `None` after a clean stop, or if fault injection has disabled the gate.
     gate: Option<MonitoredGate>,
     status: GateStatus,
     record: RecordFile,
+    /// The deadline of the last successful [`FenceOp::Arm`].
     armed_until: LeaseInstant,
 }
 
+/// A gate, and the sources of the external changes that can break it.
 struct MonitoredGate {
     gate: Gate,
+    /// Becomes readable when the wall clock is set, after which the gate must be armed again.
     clock_step: AsyncFd<OwnedFd>,
-    /// `None` if other processes cannot change the gate.
-    ruleset: Option<(RulesetMonitor, AsyncFd<OwnedFd>)>,
+    /// Reports changes by other processes. `None` if they cannot change the gate.
+    ruleset: Option<RulesetWatch>,
+    /// When to check and repair the gate next, if a check is outstanding.
     repair_at: Option<Instant>,
+}
+
+/// A subscription to the changes of the nftables ruleset.
+struct RulesetWatch {
+    monitor: RulesetMonitor,
+    /// A copy of the monitor's descriptor that is registered with the runtime.
+    descriptor: AsyncFd<OwnedFd>,
 }
 
 impl GateDriver {
@@ -75,6 +87,7 @@ impl GateDriver {
         self.record.level()
     }
 
+    /// Converts the lease record to `level`. A failure is logged.
     pub(super) fn set_format_level(&mut self, level: FormatLevel) {
         if let Err(error) = self.record.set_level(level) {
             tracing::warn!(%error, level, "cannot convert the lease record");
@@ -85,6 +98,7 @@ impl GateDriver {
         self.status
     }
 
+    /// Performs `op`. Blocks until the kernel has applied it.
     pub(super) fn apply(&mut self, op: &FenceOp) -> Result<(), HostError> {
         match op {
             FenceOp::WriteRecord(record) => {
@@ -92,15 +106,7 @@ impl GateDriver {
                 self.record.write(record.as_ref()).map_err(HostError::new)?;
                 kill_point("record", 2);
             }
-            FenceOp::Arm(deadline) => {
-                self.update(|gate| match gate.arm(*deadline) {
-                    // A stall during the update has closed the gate, but the lease may still be
-                    // valid. Waiting for the next renewal would turn that stall into an outage.
-                    Err(GateError::Late) => gate.arm(*deadline),
-                    result => result,
-                })?;
-                self.armed_until = *deadline;
-            }
+            FenceOp::Arm(deadline) => self.arm(*deadline)?,
             FenceOp::Open(holds) => {
                 kill_point("claim", 2);
                 self.update(|gate| gate.hold(&definitions(holds)))?;
@@ -132,6 +138,19 @@ impl GateDriver {
         Ok(())
     }
 
+    /// Lets the gate pass the held addresses until `deadline`.
+    fn arm(&mut self, deadline: LeaseInstant) -> Result<(), HostError> {
+        self.update(|gate| match gate.arm(deadline) {
+            // A stall during the update has closed the gate, but the lease may still be valid.
+            // Waiting for the next renewal would turn that stall into an outage.
+            Err(GateError::Late) => gate.arm(deadline),
+            result => result,
+        })?;
+        self.armed_until = deadline;
+        Ok(())
+    }
+
+    /// Applies `change` to the gate. Succeeds without effect if there is no gate.
     fn update(
         &mut self,
         change: impl FnOnce(&mut Gate) -> Result<(), GateError>,
@@ -142,8 +161,10 @@ impl GateDriver {
         }
     }
 
-    /// Before Linux 5.16 the gate does not see announcements, so the lease is checked here before
-    /// each one.
+    /// Whether a gratuitous ARP or neighbour advertisement for `address` may be sent now.
+    ///
+    /// Before Linux 5.16 the gate cannot filter these packets, so the lease is
+    /// checked here instead.
     pub(super) fn may_announce(&self, address: IpAddr) -> bool {
         match &self.gate {
             Some(MonitoredGate { gate, .. }) => {
@@ -154,6 +175,7 @@ impl GateDriver {
         }
     }
 
+    /// The advertisements of a guarded keepalived that the gate has observed, if they are readable.
     pub(super) fn keepalived_adverts(&mut self) -> Option<Vec<ObservedAdvertisement>> {
         let adverts = self.gate.as_mut()?.gate.observed_advertisements();
         adverts
@@ -178,7 +200,10 @@ impl GateDriver {
         };
 
         let ruleset_event = async {
-            let (monitor, descriptor) = ruleset.as_mut()?;
+            let RulesetWatch {
+                monitor,
+                descriptor,
+            } = ruleset.as_mut()?;
             descriptor.readable().await.ok()?.clear_ready();
             Some(monitor)
         };
@@ -191,7 +216,8 @@ impl GateDriver {
                 }
             }
             Some(monitor) = ruleset_event, if repair_at.is_none() => {
-                if monitor.drain(gate) {
+                let needs_check = monitor.drain(gate);
+                if needs_check {
                     *repair_at = repair(gate);
                 }
             }
@@ -210,7 +236,10 @@ impl MonitoredGate {
         } else {
             let monitor = RulesetMonitor::new()?;
             let descriptor = register_descriptor(monitor.as_fd().try_clone_to_owned()?)?;
-            Some((monitor, descriptor))
+            Some(RulesetWatch {
+                monitor,
+                descriptor,
+            })
         };
 
         Ok(Self {
@@ -254,6 +283,7 @@ fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
         .collect()
 }
 
+/// Whether `address` belongs to a `held` group, and the lease that ends at `deadline` is valid.
 fn is_open(
     held: &[GroupDefinition],
     deadline: LeaseInstant,
@@ -273,10 +303,10 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
     let virtual_macs = instances()
         .filter(|instance| instance.priority.is_some())
         .flat_map(|instance| {
-            instance
-                .macvlans()
-                .into_iter()
-                .map(|device| (instance.definition(), device.name.to_owned()))
+            instance.macvlans().into_iter().map(|device| VirtualMac {
+                instance: instance.definition(),
+                device: device.name.to_owned(),
+            })
         });
     let mesh_endpoints = configs
         .iter()
@@ -292,7 +322,10 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
                     service_marks.insert(mark.get());
                 }
                 ServiceKey::Address(protocol, endpoint) if service.vip.is_none() => {
-                    service_endpoints.insert((protocol as u8, (endpoint.ip, endpoint.port).into()));
+                    service_endpoints.insert(ServiceEndpoint {
+                        protocol: protocol as u8,
+                        address: (endpoint.ip, endpoint.port).into(),
+                    });
                 }
                 // The rules for its VIP cover this service.
                 ServiceKey::Address(..) => {}
@@ -311,6 +344,7 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
     }
 }
 
+/// The services of `config`, except those whose instance serves without a quorum.
 fn leased_services(config: &Config) -> impl Iterator<Item = &ServiceConfig> {
     config.services.values().filter(|service| {
         let instance = service
@@ -321,6 +355,8 @@ fn leased_services(config: &Config) -> impl Iterator<Item = &ServiceConfig> {
     })
 }
 
+/// The addresses that the gate passes without a lease, because their instance needs no quorum.
+///
 /// During a reload, an address stays fenced if either configuration needs a lease for it.
 fn exempt_addresses<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> BTreeSet<IpAddr> {
     let mut exempt = BTreeSet::new();

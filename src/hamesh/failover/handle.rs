@@ -3,7 +3,7 @@
 use super::cleanup::remove_own_gate;
 use super::error::FailoverError;
 use super::event_loop::{Command, EventLoop, FailoverStatus};
-use super::executor::{Executor, Outputs};
+use super::executor::{Executor, LinkStateUpdate, Outputs};
 use super::lease_service::LeaseInputs;
 use super::probe_targets::Scanner;
 use super::recovery::prepare_host;
@@ -11,7 +11,7 @@ use crate::cluster::facts::{LINK_STATES, peer_links};
 use crate::host::lvs::Lvs;
 use crate::host::privsep::{self, ReportWriter};
 use hamesh_config::Config;
-use hamesh_director::{Event, KnownRevision, PeerLinkState, PeerLinks, StartMode};
+use hamesh_director::{Event, KnownRevision, PeerLinks, StartMode};
 use hamesh_gate::Gate;
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_kernel::realtime;
@@ -60,12 +60,7 @@ pub async fn recover(
         commands,
         interface_states: interface_states.subscribe(),
         lease_peers: lease_peers.subscribe(),
-        status_cache: Arc::new(Mutex::new(StatusCache {
-            requested_at: Instant::now(),
-            pending: false,
-            answered: false,
-            status: Arc::default(),
-        })),
+        status_cache: Arc::new(Mutex::new(StatusCache::new())),
     };
     let outputs = Outputs {
         lvs,
@@ -82,6 +77,7 @@ pub async fn recover(
             Role::Witness => None,
         };
 
+        // Let `recover` return, and wait for `Recovered::start`.
         let (inputs_sender, inputs) = oneshot::channel();
         prepared_sender.send(inputs_sender).ok();
         let Ok(inputs) = inputs.await else {
@@ -140,7 +136,7 @@ pub struct Recovered {
     failover: Failover,
     inputs: oneshot::Sender<LeaseInputs>,
     exit: oneshot::Receiver<FailoverError>,
-    link_states: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
+    link_states: mpsc::UnboundedReceiver<LinkStateUpdate>,
     scan_requests: Arc<Notify>,
 }
 
@@ -177,11 +173,12 @@ impl Recovered {
     }
 }
 
+/// Gossips the link states that the director reports.
 async fn publish_link_states(
     gossip: Gossip,
-    mut updates: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
+    mut updates: mpsc::UnboundedReceiver<LinkStateUpdate>,
 ) {
-    while let Some((instance, state)) = updates.recv().await {
+    while let Some(LinkStateUpdate { instance, state }) = updates.recv().await {
         match state {
             Some(state) => LINK_STATES.publish(&gossip, &instance, &state),
             None => LINK_STATES.remove(&gossip, &instance),
@@ -189,6 +186,7 @@ async fn publish_link_states(
     }
 }
 
+/// Sends the link states that the live directors gossip to this director, whenever they change.
 async fn forward_peer_links(gossip: Gossip, failover: Failover) {
     let mut previous = BTreeMap::new();
     let mut forwarded = PeerLinks::default();
@@ -225,9 +223,18 @@ pub struct Failover {
     status_cache: Arc<Mutex<StatusCache>>,
 }
 
+/// The result of [`Failover::refresh_status`].
+struct StatusReply {
+    status: Arc<FailoverStatus>,
+    /// False if the lease thread did not respond, so that `status` is an earlier snapshot.
+    is_current: bool,
+}
+
+/// The latest snapshot of the lease thread, shared by all callers.
 struct StatusCache {
     requested_at: Instant,
-    /// Stays true if the caller is cancelled. `status` is then older than `requested_at`.
+    /// Whether a request is unfinished. It stays true if its caller is cancelled, and `status` is
+    /// then older than `requested_at`.
     pending: bool,
     /// Whether `status` is the response to the latest request.
     answered: bool,
@@ -235,6 +242,16 @@ struct StatusCache {
 }
 
 impl StatusCache {
+    fn new() -> Self {
+        Self {
+            requested_at: Instant::now(),
+            pending: false,
+            answered: false,
+            status: Arc::default(),
+        }
+    }
+
+    /// The earliest time at which the lease thread may be asked for another snapshot.
     fn next_request_at(&self) -> Instant {
         let instances = u32::try_from(self.status.director.instances.len()).unwrap_or(u32::MAX);
         self.requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances
@@ -242,8 +259,9 @@ impl StatusCache {
 }
 
 impl Failover {
-    /// Switches the director to `config`. Instances that have to release their lease first change
-    /// afterwards. After an error, the director keeps the previous configuration.
+    /// Switches the director to `config`. After an error, it keeps the previous configuration.
+    ///
+    /// An instance that must release its lease before it can change is updated after this returns.
     pub async fn reload(&self, config: Arc<Config>) -> Result<(), FailoverError> {
         Ok(self
             .request(|reply| Command::Reload(config, reply))
@@ -253,17 +271,17 @@ impl Failover {
     /// Returns a snapshot that is newer than this call, or the previous one if the lease thread
     /// does not respond.
     pub async fn status(&self) -> Arc<FailoverStatus> {
-        self.refresh_status().await.0
+        self.refresh_status().await.status
     }
 
     /// Like [`Self::status`], but returns `None` instead of an old snapshot.
     pub async fn current_status(&self) -> Option<Arc<FailoverStatus>> {
-        let (status, is_current) = self.refresh_status().await;
+        let StatusReply { status, is_current } = self.refresh_status().await;
         is_current.then_some(status)
     }
 
-    /// Returns a snapshot and whether it is current. Concurrent callers share one.
-    async fn refresh_status(&self) -> (Arc<FailoverStatus>, bool) {
+    /// Requests a snapshot from the lease thread. Concurrent callers share one request.
+    async fn refresh_status(&self) -> StatusReply {
         let called_at = Instant::now();
         let mut cache = self.status_cache.lock().await;
         if cache.pending || cache.requested_at <= called_at {
@@ -279,7 +297,10 @@ impl Failover {
             cache.pending = false;
         }
 
-        (cache.status.clone(), cache.answered)
+        StatusReply {
+            status: cache.status.clone(),
+            is_current: cache.answered,
+        }
     }
 
     /// Reports the combined result of an instance's trackers.
@@ -333,12 +354,13 @@ impl Failover {
 
     /// Like [`Self::stop`], but leaves the closed gate in place.
     ///
-    /// The next process finds its identifier, and so can end a session that this one could not
-    /// close.
+    /// The next process finds the gate's identifier, which lets it end a session that this process
+    /// could not close.
     pub async fn stop_for_restart(&self) {
         self.stop_with(|_| Ok(())).await;
     }
 
+    /// Stops the director, and passes the gate to `dispose` if the director has given it up.
     async fn stop_with(&self, dispose: impl FnOnce(Gate) -> Result<(), FailoverError>) {
         let result = match timeout(STOP_TIMEOUT, self.request(Command::Stop)).await {
             Ok(Ok(Some(gate))) => dispose(gate),
@@ -358,6 +380,7 @@ impl Failover {
         self.commands.send(Command::Event(event)).ok();
     }
 
+    /// Sends the command that `command` builds around a reply channel, and waits for the reply.
     async fn request<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,

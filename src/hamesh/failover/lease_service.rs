@@ -1,6 +1,7 @@
 //! The lease port, and the two roles behind it that every node has: the voter and the grantor.
 
 use crate::cluster::handle::ClusterHandle;
+use crate::cluster::proposer::QueuedProposal;
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
@@ -21,20 +22,24 @@ use tokio::sync::{mpsc, watch};
 /// The handles that the lease thread needs once Raft is running.
 pub struct LeaseInputs {
     pub cluster: ClusterHandle,
+    /// The credentials with which the lease port authenticates this node.
     pub identity: Arc<Identity>,
-    /// Shared with the Raft log, so that a promise and a Fence entry are strictly ordered.
+    /// The voter. It is shared with the Raft log, so that a promise and a Fence entry
+    /// are strictly ordered.
     pub voter: Arc<Mutex<Voter>>,
-    /// Shared with the proposer, which uses it to choose successors.
+    /// The grantor. It is shared with the proposer, which uses it to choose successors.
     pub grantor: Arc<Mutex<Grantor>>,
     pub config: watch::Receiver<Arc<Config>>,
     /// Commands for the leader. A command with a leadership may only be proposed under that
     /// leadership.
-    pub proposals: mpsc::UnboundedSender<(Option<Leadership>, Command)>,
+    pub proposals: mpsc::UnboundedSender<QueuedProposal>,
 }
 
+/// Sends and receives lease messages, and drives the voter and the grantor.
 pub(super) struct LeaseService {
     endpoint: LeaseEndpoint,
     inputs: LeaseInputs,
+    /// When the grantor needs its next tick, as of the last event that it handled.
     grantor_deadline: Option<LeaseInstant>,
 }
 
@@ -51,14 +56,20 @@ impl LeaseService {
         self.inputs.cluster.node
     }
 
+    /// Queues `command` for the Raft leader; see [`LeaseInputs::proposals`].
     pub(super) fn propose(&self, leadership: Option<Leadership>, command: Command) {
         // The proposer stops only when the node does.
-        self.inputs.proposals.send((leadership, command)).ok();
+        let proposal = QueuedProposal {
+            leadership,
+            command,
+        };
+        self.inputs.proposals.send(proposal).ok();
     }
 
     /// Handles a datagram for the voter or the grantor, or returns the message if it is for the
     /// director.
-    pub(super) fn receive(&mut self, Datagram { from, via, bytes }: &Datagram) -> Option<Message> {
+    pub(super) fn receive(&mut self, datagram: &Datagram) -> Option<Message> {
+        let Datagram { from, via, bytes } = datagram;
         let (message, level) = WIRE
             .decode_request(bytes, DATAGRAM_LIMIT)
             .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
@@ -69,6 +80,7 @@ impl LeaseService {
                 let reply = self.run_voter(*from, &message)?;
                 log_send_error(self.endpoint.reply(via, WIRE.encode(level, &reply).into()));
             }
+            // The answer to a standby's query is for the director instead.
             Message::SessionReport(report) if report.round != STANDBY_ROUND => {
                 self.run_grantor(grantor::Event::ReportReceived(*from, report));
             }
@@ -97,9 +109,11 @@ impl LeaseService {
         self.run_voter(self.inputs.cluster.node, message)
     }
 
+    /// Passes `message` to this node's voter, and returns its reply, if any.
     fn run_voter(&self, from: NodeId, message: &Message) -> Option<Message> {
         let mut voter = lock(&self.inputs.voter);
-        // The clock is read under the lock, after the message was received (rule "atomic promise").
+        // The clock is read under the lock, after the message was received (rule "atomic promise"
+        // in `fencing/src/safety.md`).
         let actions = voter.handle(lease_now(), voter::Event::Received(from, message));
         actions
             .into_iter()
@@ -107,17 +121,15 @@ impl LeaseService {
             .next()
     }
 
-    /// See [`voter::Event::PromisesUntil`].
+    /// Makes the voter acknowledge renewals only before `deadline`, while a tie-breaker is active.
     pub(super) fn limit_promises(&self, deadline: LeaseInstant) {
         lock(&self.inputs.voter).handle(lease_now(), voter::Event::PromisesUntil(deadline));
     }
 
     /// Whether this node is connected to `node` on the mesh port.
     pub(super) fn is_on_mesh(&self, node: NodeId) -> bool {
-        self.inputs
-            .cluster
-            .mesh
-            .connectivity()
+        let connectivity = self.inputs.cluster.mesh.connectivity();
+        connectivity
             .borrow()
             .get(&node)
             .is_some_and(|peer| peer.outgoing.is_some())
@@ -128,6 +140,7 @@ impl LeaseService {
         self.inputs.cluster.raft.disk_health().fault.is_none()
     }
 
+    /// Passes a new replicated state to the lease port and the grantor.
     pub(super) fn apply(&mut self, view: &ClusterView) {
         self.endpoint.set_peers(hamesh_mesh::peers(&view.state));
         self.run_grantor(grantor::Event::Applied(
@@ -136,6 +149,8 @@ impl LeaseService {
         ));
     }
 
+    /// Passes `event` to the grantor, and performs its actions. If it queries this node's own
+    /// voter, the reply is handled in the same call.
     pub(super) fn run_grantor(&mut self, event: grantor::Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
@@ -162,6 +177,7 @@ impl LeaseService {
         self.grantor_deadline
     }
 
+    /// Ticks the grantor if its deadline has been reached.
     pub(super) fn poll_timer(&mut self, now: LeaseInstant) {
         if let Some(deadline) = self.grantor_deadline
             && now.reached(deadline)
@@ -171,6 +187,7 @@ impl LeaseService {
         }
     }
 
+    /// For each group and node: the number of recent lease losses, and the remaining hold-down.
     pub(super) fn losses(
         &self,
         now: LeaseInstant,
@@ -179,7 +196,8 @@ impl LeaseService {
     }
 }
 
-/// The protocol treats an unsent datagram like a lost one.
+/// Logs a message that was too long to send. Other failures are ignored, because the protocol
+/// treats an unsent datagram like a lost one.
 fn log_send_error(result: Result<(), SendError>) {
     if let Err(error @ SendError::TooLong) = result {
         tracing::error!(%error, "lease message not sent");

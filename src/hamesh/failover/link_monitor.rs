@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 /// Notifications within this time cause a single lookup.
 const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(5);
+/// The time until a failed lookup is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Calls `report` for each watched interface that may have changed, with `None` if it does not
@@ -36,9 +37,10 @@ pub(super) async fn run(
 
     loop {
         let set = watched.borrow().clone();
-        let failed = tracker.look_up(set, affected).await.is_err();
+        let lookup = tracker.look_up(set, affected).await;
 
-        let timeout = tracker.timeout(failed);
+        let timeout = tracker.timeout(&lookup);
+        // A new watch set or a timeout needs a lookup of all interfaces, as an overrun does.
         let first = tokio::select! {
             biased;
             changed = watched.changed() => changed.ok().map(|()| LinkChange::Overrun),
@@ -58,7 +60,7 @@ pub(super) async fn run(
         }
 
         tracker.report_removals(&changes);
-        affected = if failed {
+        affected = if lookup.is_err() {
             Affected::All
         } else {
             tracker.affected_by(&changes)
@@ -72,9 +74,10 @@ enum Affected {
     Only(BTreeSet<String>),
 }
 
-/// The cause has been logged.
+/// At least one interface could not be looked up. The cause has been logged.
 struct LookupFailed;
 
+/// Looks up interfaces, and passes their debounced states to `report`.
 struct LinkTracker<F> {
     links: Links,
     debounce: Debounce,
@@ -128,35 +131,43 @@ impl<F: Fn(String, Option<Link>)> LinkTracker<F> {
         (self.report)(name, None);
     }
 
+    /// Reports the interfaces that `changes` delete as missing, and forgets their state.
     fn report_removals(&mut self, changes: &[LinkChange]) {
         let was_removed = |index| changes.contains(&LinkChange::Removed(index));
-        for (name, _) in self
+        let removed = self
             .indices
-            .extract_if(.., |_, index| index.is_some_and(was_removed))
-        {
+            .extract_if(.., |_, index| index.is_some_and(was_removed));
+
+        for (name, _) in removed {
             self.debounce.remove(&name);
             (self.report)(name, None);
         }
     }
 
     /// The time until all interfaces are looked up again, even without a notification.
-    fn timeout(&self, failed: bool) -> Option<Duration> {
+    fn timeout(&self, last_lookup: &Result<(), LookupFailed>) -> Option<Duration> {
         let debounce = self
             .debounce
             .next_deadline()
             .map(|deadline| lease_now().until(deadline));
-        let retry = failed.then_some(RETRY_INTERVAL);
+        let retry = last_lookup.is_err().then_some(RETRY_INTERVAL);
         debounce.into_iter().chain(retry).min()
     }
 
-    /// Only an address change on a known interface is certain not to affect the others.
+    /// The interfaces that must be looked up after `changes`.
+    ///
+    /// An address change on a known interface affects only that one. Any other change
+    /// may affect all.
     fn affected_by(&self, changes: &[LinkChange]) -> Affected {
         let mut names = BTreeSet::new();
         for change in changes {
+            let LinkChange::Address(changed) = *change else {
+                return Affected::All;
+            };
             let known = self
                 .indices
                 .iter()
-                .find(|(_, index)| index.map(LinkChange::Address) == Some(*change));
+                .find(|(_, index)| **index == Some(changed));
             let Some((name, _)) = known else {
                 return Affected::All;
             };

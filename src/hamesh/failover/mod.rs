@@ -5,6 +5,11 @@
 //! advertisement depends on. It never waits for a disk, for route netlink or for a status request.
 //! The netlink thread changes addresses, routes and devices on its behalf, and monitors the
 //! interfaces.
+//!
+//! `handle` starts the lease thread, and `recovery` prepares the host on it. `event_loop` then
+//! passes each input to `lease_service` (the voter and the grantor) or to `executor` (the
+//! director). The executor performs the director's actions through `gate_driver`, `netlink` and
+//! `tx`, and receives packets through `rx`.
 
 mod announcer;
 mod cleanup;

@@ -26,14 +26,19 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
+/// Work for the netlink thread.
 pub(super) enum Request {
+    /// Performs the operation, and responds with an [`Event::Completed`].
     Perform(OperationId, Operation),
+    /// Responds with an [`Event::Conflict`], unless the suspected MAC belongs to this machine.
     VerifyConflict(SuspectedConflict),
 }
 
+/// A message from the netlink thread to the executor.
 pub(super) enum Response {
     Event(Event),
-    /// Precedes the completion of an [`Operation::OpenLink`].
+    /// The new sockets of the named interface. It precedes the completion
+    /// of an [`Operation::OpenLink`].
     Opened(OperationId, String, LinkSockets),
 }
 
@@ -59,23 +64,7 @@ impl Netlink {
             privsep::enable_realtime(realtime::NETLINK_THREAD_PRIORITY);
             let run = async {
                 let (handle, worker) = Worker::new(guard_mode, lease_runtime, responses.clone())?;
-                let watched = handle.watched.subscribe();
-                let report = move |name: String, link: Option<Link>| {
-                    let up = link.as_ref().is_some_and(|link| link.up);
-                    publish_state(&interface_states, &watched, &name, up);
-                    responses
-                        .send(Response::Event(Event::Link(name, link)))
-                        .ok();
-                };
-
-                // A netlink socket supports one dump at a time, so the monitor has its own.
-                let (links, _) = link::connect()?;
-                tokio::spawn(link_monitor::run(
-                    LinkMonitor::start()?,
-                    links,
-                    handle.watched.subscribe(),
-                    report,
-                ));
+                spawn_link_monitor(&handle.watched, responses, interface_states)?;
 
                 ready.send(Ok(handle)).ok();
                 worker.run().await;
@@ -94,14 +83,42 @@ impl Netlink {
         self.requests.send(request).ok();
     }
 
+    /// Replaces the set of interfaces that the thread monitors.
     pub(super) fn watch_links(&self, set: LinkWatchSet) {
         self.watched.send_replace(set);
     }
 
-    /// Addresses are refreshed and restored only before this deadline.
+    /// Sets the time after which the thread no longer refreshes or restores addresses.
     pub(super) fn set_lease_deadline(&self, deadline: LeaseInstant) {
         self.lease_deadline.send_replace(deadline);
     }
+}
+
+/// Starts a task that reports the `watched` interfaces to `responses` and `interface_states`.
+fn spawn_link_monitor(
+    watched: &watch::Sender<LinkWatchSet>,
+    responses: mpsc::UnboundedSender<Response>,
+    interface_states: watch::Sender<BTreeMap<String, bool>>,
+) -> io::Result<()> {
+    let watch_set = watched.subscribe();
+    let report = move |name: String, link: Option<Link>| {
+        let up = link.as_ref().is_some_and(|link| link.up);
+        publish_state(&interface_states, &watch_set, &name, up);
+        responses
+            .send(Response::Event(Event::Link(name, link)))
+            .ok();
+    };
+
+    // A netlink socket supports one dump at a time, so the monitor has its own.
+    let (links, _) = link::connect()?;
+    let monitor = LinkMonitor::start()?;
+    tokio::spawn(link_monitor::run(
+        monitor,
+        links,
+        watched.subscribe(),
+        report,
+    ));
+    Ok(())
 }
 
 /// Sets the state of the interface `name`, and forgets the interfaces that are no longer watched.
@@ -120,16 +137,19 @@ fn publish_state(
     });
 }
 
+/// The state of the netlink thread.
 struct Worker {
     requests: mpsc::UnboundedReceiver<Request>,
     responses: mpsc::UnboundedSender<Response>,
     lease_deadline: watch::Receiver<LeaseInstant>,
+    /// The runtime with which new sockets are registered.
     lease_runtime: Handle,
     guard_mode: bool,
     links: Links,
     addresses: Addresses,
     refresh: Refresh,
-    /// The addresses that the director knows as rejected, and that are retried with each refresh.
+    /// The addresses that the kernel has rejected, as last reported to the director. Each
+    /// refresh retries them.
     rejected: BTreeSet<IpAddr>,
 }
 
@@ -163,20 +183,7 @@ impl Worker {
 
     async fn run(mut self) {
         loop {
-            while self.requests.is_empty() {
-                let Some(placement) = self.refresh.remaining.pop() else {
-                    break;
-                };
-                if !self.is_lease_valid() {
-                    continue;
-                }
-                if let Err(error) = self
-                    .refresh_addresses(&placement, self.refresh.lifetime)
-                    .await
-                {
-                    tracing::error!(%error, "address refresh failed");
-                }
-            }
+            self.refresh_while_idle().await;
 
             match self.requests.recv().await {
                 Some(Request::Perform(id, operation)) => {
@@ -189,6 +196,23 @@ impl Worker {
                     }
                 }
                 None => return,
+            }
+        }
+    }
+
+    /// Continues the current refresh until it is complete or a request arrives.
+    async fn refresh_while_idle(&mut self) {
+        while self.requests.is_empty() {
+            let Some(placement) = self.refresh.remaining.pop() else {
+                break;
+            };
+            if !self.is_lease_valid() {
+                continue;
+            }
+
+            let lifetime = self.refresh.lifetime;
+            if let Err(error) = self.refresh_addresses(&placement, lifetime).await {
+                tracing::error!(%error, "address refresh failed");
             }
         }
     }
@@ -272,7 +296,9 @@ impl Worker {
         result
     }
 
-    /// Reports rejected addresses with an event, and fails for them only if none is left.
+    /// Adds the addresses of a claim.
+    ///
+    /// If the kernel rejects all of them, this fails. Otherwise an event reports the rejected ones.
     async fn add_addresses(
         &mut self,
         placements: &[Placement],
@@ -300,6 +326,7 @@ impl Worker {
         Ok(())
     }
 
+    /// Renews the lifetime of the addresses in `placement`.
     async fn refresh_addresses(
         &mut self,
         placement: &Placement,
@@ -338,6 +365,8 @@ impl Worker {
         }
     }
 
+    /// Adds the routes and rules of `set`, and logs failures.
+    ///
     /// A rejected route does not fail the claim. Other directors would probably reject it too,
     /// leaving the VIP unserved.
     async fn add_routes(&self, set: &AddressSet) {
@@ -348,6 +377,7 @@ impl Worker {
         }
     }
 
+    /// Adds the addresses of `placement` that are missing, except those that the kernel rejects.
     async fn restore(&self, placement: Placement, lifetime: Duration) -> Result<(), KernelError> {
         let Placement {
             interface,
@@ -381,16 +411,17 @@ impl Worker {
     }
 }
 
-/// A refresh in progress.
+/// The progress of renewing the lifetimes of all held addresses.
 #[derive(Default)]
 struct Refresh {
-    /// Processed from the end.
+    /// The placements still to refresh, with the next one last.
     remaining: Vec<Placement>,
     lifetime: Duration,
 }
 
 impl Refresh {
-    /// Continues where an unfinished refresh stopped, so that the last addresses cannot starve.
+    /// Begins a refresh of `placements`. If the previous refresh is unfinished, this one starts
+    /// where that stopped, so that the last addresses cannot starve.
     fn restart(&mut self, mut placements: Vec<Placement>, lifetime: Duration) {
         let next = self.remaining.last();
         if let Some(index) = placements

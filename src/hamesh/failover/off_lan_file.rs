@@ -1,5 +1,6 @@
-//! Remembers which VIPs belong to another LAN. A restarted director cannot find that out while
-//! their directors are down.
+//! Stores which VIPs this director has found to be on another LAN than its own.
+//!
+//! A restarted director could not find that out again while the directors of those VIPs are down.
 
 use hamesh_director::OffLanVerdicts;
 use hamesh_kernel::files::write_atomically;
@@ -8,10 +9,10 @@ use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-/// Reads the verdicts in `data_dir`, and starts a task that saves each new value off the lease
-/// thread. Blocks.
+/// Returns a channel that holds the verdicts stored in `data_dir`. Blocks while it reads them.
 ///
-/// A missing or damaged file counts as empty.
+/// A task saves each value sent on the channel, without blocking the lease thread. A missing or
+/// damaged file counts as empty.
 pub(super) fn open(data_dir: &Path) -> watch::Sender<OffLanVerdicts> {
     let path = data_dir.join("off-lan.json");
     let (sender, receiver) = watch::channel(read(&path));
@@ -20,8 +21,7 @@ pub(super) fn open(data_dir: &Path) -> watch::Sender<OffLanVerdicts> {
 }
 
 fn read(path: &Path) -> OffLanVerdicts {
-    let verdicts = std::fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    verdicts.unwrap_or_else(|error: io::Error| {
+    try_read(path).unwrap_or_else(|error| {
         if error.kind() != ErrorKind::NotFound {
             let path = path.display();
             tracing::warn!(%path, %error, "cannot read which VIPs are on another LAN");
@@ -30,6 +30,12 @@ fn read(path: &Path) -> OffLanVerdicts {
     })
 }
 
+fn try_read(path: &Path) -> io::Result<OffLanVerdicts> {
+    let bytes = std::fs::read(path)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+/// Writes each new value to `path`, until the sender is dropped.
 async fn save_changes(path: PathBuf, mut receiver: watch::Receiver<OffLanVerdicts>) {
     while receiver.changed().await.is_ok() {
         let verdicts = receiver.borrow_and_update().clone();

@@ -1,5 +1,9 @@
-//! Finds hosts for the reachability monitors to probe, and shares them by gossip. Runs outside the
-//! lease thread.
+//! Finds the hosts that a director probes to test its connection to a LAN.
+//!
+//! The probes themselves are scheduled by [`hamesh_vrrp::reachability`]. The candidates are the
+//! gateways and neighbours in this node's kernel tables, the hosts that other directors have found
+//! in theirs, and the other nodes' addresses. Each node publishes its findings and its addresses by
+//! gossip. All of this runs outside the lease thread.
 
 use super::error::FailoverError;
 use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES};
@@ -7,13 +11,13 @@ use hamesh_config::Config;
 use hamesh_director::LanId;
 use hamesh_gossip::{Facts, Gossip};
 use hamesh_kernel::link;
-use hamesh_kernel::neighbour::NeighbourTables;
+use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId, Role};
 use hamesh_vrrp::reachability::ProbeTargets;
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,18 +28,21 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+/// The pause after each scan, which limits the rate of requested scans.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(200);
+/// The time after that pause until the next scan, if none is requested.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// The most addresses in one shared list.
+/// The most addresses in one list that is published by gossip.
 const MAX_SHARED: usize = 16;
 /// The most hosts to probe on one LAN.
 const MAX_TARGETS: usize = 48;
 
+/// The task that keeps the probe targets of all LANs up to date.
 pub(super) struct Scanner {
     node: NodeId,
     config: watch::Receiver<Arc<Config>>,
     gossip: Gossip,
-    /// See [`local_macs`].
+    /// The indices of the virtual bridge ports that lead to the LAN; see [`local_macs`].
     uplinks: BTreeSet<u32>,
 }
 
@@ -49,7 +56,7 @@ impl Scanner {
         }
     }
 
-    /// Scans periodically, and whenever `requests` is notified.
+    /// Scans periodically and whenever `requests` is notified, and passes the targets to `report`.
     pub(super) async fn run(
         mut self,
         requests: Arc<Notify>,
@@ -57,29 +64,40 @@ impl Scanner {
     ) {
         let mut failing = false;
         loop {
-            let result = self.scan().await.map(&report);
-            if !failing && let Err(error) = &result {
-                tracing::warn!(%error, "cannot list LAN hosts to probe; retrying");
+            match self.scan().await {
+                Ok(targets) => {
+                    report(targets);
+                    failing = false;
+                }
+                Err(error) => {
+                    if !failing {
+                        tracing::warn!(%error, "cannot list LAN hosts to probe; retrying");
+                    }
+                    failing = true;
+                }
             }
-            failing = result.is_err();
 
             sleep(MIN_SCAN_INTERVAL).await;
             timeout(IDLE_SCAN_INTERVAL, requests.notified()).await.ok();
         }
     }
 
+    /// Publishes this node's addresses, and returns the targets of each LAN. A witness has none.
     async fn scan(&mut self) -> Result<BTreeMap<LanId, ProbeTargets>, FailoverError> {
         let config = self.config.borrow().clone();
         let vips = config.vips();
-        let own = spawn_blocking(own_addresses)
+        let own_addresses = spawn_blocking(own_addresses)
             .await
             .map_err(io::Error::from)
             .flatten()
             .map_err(FailoverError::io("list the host's addresses"))?;
+        let host = LocalHost {
+            config: &config,
+            vips,
+            addresses: own_addresses,
+        };
 
-        let addresses = own.iter().map(|own| own.address).collect();
-        let addresses = interleave(&[addresses], MAX_SHARED, |own| !vips.contains(own));
-        ADDRESSES.publish(&self.gossip, &addresses);
+        ADDRESSES.publish(&self.gossip, &host.shared_addresses());
         if config.node.role == Role::Witness {
             return Ok(BTreeMap::new());
         }
@@ -88,42 +106,73 @@ impl Scanner {
         let tables = NeighbourTables::read(&links).await?;
         self.uplinks
             .retain(|port| tables.devices.contains_key(port));
-        let peers = PeerFacts::read(&self.gossip, self.node);
+        Ok(self.scan_lans(&host, &tables))
+    }
 
+    /// Selects the hosts to probe on each LAN, and publishes those that this node found itself.
+    fn scan_lans(
+        &mut self,
+        host: &LocalHost<'_>,
+        tables: &NeighbourTables,
+    ) -> BTreeMap<LanId, ProbeTargets> {
+        let peers = PeerFacts::read(&self.gossip, self.node);
         let mut shared = HostsByLan::new();
         let mut targets = BTreeMap::new();
-        for (lan, instances) in instances_by_lan(&config) {
-            let (interface, family) = &lan;
-            let Some(index) = find_arp_device(&tables, interface) else {
+
+        for (lan, instances) in instances_by_lan(host.config) {
+            let LanId { interface, family } = &lan;
+            let Some(index) = find_arp_device(tables, interface) else {
                 continue;
             };
+            let is_usable = |address: &IpAddr| host.can_probe(*address, *family);
 
             let director_macs = peers.director_macs(&instances);
-            let local_macs = local_macs(&tables, index, &director_macs, &mut self.uplinks);
-            let is_usable = |host: &IpAddr| {
-                let is_own = own.iter().any(|own| own.address == *host);
-                Family::of(*host) == *family && !vips.contains(host) && !is_own
-            };
+            let local_macs = local_macs(tables, index, &director_macs, &mut self.uplinks);
+            let excluded_macs = &local_macs | &director_macs;
+            let kernel_lists = [
+                gateways(tables, interface),
+                neighbours(tables, index, &excluded_macs),
+            ];
+            let found_locally = interleave(&kernel_lists, MAX_SHARED, is_usable);
 
-            let neighbours = neighbours(&tables, index, &(&local_macs | &director_macs));
-            let known = interleave(
-                &[gateways(&tables, interface), neighbours],
-                MAX_SHARED,
-                is_usable,
-            );
+            // Interface names differ between nodes, so gossip names a LAN after an instance on it.
             if let Some(&instance) = instances.first() {
-                shared.insert(instance.clone(), known.clone());
+                shared.insert(instance.clone(), found_locally.clone());
             }
 
-            let mut lists = vec![known];
-            lists.extend(peers.host_lists(&config, &lan));
-            lists.push(peers.addresses_on(interface, &own));
+            let mut lists = vec![found_locally];
+            lists.extend(peers.host_lists(host.config, &lan));
+            lists.push(peers.addresses_on(interface, &host.addresses));
             let hosts = interleave(&lists, MAX_TARGETS, is_usable);
             targets.insert(lan, ProbeTargets { hosts, local_macs });
         }
 
         LAN_HOSTS.publish(&self.gossip, &shared);
-        Ok(targets)
+        targets
+    }
+}
+
+/// This machine's configuration and addresses at the start of a scan.
+struct LocalHost<'a> {
+    config: &'a Config,
+    /// All configured VIPs, whichever node holds them.
+    vips: BTreeSet<IpAddr>,
+    addresses: Vec<OwnAddress>,
+}
+
+impl LocalHost<'_> {
+    /// The addresses of this machine that the other nodes may probe.
+    fn shared_addresses(&self) -> Vec<IpAddr> {
+        let addresses = self.addresses.iter().map(|own| own.address).collect();
+        interleave(&[addresses], MAX_SHARED, |address| {
+            !self.vips.contains(address)
+        })
+    }
+
+    /// Whether `address` has the given family, and is neither a VIP nor an address of this machine.
+    fn can_probe(&self, address: IpAddr, family: Family) -> bool {
+        let is_own = self.addresses.iter().any(|own| own.address == address);
+        Family::of(address) == family && !self.vips.contains(&address) && !is_own
     }
 }
 
@@ -153,7 +202,7 @@ impl PeerFacts {
     }
 
     /// The lists of hosts that the other directors know on a LAN.
-    fn host_lists(&self, config: &Config, (interface, family): &LanId) -> Vec<Vec<IpAddr>> {
+    fn host_lists(&self, config: &Config, LanId { interface, family }: &LanId) -> Vec<Vec<IpAddr>> {
         let shared = self.0.iter().filter_map(|facts| LAN_HOSTS.read(facts));
 
         let mut lists = Vec::new();
@@ -179,12 +228,15 @@ impl PeerFacts {
     }
 }
 
-/// The instances that this node can hold.
+/// Groups the instances that this node can hold by their LAN.
 fn instances_by_lan(config: &Config) -> BTreeMap<LanId, Vec<&InstanceName>> {
     let mut lans: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (name, instance) in &config.instances {
         if instance.priority.is_some() {
-            let lan = (instance.interface.clone(), instance.family);
+            let lan = LanId {
+                interface: instance.interface.clone(),
+                family: instance.family,
+            };
             lans.entry(lan).or_default().push(name);
         }
     }
@@ -200,12 +252,13 @@ fn find_arp_device(tables: &NeighbourTables, interface: &str) -> Option<u32> {
     (device.uses_arp && device.mac.is_some()).then_some(*index)
 }
 
+/// The next hops of the routes through `interface`.
 fn gateways(tables: &NeighbourTables, interface: &str) -> Vec<IpAddr> {
     tables
         .gateways
         .iter()
-        .filter(|(device, _)| device == interface)
-        .map(|(_, gateway)| *gateway)
+        .filter(|gateway| gateway.device == *interface)
+        .map(|gateway| gateway.address)
         .collect()
 }
 
@@ -217,19 +270,16 @@ fn interleave(
     usable: impl Fn(&IpAddr) -> bool,
 ) -> Vec<IpAddr> {
     let longest = lists.iter().map(Vec::len).max().unwrap_or(0);
-    let hosts = (0..longest).flat_map(|position| {
-        lists
-            .iter()
-            .filter_map(move |list| list.get(position).copied())
-    });
 
     let mut selected = Vec::new();
-    for host in hosts {
-        if selected.len() == limit {
-            break;
-        }
-        if !selected.contains(&host) && usable(&host) {
-            selected.push(host);
+    for position in 0..longest {
+        for host in lists.iter().filter_map(|list| list.get(position)) {
+            if selected.len() == limit {
+                return selected;
+            }
+            if !selected.contains(host) && usable(host) {
+                selected.push(*host);
+            }
         }
     }
     selected
@@ -250,15 +300,32 @@ fn neighbours(tables: &NeighbourTables, interface: u32, excluded: &BTreeSet<Mac>
         .collect();
 
     // Reachable entries sort by address, which keeps the gossiped list stable.
-    entries.sort_by_key(|entry| {
-        let staleness =
-            (!entry.reachable).then(|| (entry.address.is_some_and(is_link_local), entry.age));
-        (staleness, entry.address)
-    });
+    entries.sort_by_key(|entry| (Freshness::of(entry), entry.address));
     entries
         .into_iter()
         .filter_map(|entry| entry.address)
         .collect()
+}
+
+/// Ranks neighbour entries. The host of a lesser entry is more likely to reply.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Freshness {
+    /// The kernel has recently confirmed the entry.
+    Reachable,
+    /// Link-local addresses rank last, and otherwise the youngest entry ranks first.
+    Stale { is_link_local: bool, age: u32 },
+}
+
+impl Freshness {
+    fn of(entry: &NeighbourEntry) -> Self {
+        if entry.reachable {
+            return Self::Reachable;
+        }
+        Self::Stale {
+            is_link_local: entry.address.is_some_and(is_link_local),
+            age: entry.age,
+        }
+    }
 }
 
 /// The MACs of this machine, and of the guests on the bridge of `interface`.
@@ -300,27 +367,35 @@ fn local_macs(
         .collect()
 }
 
+/// An IP address on one of this machine's interfaces.
 struct OwnAddress {
     interface: String,
     address: IpAddr,
     subnet: IpNet,
 }
 
-/// Omits loopback and link-local addresses, which do not identify a LAN.
-fn own_addresses() -> io::Result<Vec<OwnAddress>> {
-    let addresses = getifaddrs()?.filter_map(|entry| {
+impl OwnAddress {
+    /// Returns `None` unless `entry` has an IP address and a valid netmask.
+    fn from_entry(entry: InterfaceAddress) -> Option<Self> {
         let address = ip_address(entry.address?)?;
-        let subnet = IpNet::with_netmask(address, ip_address(entry.netmask?)?).ok()?;
-        Some(OwnAddress {
+        let netmask = ip_address(entry.netmask?)?;
+        Some(Self {
             interface: entry.interface_name,
             address,
-            subnet,
+            subnet: IpNet::with_netmask(address, netmask).ok()?,
         })
-    });
+    }
+}
 
-    Ok(addresses
-        .filter(|own| !own.address.is_loopback() && !is_link_local(own.address))
-        .collect())
+/// Lists this machine's addresses, except loopback and link-local ones, which identify no LAN.
+fn own_addresses() -> io::Result<Vec<OwnAddress>> {
+    let mut addresses = Vec::new();
+    for own in getifaddrs()?.filter_map(OwnAddress::from_entry) {
+        if !own.address.is_loopback() && !is_link_local(own.address) {
+            addresses.push(own);
+        }
+    }
+    Ok(addresses)
 }
 
 fn ip_address(address: SockaddrStorage) -> Option<IpAddr> {
@@ -337,7 +412,7 @@ fn is_link_local(address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_kernel::neighbour::{Device, NeighbourEntry};
+    use hamesh_kernel::neighbour::Device;
 
     #[test]
     fn own_devices_and_guests_are_local_but_hosts_behind_uplinks_are_not() {

@@ -15,13 +15,11 @@ use crate::host::privsep;
 use hamesh_config::Config;
 use hamesh_director::{LinkSpec, link_specs, localnode_addresses};
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_gate::RecordFile;
-use hamesh_gate::{Gate, GateError, LockedRuleset};
+use hamesh_gate::{Gate, GateError, LockedRuleset, RecordFile};
 use hamesh_kernel::address::Addresses;
 use hamesh_kernel::link::{self, Links};
 use hamesh_kernel::ownership::Origin;
 use hamesh_kernel::routing::Routes;
-use hamesh_mesh::pki::authority;
 use hamesh_model::InstanceName;
 use hamesh_model::address::{Interface, format_addresses};
 use hamesh_model::link::Link;
@@ -30,12 +28,13 @@ use hamesh_state::codec::{FormatLevel, RECORD};
 use hamesh_state::command::GateId;
 use hamesh_vrrp::address_lists::AddressLists;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{fs, io};
 
-/// A child of a killed daemon holds the gate's lock between its fork and its exec.
+/// How often to retry the gate's lock. A child of a killed daemon still holds that lock between its
+/// fork and its exec.
 const LOCK_RETRIES: u32 = 20;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_ADDRESS_LIST_FILE_LEN: usize = 64 << 20;
@@ -44,10 +43,23 @@ const MAX_ADDRESS_LIST_FILE_LEN: usize = 64 << 20;
 pub(super) struct PreparedHost {
     /// `None` if fault injection has disabled the gate.
     pub(super) gate: Option<Gate>,
+    /// The record of the previous process's session, if this process resumes it.
     pub(super) resumed: Option<LeaseRecord>,
     pub(super) record_file: RecordFile,
     pub(super) address_list_file: AddressListFile,
-    pub(super) links: Vec<(Link, LinkSockets)>,
+    pub(super) links: Vec<OpenLink>,
+}
+
+/// The gate of this process; see the fields of the same name in [`PreparedHost`].
+struct PreparedGate {
+    gate: Option<Gate>,
+    resumed: Option<LeaseRecord>,
+}
+
+/// A configured interface that exists, and its sockets.
+pub(super) struct OpenLink {
+    pub(super) link: Link,
+    pub(super) sockets: LinkSockets,
 }
 
 /// Refuses to start a director that would take VIPs away from a keepalived on the same host.
@@ -90,6 +102,8 @@ pub fn has_lease_record(config: &Config) -> bool {
     matches!(RecordFile::in_directory(&directory).read(), Ok(Some(_)))
 }
 
+/// Takes over the gate, removes the previous run's state unless its session is resumed, and opens
+/// the sockets of the existing interfaces.
 pub(super) async fn prepare_host(
     config: &Config,
     lvs: &Lvs,
@@ -108,16 +122,7 @@ pub(super) async fn prepare_host(
     let specs = link_specs(config);
     let existing = find_links(config, &specs, &links).await?;
 
-    let (gate, resumed) = if fault_injection::gate_disabled() {
-        tracing::error!("gate disabled by fault injection");
-        (None, None)
-    } else {
-        let (mut gate, resumed) = take_over_gate(config, record, &links, &addresses).await?;
-        if config.node.guard {
-            gate = require_egress_hook(gate)?;
-        }
-        (Some(gate), resumed)
-    };
+    let PreparedGate { gate, resumed } = prepare_gate(config, record, &links, &addresses).await?;
     match &resumed {
         Some(record) => tracing::info!(groups = record.grants.len(), "resuming the session"),
         None => record_file
@@ -146,7 +151,7 @@ pub(super) async fn prepare_host(
             links.set_up(&link.interface).await?;
         }
         let sockets = LinkSockets::open(&link.interface, &specs[name], config.node.guard)?;
-        open_links.push((link, sockets));
+        open_links.push(OpenLink { link, sockets });
     }
     routes.remove_all_except(&leftovers.kept_routing).await?;
 
@@ -156,6 +161,31 @@ pub(super) async fn prepare_host(
         record_file,
         address_list_file: AddressListFile(directory.join("address-lists")),
         links: open_links,
+    })
+}
+
+/// Adopts or installs the gate, and checks that it supports guard mode if that is configured.
+async fn prepare_gate(
+    config: &Config,
+    record: Option<LeaseRecord>,
+    links: &Links,
+    addresses: &Addresses,
+) -> Result<PreparedGate, FailoverError> {
+    if fault_injection::gate_disabled() {
+        tracing::error!("gate disabled by fault injection");
+        return Ok(PreparedGate {
+            gate: None,
+            resumed: None,
+        });
+    }
+
+    let (mut gate, resumed) = take_over_gate(config, record, links, addresses).await?;
+    if config.node.guard {
+        gate = require_egress_hook(gate)?;
+    }
+    Ok(PreparedGate {
+        gate: Some(gate),
+        resumed,
     })
 }
 
@@ -176,7 +206,7 @@ async fn find_links<'a>(
     }
 
     for (name, spec) in specs {
-        if let Some((parent, mac)) = &spec.vmac
+        if let Some(hamesh_director::VmacSpec { parent, mac }) = &spec.vmac
             && let Some(parent) = existing.get(parent.as_str())
         {
             let link = Link {
@@ -196,9 +226,9 @@ async fn find_links<'a>(
 struct Leftovers<'a> {
     config: &'a Config,
     vips: BTreeSet<IpAddr>,
-    /// Of the resumed session, each with its interface.
+    /// The addresses of the resumed session, each with its interface.
     kept_addresses: BTreeSet<(&'a str, IpAddr)>,
-    /// Of `[static]` and the resumed session.
+    /// The routes and rules of `[static]` and of the resumed session.
     kept_routing: Routing,
     /// By interface: the VIPs that a keepalived may have left there.
     inherited: BTreeMap<&'a str, BTreeSet<IpAddr>>,
@@ -241,6 +271,8 @@ impl<'a> Leftovers<'a> {
         }
     }
 
+    /// Removes the VIPs that hamesh or keepalived has left on `interface`, except resumed ones.
+    ///
     /// `name` is the name of `interface` in the configuration.
     async fn remove_stale_addresses(
         &self,
@@ -343,6 +375,7 @@ pub fn close_gate(config: &Config) -> Result<bool, FailoverError> {
     Ok(true)
 }
 
+/// Removes `gate` and fails if it cannot filter packet sockets, which guard mode needs.
 fn require_egress_hook(gate: Gate) -> Result<Gate, FailoverError> {
     if gate.fences_packet_sockets() {
         return Ok(gate);
@@ -357,11 +390,10 @@ pub(super) fn gate_id(existing: Option<GateId>) -> Result<GateId, FailoverError>
 }
 
 pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], FailoverError> {
-    authority::random()
-        .map_err(io::Error::other)
-        .map_err(FailoverError::io("generate an identifier"))
+    hamesh_kernel::random::bytes().map_err(FailoverError::io("generate an identifier"))
 }
 
+/// Acquires the gate's lock, and retries briefly while another process holds it.
 async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
     for _ in 0..LOCK_RETRIES {
         match Gate::acquire() {
@@ -379,8 +411,8 @@ async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
 pub(super) struct AddressListFile(PathBuf);
 
 impl AddressListFile {
-    /// A missing or damaged file counts as empty. The lists are then learned again from
-    /// advertisements.
+    /// Returns the stored lists. A missing or damaged file counts as empty, and the lists are then
+    /// learned again from advertisements.
     pub(super) fn read(&self) -> BTreeMap<InstanceName, AddressLists> {
         fs::read(&self.0)
             .ok()
@@ -388,6 +420,7 @@ impl AddressListFile {
             .unwrap_or_default()
     }
 
+    /// Replaces the file atomically. A failure is logged.
     pub(super) fn write(&self, level: FormatLevel, lists: &BTreeMap<InstanceName, AddressLists>) {
         let temporary = self.0.with_extension("new");
         let written = fs::write(&temporary, RECORD.encode(level, lists))

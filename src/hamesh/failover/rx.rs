@@ -8,7 +8,7 @@ use super::sockets::LinkSockets;
 use hamesh_director::{Event, NeighbourPacket, VrrpPacket};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
-use hamesh_kernel::socket::{NeighbourSocket, VrrpSocket};
+use hamesh_kernel::socket::{Encapsulation, NeighbourSocket, VrrpSocket};
 use hamesh_vrrp::advert::IpHeader;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Holds one advertisement from each of a thousand instances.
+/// The capacity of each queue: enough for one advertisement from each of a thousand instances.
 const QUEUE_CAPACITY: usize = 1024;
 /// The most packets that the director takes from each queue at a time.
 const PACKET_BATCH: usize = 64;
@@ -26,12 +26,13 @@ const MAX_PACKET_LEN: usize = 65_535;
 /// While packets are frequent, a reader pauses for this long when its socket is empty, so that they
 /// share a wake-up.
 const ADVERT_BATCH_WINDOW: Duration = Duration::from_millis(1);
+/// Like [`ADVERT_BATCH_WINDOW`], for ARP and NDP.
 const NEIGHBOUR_BATCH_WINDOW: Duration = Duration::from_millis(10);
 /// A reader that gets this many packets within twice [`FLOOD_PAUSE`] pauses, and lets the kernel
 /// drop the excess.
 const FLOOD_THRESHOLD: u32 = 256;
 const FLOOD_PAUSE: Duration = Duration::from_millis(1);
-/// Every read fails while an interface is down.
+/// The pause after a failed read. Every read fails while an interface is down.
 const ERROR_PAUSE: Duration = Duration::from_millis(200);
 
 /// The received packets of all interfaces.
@@ -43,6 +44,7 @@ pub(super) struct PacketQueues {
     has_delivered: bool,
 }
 
+/// A bounded queue of packets, and the number of packets that did not fit.
 struct Queue {
     sender: mpsc::Sender<Event>,
     receiver: mpsc::Receiver<Event>,
@@ -69,13 +71,16 @@ impl PacketQueues {
         }
 
         for socket in sockets.vrrp.values() {
-            tasks.spawn(Reader::new(interface, &self.adverts).read_adverts(socket.clone(), false));
+            let reader = Reader::new(interface, &self.adverts);
+            tasks.spawn(reader.read_adverts(socket.clone(), Encapsulation::Plain));
         }
         if let Some(socket) = &sockets.ah {
-            tasks.spawn(Reader::new(interface, &self.adverts).read_adverts(socket.clone(), true));
+            let reader = Reader::new(interface, &self.adverts);
+            tasks.spawn(reader.read_adverts(socket.clone(), Encapsulation::Ah));
         }
         for socket in sockets.neighbour.values() {
-            tasks.spawn(Reader::new(interface, &self.neighbours).read_neighbours(socket.clone()));
+            let reader = Reader::new(interface, &self.neighbours);
+            tasks.spawn(reader.read_neighbours(socket.clone()));
         }
         tasks
     }
@@ -91,6 +96,7 @@ impl PacketQueues {
         packet
     }
 
+    /// Takes up to [`PACKET_BATCH`] packets from each queue without waiting, advertisements first.
     pub(super) fn take_batch(&mut self) -> impl Iterator<Item = Event> {
         let queues = [&mut self.adverts, &mut self.neighbours].into_iter();
         let packets = queues.flat_map(|queue| {
@@ -99,7 +105,8 @@ impl PacketQueues {
         packets.inspect(|_| self.has_delivered = true)
     }
 
-    /// The kind of work that the time since the previous call is charged as.
+    /// Classifies the work since the previous call for the CPU budget: by whether any packet was
+    /// taken from the queues.
     pub(super) fn take_work(&mut self) -> Work {
         if std::mem::take(&mut self.has_delivered) {
             Work::ReceivedPackets
@@ -117,12 +124,14 @@ impl PacketQueues {
     }
 }
 
+/// The task that moves the packets of one socket into a queue.
 struct Reader {
     interface: Arc<str>,
     sender: mpsc::Sender<Event>,
     dropped: Arc<AtomicU64>,
     /// When the socket was last found empty, or the pause after that ended.
     idle_since: Instant,
+    /// When [`Self::limit_rate`] began to count `packets_in_window`.
     window_start: Instant,
     packets_in_window: u32,
 }
@@ -140,7 +149,8 @@ impl Reader {
         }
     }
 
-    /// After a single packet, a pause would only add a wake-up.
+    /// Sleeps for `window` if the socket was also found empty less than `window` ago, so that the
+    /// next packets share a wake-up. After an isolated packet, a pause would only add a wake-up.
     async fn pause_if_busy(&mut self, window: Duration) {
         if self.idle_since.elapsed() < window {
             sleep(window).await;
@@ -148,7 +158,8 @@ impl Reader {
         self.idle_since = Instant::now();
     }
 
-    async fn read_adverts(mut self, socket: Arc<VrrpSocket>, ah: bool) {
+    async fn read_adverts(mut self, socket: Arc<VrrpSocket>, encapsulation: Encapsulation) {
+        let has_ah = matches!(encapsulation, Encapsulation::Ah);
         let mut buffer = vec![0; MAX_PACKET_LEN];
         loop {
             let received = match socket.try_receive(&mut buffer) {
@@ -166,7 +177,7 @@ impl Reader {
                     destination: packet.destination,
                     ttl: packet.ttl,
                 },
-                ah_ip_header: ah.then(|| packet.header.to_vec()),
+                ah_ip_header: has_ah.then(|| packet.header.to_vec()),
                 payload: packet.payload.to_vec(),
             });
             self.enqueue(packet.map(Event::Packet)).await;
@@ -174,6 +185,7 @@ impl Reader {
     }
 
     async fn read_neighbours(mut self, socket: Arc<NeighbourSocket>) {
+        // When the socket was last found empty. No later packet can have arrived before that.
         let mut empty_at = LeaseInstant::default();
         loop {
             let read_at = lease_now();
@@ -198,6 +210,7 @@ impl Reader {
         }
     }
 
+    /// Queues a packet, or counts it as dropped. After a read error, pauses instead.
     async fn enqueue(&mut self, packet: io::Result<Event>) {
         match packet {
             Ok(packet) => {
@@ -216,6 +229,7 @@ impl Reader {
         self.limit_rate().await;
     }
 
+    /// Counts one packet, and lets the other tasks run after every [`FLOOD_THRESHOLD`] packets.
     async fn limit_rate(&mut self) {
         self.packets_in_window += 1;
         if self.packets_in_window < FLOOD_THRESHOLD {

@@ -15,19 +15,20 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(super) struct LinkSockets {
     pub(super) vrrp: BTreeMap<Family, Arc<VrrpSocket>>,
-    /// For VRRPv2 with an authentication header.
+    /// The socket for VRRPv2 with an IPsec authentication header (AH), if an instance uses that.
     pub(super) ah: Option<Arc<VrrpSocket>>,
+    /// The ARP socket for IPv4, and the NDP socket for IPv6.
     pub(super) neighbour: BTreeMap<Family, Arc<NeighbourSocket>>,
-    /// True on a virtual MAC device. Packets are received on its parent.
+    /// Whether the sockets are never read. A virtual MAC device receives through its parent.
     pub(super) send_only: bool,
 }
 
 impl LinkSockets {
-    /// Registers the sockets with the current runtime. Except in guard mode, also sets the
-    /// interface's sysctls.
+    /// Opens the sockets that `spec` needs, and registers them with the current runtime. Except in
+    /// guard mode, also sets the interface's sysctls.
     ///
-    /// These calls can wait for the kernel's RTNL lock, so a running lease thread must not make
-    /// them.
+    /// These calls can wait for the kernel's RTNL lock, so a running lease thread must
+    /// not make them.
     pub(super) fn open(
         interface: &Interface,
         spec: &LinkSpec,
@@ -74,6 +75,7 @@ impl LinkSockets {
     }
 }
 
+/// Opens one VRRP socket. Unless it only sends, it joins the multicast groups of `family`.
 fn open_vrrp(
     interface: &Interface,
     spec: &LinkSpec,

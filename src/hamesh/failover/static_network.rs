@@ -14,12 +14,14 @@ use tokio::time::{sleep, timeout};
 
 /// Netlink events within this time cause a single check.
 const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(100);
-/// After a failure. The link monitor does not report every change that could fix it.
+/// The time until a failed addition is repeated. The link monitor does not report every change that
+/// could fix it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Restores static addresses and routes when they are deleted, or when their interface appears.
 pub struct StaticNetwork {
     config: StaticConfig,
+    /// Runs [`maintain`], unless `config` is empty. Dropping the set stops the task.
     task: JoinSet<()>,
 }
 
@@ -97,6 +99,8 @@ async fn add_addresses(
     Ok(addresses.add_static(&link.interface, vips).await?)
 }
 
+/// Adds the missing entries after each change of the interfaces, until the link monitor fails. An
+/// error that persists is logged only once.
 async fn maintain(config: StaticConfig) -> io::Result<()> {
     let mut monitor = LinkMonitor::start()?;
     let (links, addresses) = link::connect()?;
@@ -123,11 +127,12 @@ async fn maintain(config: StaticConfig) -> io::Result<()> {
         }
 
         sleep(EVENT_BATCH_WINDOW).await;
-        while let Some(Some(_)) = monitor.next().now_or_never() {}
+        // The next pass covers all queued changes, so discard them.
+        while monitor.next().now_or_never().flatten().is_some() {}
     }
 }
 
-/// Attempts every removal, and returns the first failure.
+/// Removes the entries of `old` that are not in `new`. Attempts all, and returns the first failure.
 async fn remove_obsolete(old: &StaticConfig, new: &StaticConfig) -> Result<(), FailoverError> {
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
     let mut result = Routes::new(links.clone())

@@ -1,8 +1,10 @@
-//! The I/O of [`hamesh_fencing::tie_breaker`]: pings on the lease port, probes on the LAN, and the
-//! stored mandate.
+//! Performs the I/O of [`hamesh_fencing::tie_breaker`]: pings on the lease port, probes on the LAN,
+//! and storing the mandate.
 //!
-//! It runs beside the director, because the voter needs its mandate until the node has handed over
-//! its vote.
+//! In a cluster of two, the *tie-breaker* is a third host on the LAN. A node's voter makes
+//! promises only under a *mandate*, which the peer or the tie-breaker must keep confirming. This
+//! driver is separate from the director, because the voter needs its mandate until the node has
+//! handed over its vote.
 
 use super::lease_service::{LeaseInputs, LeaseService};
 use super::tx::Transmitter;
@@ -19,6 +21,7 @@ use hamesh_mesh::wall_now;
 use hamesh_state::ClusterView;
 use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId};
 use hamesh_state::state::State;
+use hamesh_vrrp::neighbour::Tag;
 use hamesh_vrrp::reachability;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -26,6 +29,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 use tokio::sync::watch;
+
+/// The tag of a probe that carries no beacon.
+const IDLE_TAG: Tag = [0; 6];
 
 /// The parts of the lease thread that the driver uses.
 #[derive(Clone, Copy)]
@@ -35,25 +41,29 @@ pub(super) struct Parts<'a> {
     pub(super) transmitter: &'a Transmitter,
 }
 
+/// Runs the [`TieBreaker`] state machine while the replicated state has an active tie-breaker.
 pub(super) struct TieBreakerDriver {
     node: NodeId,
     incarnation: u64,
     cluster: ClusterId,
     config: Arc<Config>,
     view: Option<ClusterView>,
-    /// `None` unless the cluster is a pair with a tie-breaker.
+    /// The running state machine. `None` unless the cluster is a pair with a tie-breaker.
     active: Option<Active>,
     file: MandateFile,
-    /// The epoch that the daemon must begin.
+    /// Publishes the epoch that the daemon must begin in order to take over from the peer.
     takeover: watch::Sender<Option<ClusterEpoch>>,
 }
 
+/// The state machine, and the two hosts that it monitors.
 struct Active {
     machine: TieBreaker,
+    /// The address of the tie-breaker.
     address: IpAddr,
     peer: NodeId,
     /// The port from which the tie-breaker was last probed.
     port: Option<LanPort>,
+    /// The number of VIP probes sent, which selects the next VIP in turn.
     vip_probes: usize,
 }
 
@@ -83,6 +93,7 @@ impl TieBreakerDriver {
         Some(self.active.as_ref()?.machine.next_deadline())
     }
 
+    /// Starts, updates or stops the state machine according to a new replicated state.
     pub(super) fn on_view(&mut self, parts: Parts<'_>, view: &ClusterView) {
         let previous = self.view.replace(view.clone());
         let (Some(address), Some(peer)) = (
@@ -102,17 +113,7 @@ impl TieBreakerDriver {
             active.machine.set_conditions(conditions);
         } else {
             let now = lease_now();
-            // If the tie-breaker is newer than this process, the peer has had no time to take over.
-            let is_new = previous.is_some_and(|previous| self.is_registered(&previous.state));
-            let mandate = if is_new {
-                Some(Mandate {
-                    confirmed_at: now,
-                    pending_epoch: None,
-                })
-            } else {
-                self.file.mandate
-            };
-
+            let mandate = self.initial_mandate(now, previous.as_ref());
             let machine = TieBreaker::new(now, conditions, mandate);
             self.active = Some(Active {
                 machine,
@@ -125,13 +126,35 @@ impl TieBreakerDriver {
         self.publish(parts);
     }
 
+    /// The mandate with which the state machine starts. `previous` is the view before the one that
+    /// activated the tie-breaker.
+    fn initial_mandate(
+        &self,
+        now: LeaseInstant,
+        previous: Option<&ClusterView>,
+    ) -> Option<Mandate> {
+        // If the tie-breaker is newer than this process, the peer has had no time to take over.
+        let is_new = previous.is_some_and(|previous| self.is_registered(&previous.state));
+        if !is_new {
+            return self.file.mandate;
+        }
+
+        Some(Mandate {
+            confirmed_at: now,
+            pending_epoch: None,
+        })
+    }
+
+    /// Whether `state` lists this node with its current incarnation.
     fn is_registered(&self, state: &State) -> bool {
         state
             .members
             .get(&self.node)
-            .is_some_and(|own| own.incarnation == self.incarnation)
+            .is_some_and(|member| member.incarnation == self.incarnation)
     }
 
+    /// Collects the state machine's inputs. Returns `None` until this node has a view
+    /// of the cluster.
     fn conditions(&self, parts: Parts<'_>, peer: NodeId) -> Option<Conditions> {
         let view = self.view.as_ref()?;
         let epoch = view.state.cluster.as_ref()?.epoch;
@@ -161,13 +184,13 @@ impl TieBreakerDriver {
         message: Option<&Message>,
     ) {
         let now = lease_now();
-        let machine = self
-            .active
-            .as_mut()
-            .filter(|active| active.peer == from)
-            .map(|active| &mut active.machine);
+        let machine = match &mut self.active {
+            Some(active) if active.peer == from => Some(&mut active.machine),
+            _ => None,
+        };
+
         if let Some(Message::Ping(ping)) = message {
-            // The peer may have applied the tie-breaker first.
+            // Answer even without a state machine: the peer may have applied the tie-breaker first.
             let may_answer = match machine {
                 Some(machine) => machine.on_ping(now),
                 None => true,
@@ -189,6 +212,8 @@ impl TieBreakerDriver {
         }
     }
 
+    /// Handles an ARP or NDP packet, which may be a beacon of the peer, a sign that the peer serves
+    /// a VIP, or the tie-breaker's answer to a probe.
     pub(super) fn on_neighbour(&mut self, lan: LanView<'_>, packet: &NeighbourPacket) {
         let Some(Active {
             machine,
@@ -233,6 +258,7 @@ impl TieBreakerDriver {
         self.publish(parts);
     }
 
+    /// Polls the state machine, and sends the ping and the probes that it requests.
     fn send_round(&mut self, parts: Parts<'_>, now: LeaseInstant, conditions: Conditions) {
         let Some(active) = &mut self.active else {
             return;
@@ -240,7 +266,7 @@ impl TieBreakerDriver {
         active.machine.set_conditions(conditions);
         let round = active.machine.poll(now);
 
-        // Without the mesh port no VIP can move, so the two must act as if they were apart.
+        // Without the mesh port no VIP can move, so both nodes must act as if partitioned.
         if round.ping && parts.leases.is_on_mesh(active.peer) {
             let ping = Ping {
                 incarnation: self.incarnation,
@@ -265,7 +291,7 @@ impl TieBreakerDriver {
 
         let tag = match round.probe {
             Some(Probe::Beacon(beacon)) => beacon.encode(self.cluster),
-            Some(Probe::Idle) => [0; 6],
+            Some(Probe::Idle) => IDLE_TAG,
             None => return,
         };
         active.port = parts.lan.port_to(active.address);
@@ -296,22 +322,24 @@ impl TieBreakerDriver {
     }
 }
 
-/// Lets a director without its peer restart. An old mandate is harmless, because it has lapsed.
+/// Stores the mandate in the runtime directory, so that a director can restart while its peer is
+/// down. An old mandate is harmless, because it has lapsed.
 struct MandateFile {
     path: PathBuf,
     boot_id: String,
     mandate: Option<Mandate>,
 }
 
+/// The contents of a [`MandateFile`].
 #[derive(Serialize, Deserialize)]
 struct StoredMandate {
-    /// The lease clocks start again with each boot.
+    /// The boot in which the mandate was valid. The lease clocks start again with each boot.
     boot_id: String,
     mandate: Mandate,
 }
 
 impl MandateFile {
-    /// A missing or damaged file counts as no mandate.
+    /// Reads the mandate of the current boot. A missing or damaged file counts as no mandate.
     fn open(config: &Config) -> Self {
         let path = privsep::reachable_path(&config.admin.runtime_dir()).join("mandate.json");
         let boot_id = boot_id().unwrap_or_default();
@@ -329,13 +357,14 @@ impl MandateFile {
         }
     }
 
+    /// Stores `mandate` if it has changed.
     fn write(&mut self, mandate: Mandate) {
         if self.mandate == Some(mandate) {
             return;
         }
         self.mandate = Some(mandate);
 
-        // The next process then has to wait, as after a boot.
+        // After a failure, the next process merely has to wait for a mandate, as after a boot.
         if let Err(error) = self.replace(mandate) {
             tracing::debug!(%error, "cannot store the mandate");
         }

@@ -38,7 +38,7 @@ pub enum TieBreakerError {
 #[derive(Default)]
 pub struct MemberAddresses {
     pub ips: BTreeSet<IpAddr>,
-    /// These reveal the further IP addresses of a member.
+    /// The members' MACs. A probe answered by one of them has found a further address of a member.
     pub macs: BTreeSet<Mac>,
 }
 
@@ -64,45 +64,55 @@ pub async fn choose_tie_breaker(
         None => find_gateway(&instances, &vips).await?,
     };
 
-    let own = spawn_blocking(|| Disk.interface_addresses())
+    let own_addresses = spawn_blocking(|| Disk.interface_addresses())
         .await
         .map_err(io::Error::from)?;
     if vips.contains(&address)
         || members.ips.contains(&address)
-        || own.iter().any(|own| own.address.addr() == address)
+        || own_addresses
+            .iter()
+            .any(|own| own.address.addr() == address)
     {
         return Err(TieBreakerError::OwnAddress(address));
     }
 
     let instance = instances
         .iter()
-        .find(|instance| is_on_lan(instance, &own, address));
-    let interface = instance
-        .ok_or(TieBreakerError::OffLan(address))?
-        .interface
-        .clone();
-
-    let mut sources = own
+        .find(|instance| is_on_lan(instance, &own_addresses, address))
+        .ok_or(TieBreakerError::OffLan(address))?;
+    let source = own_addresses
         .iter()
-        .filter(|own| own.interface == interface)
-        .map(|own| own.address.addr());
+        .filter(|own| own.interface == instance.interface)
+        .map(|own| own.address.addr())
+        .find(|source| Family::of(*source) == Family::of(address) && !vips.contains(source));
+
     // An interface with only a link-local address cannot be checked here. `hamesh status` reports
     // the result later.
-    let Some(source) =
-        sources.find(|own| Family::of(*own) == Family::of(address) && !vips.contains(own))
-    else {
-        return Ok(address);
-    };
+    if let Some(source) = source {
+        verify_by_probe(instance.interface.clone(), source, address, members).await?;
+    }
+    Ok(address)
+}
 
+/// Probes `address` from `source`, and fails unless a host outside the cluster answers.
+async fn verify_by_probe(
+    interface: String,
+    source: IpAddr,
+    address: IpAddr,
+    members: &MemberAddresses,
+) -> Result<(), TieBreakerError> {
     let probed_interface = interface.clone();
     let probe = spawn_blocking(move || find_users(&probed_interface, source, &[address].into()));
-    match probe.await.map_err(io::Error::from)??.get(&address) {
+    let answers = probe.await.map_err(io::Error::from)??;
+
+    match answers.get(&address) {
         None => Err(TieBreakerError::Silent { address, interface }),
         Some(mac) if members.macs.contains(mac) => Err(TieBreakerError::OwnAddress(address)),
-        Some(_) => Ok(address),
+        Some(_) => Ok(()),
     }
 }
 
+/// Returns the first gateway that is on the LAN of one of `instances` and is not itself a VIP.
 async fn find_gateway(
     instances: &[&InstanceConfig],
     vips: &BTreeSet<IpAddr>,
@@ -112,18 +122,19 @@ async fn find_gateway(
         .await
         .map_err(io::Error::other)?;
 
-    for (interface, gateway) in tables.gateways {
+    for gateway in tables.gateways {
         let is_on_lan = instances.iter().any(|instance| {
-            instance.interface == interface && instance.family == Family::of(gateway)
+            instance.interface == gateway.device && instance.family == Family::of(gateway.address)
         });
-        if is_on_lan && !vips.contains(&gateway) {
-            return Ok(gateway);
+        if is_on_lan && !vips.contains(&gateway.address) {
+            return Ok(gateway.address);
         }
     }
     Err(TieBreakerError::NoGateway)
 }
 
-/// As [`hamesh_director::LanView::port_to`].
+/// Whether `host` is on the LAN of `instance`, given this machine's `own` addresses. The running
+/// director applies the same rule in [`hamesh_director::LanView::port_to`].
 fn is_on_lan(instance: &InstanceConfig, own: &[InterfaceAddress], host: IpAddr) -> bool {
     let is_in_subnet = own
         .iter()

@@ -17,10 +17,12 @@ use std::sync::Arc;
 /// batches waste work.
 const SEND_BATCH: usize = 64;
 
-/// Packets for an interface that has no sockets are dropped.
+/// Sends packets through the sockets of all interfaces. Packets for an interface that has no
+/// sockets are dropped.
 #[derive(Default)]
 pub(super) struct Transmitter {
     sockets: BTreeMap<String, LinkSockets>,
+    /// The advertisements that wait for [`Self::flush`].
     batches: Vec<Batch>,
 }
 
@@ -32,6 +34,7 @@ struct Batch {
 }
 
 impl Batch {
+    /// Sends all packets, and skips any that fails.
     fn send(&self, socket: &VrrpSocket) {
         let IpHeader {
             source,
@@ -94,6 +97,7 @@ impl Transmitter {
         }
     }
 
+    /// Sends an advertisement that already has its IP and authentication headers.
     fn send_with_ah(&self, interface: &str, destination: Ipv4Addr, packet: &[u8]) {
         let Some(LinkSockets {
             ah: Some(socket), ..
@@ -106,6 +110,7 @@ impl Transmitter {
         }
     }
 
+    /// Sends the batched advertisements.
     pub(super) fn flush(&mut self) {
         for batch in self.batches.drain(..) {
             if let Some(sockets) = self.sockets.get(&batch.interface)
@@ -138,6 +143,7 @@ impl Transmitter {
         false
     }
 
+    /// Sends an ARP request or neighbour solicitation for `target`, from `mac` and `source`.
     pub(super) fn probe(&self, interface: &str, mac: Mac, source: IpAddr, target: Probe) {
         let Some(socket) = self.neighbour_socket(interface, source) else {
             return;
@@ -147,6 +153,7 @@ impl Transmitter {
         }
     }
 
+    /// Sends a probe for `address` that carries `tag`, which other hosts on the LAN can read.
     pub(super) fn tagged_probe(&self, port: &LanPort, address: IpAddr, tag: Tag) {
         let LanPort {
             interface,
@@ -161,6 +168,7 @@ impl Transmitter {
         }
     }
 
+    /// The ARP or NDP socket of `interface`, according to the family of `address`.
     fn neighbour_socket(&self, interface: &str, address: IpAddr) -> Option<&NeighbourSocket> {
         let sockets = self.sockets.get(interface)?;
         sockets.neighbour.get(&Family::of(address)).map(Arc::as_ref)

@@ -243,19 +243,19 @@ fn shows_who_announces_host_routes(dir: &Path) -> Result<()> {
     cluster.command(LB3, &["node", "drain", "lb1"])?;
     browser.wait_text("[data-node=lb1]", &["Holds no VIP"])?;
     browser.wait_text(
-        ".lane[data-vip=web] .withdrawn[aria-label*='an operator drained lb1']",
+        ".timeline-row[data-vip=web] .withdrawn[aria-label*='an operator drained lb1']",
         &[],
     )?;
     browser.wait_text(
-        ".lane[data-vip=db] .period[aria-label*='route moved from lb1 to lb2']",
+        ".timeline-row[data-vip=db] .period[aria-label*='route moved from lb1 to lb2']",
         &[],
     )?;
     ensure!(
-        browser.count(".lane[data-vip=web] .track")? == 3,
+        browser.count(".timeline-row[data-vip=web] .track")? == 3,
         "a director has no bar"
     );
     ensure!(
-        browser.count(".lane[data-vip=web] .vacant")? == 0,
+        browser.count(".timeline-row[data-vip=web] .vacant")? == 0,
         "a withdrawal is shown as an outage"
     );
     browser.save_screenshots("host-routes")?;

@@ -52,21 +52,28 @@ fn advised_replacement_releases_vip(dir: &Path) -> Result<()> {
         cluster.init_and_join(&mut |_| {})?;
         Ok(cluster)
     })?;
-    bed.wait_state(
-        LB1,
-        "MASTER",
-        &[
-            "the script stops keepalived",
-            "check.sh:2:",
-            "hamesh config check",
-        ],
-    )?;
-    follow_advice(bed.host(LB1))?;
-    bed.cluster.command(LB1, &["reload"])?;
+    bed.wait_state(LB1, "MASTER", &[])?;
+    let node_file = bed.cluster.config_file(LB1);
+    let check = || {
+        bed.host(LB1).output(
+            hamesh(),
+            &["config", "check", &node_file.to_string_lossy()],
+            TIMEOUT,
+        )
+    };
+    ensure_contains(&check()?, &["the script stops keepalived", "check.sh:2:"])?;
     let status = bed.cluster.status_text(LB1, &[])?;
     ensure!(
         !status.contains("the script stops"),
-        "the warning remains:\n{status}"
+        "the daemon has scanned the script:\n{status}"
+    );
+
+    follow_advice(bed.host(LB1))?;
+    bed.cluster.command(LB1, &["reload"])?;
+    let warnings = check()?;
+    ensure!(
+        !warnings.contains("the script stops"),
+        "the warning remains:\n{warnings}"
     );
     fail_and_recover(&bed.topology)?;
     bed.ensure_never_two_owners()

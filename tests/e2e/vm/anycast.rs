@@ -263,7 +263,7 @@ impl Site {
                     let actual = servers
                         .iter()
                         .rev()
-                        .map(|(endpoint, server, ..)| (endpoint.ip, server.weight))
+                        .map(|entry| (entry.endpoint.ip, entry.server.weight))
                         .collect::<Vec<_>>();
                     ensure!(actual == expected, "the servers are {actual:?}");
                     Ok(())
@@ -282,7 +282,7 @@ fn check_share(director: &Daemon) -> Result<()> {
         let servers = ipvs.servers(&tcp_key(socket_addr(vip, PORT)))?;
         established += servers
             .iter()
-            .map(|(_, _, connections, _)| connections.active)
+            .map(|entry| entry.connections.active)
             .sum::<u32>();
     }
     println!(

@@ -91,7 +91,7 @@ impl Daemon {
         let config = format!(
             "[node]\nname = \"{name}\"\nlisten = \"{address}:{MESH_PORT}\"\ndata_dir = \"{dir}/data\"\n\
              cluster = \"{dir}/cluster.toml\"\n{node_options}\n\
-             [admin]\nsocket = \"{dir}/run/hamesh.sock\"\nmetrics = \"{METRICS_ADDRESS}\"\n"
+             [admin]\nsocket = \"{dir}/run/hamesh.sock\"\nlisten = \"{METRICS_ADDRESS}\"\n"
         );
         fs::write(host.dir().join("hamesh.toml"), config)?;
         Ok(Self {
@@ -292,7 +292,7 @@ impl Daemon {
         let servers = open_ipvs(&self.host)?.servers(&tcp_key(service_addr(V4)))?;
         let mut weights: Vec<_> = servers
             .iter()
-            .map(|(endpoint, server, ..)| (endpoint.ip, server.weight))
+            .map(|entry| (entry.endpoint.ip, entry.server.weight))
             .collect();
         weights.sort_unstable();
         let expected: Vec<_> = expected

@@ -42,8 +42,8 @@ fn weight(
     let servers = open_ipvs(&network.director)?.servers(&key)?;
     Ok(servers
         .iter()
-        .find(|(other, ..)| *other == endpoint)
-        .map(|(_, server, ..)| server.weight))
+        .find(|entry| entry.endpoint == endpoint)
+        .map(|entry| entry.server.weight))
 }
 
 fn wait_weight(

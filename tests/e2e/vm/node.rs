@@ -50,7 +50,7 @@ fn expect_services_deleted(
         let services = ipvs.services()?;
         let used = services
             .iter()
-            .filter(|(key, _, traffic)| keys.contains(key) && traffic.connections > 0)
+            .filter(|entry| keys.contains(&entry.key) && entry.traffic.connections > 0)
             .count();
         ensure!(used == expected, "{used} services have counted connections");
         Ok(())

@@ -149,8 +149,8 @@ impl<'a> TestService<'a> {
             let servers = ipvs.servers(&self.key)?;
             let entry = servers
                 .iter()
-                .find(|(endpoint, ..)| endpoint.ip == parse_ip(SERVERS[server][V4]));
-            let (_, _, counts, _) = entry.context("the server is missing")?;
+                .find(|entry| entry.endpoint.ip == parse_ip(SERVERS[server][V4]));
+            let counts = &entry.context("the server is missing")?.connections;
             ensure!(condition(counts), "the server has {counts:?}");
             Ok(())
         })
@@ -396,7 +396,7 @@ pub fn persistence_binds_a_client_to_a_server(dir: &Path) -> Result<()> {
         let bound: u32 = ipvs
             .servers(&tcp_key(target))?
             .iter()
-            .map(|(_, _, counts, _)| counts.persistent)
+            .map(|entry| entry.connections.persistent)
             .sum();
         ensure!(bound == 1, "{target} counts {bound} persistent clients");
     }

@@ -102,7 +102,7 @@ fn wait_connections_counted(ipvs: &mut Ipvs, per_server: usize) -> Result<()> {
                 let counts: Vec<u64> = ipvs
                     .servers(&tcp_key(target))?
                     .iter()
-                    .map(|(.., traffic)| traffic.connections)
+                    .map(|entry| entry.traffic.connections)
                     .collect();
                 ensure!(
                     counts == [u64::try_from(per_server)?; 2],

@@ -679,7 +679,7 @@ data_dir = \"{dir}/data\"
 {sources}
 [admin]
 socket = \"{socket}\"
-metrics = \"{METRICS_ADDRESS}\"
+listen = \"{METRICS_ADDRESS}\"
 ",
         name = node.host.name(),
         rack = index + 1,

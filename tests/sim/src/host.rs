@@ -247,12 +247,10 @@ impl Host {
             .devices
             .retain(|name, device| device.vmac.is_none() || specs.contains_key(name));
         for (name, spec) in &specs {
-            if spec
-                .vmac
-                .as_ref()
-                .is_some_and(|(parent, _)| kernel.devices.contains_key(parent))
+            if let Some(vmac) = &spec.vmac
+                && kernel.devices.contains_key(&vmac.parent)
             {
-                kernel.create_device(name, spec.vmac.clone());
+                kernel.create_device(name, Some((vmac.parent.clone(), vmac.mac)));
                 kernel.set_up(name, true);
             }
         }

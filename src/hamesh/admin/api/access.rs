@@ -1,4 +1,6 @@
 //! Decides what a client may do. Every client that can connect may read.
+//!
+//! Commands need either the admin socket and a privileged user, or TCP and the API token.
 
 use super::error::ApiError;
 use axum::Extension;
@@ -11,18 +13,17 @@ use nix::unistd::{Uid, User};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
-/// The group whose members may connect to the admin socket.
-pub const READER_GROUP: &str = "hamesh";
-
 /// The client of a connection. Handlers receive it as an extension.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Peer {
     /// A process of this user, on the admin socket.
     Unix(Uid),
+    /// A client of the TCP listener.
     Tcp {
         address: SocketAddr,
         /// Whether the listener, and not only this connection, is on a loopback address.
         loopback: bool,
+        /// Whether the connection uses TLS.
         tls: bool,
     },
 }
@@ -30,8 +31,11 @@ pub(super) enum Peer {
 impl Peer {
     /// Whether a request with the right token would be permitted to send commands.
     pub(super) fn accepts_token(self, token: Option<&ApiToken>) -> bool {
-        // A reload can enable TLS and a token after a client has connected without TLS.
-        token.is_some() && matches!(self, Self::Tcp { loopback, tls, .. } if loopback || tls)
+        match self {
+            Self::Unix(_) => false,
+            // A reload can enable TLS and a token after a client has connected without TLS.
+            Self::Tcp { loopback, tls, .. } => token.is_some() && (loopback || tls),
+        }
     }
 
     /// Succeeds if a request with `headers` may send commands.
@@ -80,36 +84,34 @@ impl Peer {
     /// Returns the user name or the IP address. This may block on a directory service.
     pub(super) fn look_up_name(self) -> String {
         match self {
-            Self::Unix(id) => User::from_uid(id)
-                .ok()
-                .flatten()
-                .map_or_else(|| format!("uid {id}"), |user| user.name),
+            Self::Unix(id) => match User::from_uid(id) {
+                Ok(Some(user)) => user.name,
+                Ok(None) | Err(_) => format!("uid {id}"),
+            },
             Self::Tcp { address, .. } => address.ip().to_canonical().to_string(),
         }
     }
 }
 
+/// Extracts `TOKEN` from the header `Authorization: Bearer TOKEN`.
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Prevents DNS rebinding: a web site could otherwise point its own name at 127.0.0.1, and use the
-/// API through a browser on this host or at the other end of an SSH tunnel. With TLS, the browser's
-/// certificate check prevents that.
+/// Rejects local requests whose `Host` header may be a public name, to prevent DNS rebinding.
+///
+/// A web site could otherwise point its own name at 127.0.0.1, and use the API through a browser on
+/// this host or at the other end of an SSH tunnel. With TLS, the browser's certificate check
+/// already prevents that.
 pub(super) async fn check_host(
     Extension(peer): Extension<Peer>,
     request: Request,
 ) -> Result<Request, ApiError> {
-    let is_private = matches!(
-        peer,
-        Peer::Unix(_)
-            | Peer::Tcp {
-                loopback: true,
-                tls: false,
-                ..
-            }
-    );
+    let is_private = match peer {
+        Peer::Unix(_) => true,
+        Peer::Tcp { loopback, tls, .. } => loopback && !tls,
+    };
 
     // Browsers always send the header, but the checks of load balancers may not.
     let host = request.headers().get(HOST);
@@ -122,15 +124,17 @@ pub(super) async fn check_host(
     Ok(request)
 }
 
+/// Whether `host` could be a name in the public DNS: it has a dot, and is not an IP address.
 fn may_be_public_name(host: &[u8]) -> bool {
-    let is_address = |authority: Authority| {
-        authority
-            .host()
-            .trim_matches(['[', ']'])
-            .parse::<IpAddr>()
-            .is_ok()
+    if !host.contains(&b'.') {
+        return false;
+    }
+    let Ok(authority) = Authority::try_from(host) else {
+        return true;
     };
-    host.contains(&b'.') && !Authority::try_from(host).is_ok_and(is_address)
+
+    let name = authority.host().trim_matches(['[', ']']);
+    name.parse::<IpAddr>().is_err()
 }
 
 #[cfg(test)]

@@ -104,10 +104,11 @@ pub enum AdminCommand {
 }
 
 impl AdminCommand {
-    /// Whether the command needs the admin socket, because it manages credentials, restarts the
-    /// daemon, changes the guarantee or is final.
+    /// Whether the command is only accepted on the admin socket.
     ///
-    /// The holder of an API token must not become a member: replacing that token would not undo it.
+    /// That applies to commands that manage credentials, restart the daemon, change how split brain
+    /// is prevented, or cannot be undone. In particular, the holder of an API token must not be
+    /// able to join the cluster, because replacing the token would not remove that member.
     pub(super) fn is_local(&self) -> bool {
         matches!(
             self,
@@ -148,7 +149,7 @@ enum OverrideSchema {
 /// Writes the equivalent command line.
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let flag = |force: &bool| if *force { " --force" } else { "" };
+        let force_flag = |force: &bool| if *force { " --force" } else { "" };
         match self {
             Self::CreateToken { role, ttl, count } => {
                 write!(
@@ -168,7 +169,7 @@ impl fmt::Display for AdminCommand {
             Self::Upgrade => write!(f, "upgrade"),
             Self::FinalizeUpgrade => write!(f, "upgrade --finalize"),
             Self::Recover { force, exclude } => {
-                write!(f, "recover{}", flag(force))?;
+                write!(f, "recover{}", force_flag(force))?;
                 for name in exclude {
                     write!(f, " --exclude {name}")?;
                 }
@@ -177,21 +178,23 @@ impl fmt::Display for AdminCommand {
             Self::ExportState => write!(f, "backup"),
             Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),
             Self::UnpinVip { vip } => write!(f, "vip unpin {vip}"),
-            Self::DrainNode { node, force } => write!(f, "node drain {node}{}", flag(force)),
+            Self::DrainNode { node, force } => write!(f, "node drain {node}{}", force_flag(force)),
             Self::UndrainNode { node } => write!(f, "node undrain {node}"),
-            Self::RemoveNode { node, force } => write!(f, "node remove {node}{}", flag(force)),
+            Self::RemoveNode { node, force } => {
+                write!(f, "node remove {node}{}", force_flag(force))
+            }
             Self::ConnectNode { address } => write!(f, "node connect {address}"),
             Self::SetTieBreaker {
                 address: Some(address),
                 force,
             } => {
-                write!(f, "pair tie-breaker {address}{}", flag(force))
+                write!(f, "pair tie-breaker {address}{}", force_flag(force))
             }
             Self::SetTieBreaker {
                 address: None,
                 force,
-            } => write!(f, "pair tie-breaker{}", flag(force)),
-            Self::RemoveTieBreaker { force } => write!(f, "pair none{}", flag(force)),
+            } => write!(f, "pair tie-breaker{}", force_flag(force)),
+            Self::RemoveTieBreaker { force } => write!(f, "pair none{}", force_flag(force)),
             Self::OverrideServer {
                 service,
                 server,

@@ -1,4 +1,7 @@
 //! Executes admin commands and waits for their effect.
+//!
+//! Most commands validate their arguments, propose a change to the Raft log, and then wait until
+//! the local state shows the result. Reloads and restarts are passed to the daemon instead.
 
 use super::command::AdminCommand;
 use super::error::NotFound;
@@ -8,6 +11,7 @@ use crate::admin::status::maintenance::{Risk, check_drain, check_removal};
 use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
 use crate::admin::status::snapshot::Snapshot;
+use crate::checks::health::ServerDetail;
 use crate::cluster::admission::Admission;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
@@ -34,9 +38,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+/// How long a proposal may take to be committed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Allows for a leadership transfer, which can be deferred for five seconds.
+/// How long a committed command may take to have its effect, in addition to two lease durations.
+/// This allows for a leadership transfer, which can be deferred for five seconds.
 const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
+/// The longest lifetime of a join token.
 const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
 
 /// Requests a reload from the daemon, which replies with a summary of the changes.
@@ -56,6 +63,7 @@ pub enum RestartPurpose {
     Recover { excluded: BTreeSet<String> },
 }
 
+/// Why an admin command failed. The message is shown to the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     #[error(transparent)]
@@ -113,6 +121,7 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    /// The HTTP status code of the error response.
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::NotFound(_) => StatusCode::NOT_FOUND,
@@ -140,6 +149,7 @@ impl AdminError {
     }
 }
 
+/// Executes [`AdminCommand`]s, with handles to the parts of the daemon that they act on.
 pub struct CommandHandler {
     pub config: watch::Receiver<Arc<Config>>,
     pub cluster: ClusterHandle,
@@ -153,7 +163,7 @@ pub struct CommandHandler {
 }
 
 impl CommandHandler {
-    /// Returns the text for the CLI to print.
+    /// Executes `command`, and returns the text for the CLI to print.
     pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
         match command {
             AdminCommand::CreateToken { role, ttl, count } => {
@@ -169,40 +179,17 @@ impl CommandHandler {
                 Ok("restarting in place".to_owned())
             }
             AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
-            AdminCommand::Recover { force, exclude } => {
-                recovery::check(&self.collector, force).await?;
-                self.restart(RestartPurpose::Recover { excluded: exclude })
-                    .await?;
-                Ok("restarting as the only voter".to_owned())
-            }
+            AdminCommand::Recover { force, exclude } => self.recover(force, exclude).await,
             AdminCommand::ExportState => {
                 let view = self.cluster.raft.view().borrow().clone();
                 Ok(recovery::export_state(view.applied, &view.state))
             }
             AdminCommand::MoveVip { vip, to } => self.move_vip(vip, &to).await,
-            AdminCommand::UnpinVip { vip } => {
-                let group = self.find_group(&vip)?;
-                self.propose(Command::Pin { group, node: None }).await?;
-                Ok(format!("{vip} is unpinned; priorities apply again"))
-            }
+            AdminCommand::UnpinVip { vip } => self.unpin_vip(&vip).await,
             AdminCommand::DrainNode { node, force } => self.drain_node(node, force).await,
-            AdminCommand::UndrainNode { node } => {
-                self.propose(Command::Drain {
-                    node: self.find_node(&node)?,
-                    drained: false,
-                })
-                .await?;
-                Ok(format!("{node} is back in service"))
-            }
+            AdminCommand::UndrainNode { node } => self.undrain_node(&node).await,
             AdminCommand::RemoveNode { node, force } => self.remove_node(node, force).await,
-            AdminCommand::ConnectNode { address } => {
-                let own = self.config.borrow().node.address.clone();
-                let name = self
-                    .relocations
-                    .connect(&self.cluster.mesh, address, &own)
-                    .await?;
-                Ok(format!("connected to {name} at {address}"))
-            }
+            AdminCommand::ConnectNode { address } => self.connect_node(address).await,
             AdminCommand::SetTieBreaker { address, force } => {
                 self.set_tie_breaker(address, force).await
             }
@@ -218,6 +205,7 @@ impl CommandHandler {
         }
     }
 
+    /// Creates a join token that admits `count` nodes, and returns its encoded form.
     async fn create_token(
         &self,
         role: Role,
@@ -244,13 +232,14 @@ impl CommandHandler {
         })
         .await?;
 
-        // The joining node contacts this node first.
+        // A joining node contacts this node first, so the invitation must have been applied here.
         self.wait_until(|view, _| view.state.invitations.contains_key(&id))
             .await;
 
         Ok(token.encode())
     }
 
+    /// Revokes the join token whose ID is `text`, unless it has been used up.
     async fn revoke_token(&self, text: &str) -> Result<String, AdminError> {
         let state = self.cluster.state();
         let Some((&id, invitation)) = state
@@ -262,7 +251,9 @@ impl CommandHandler {
             return Err(NotFound::new("join token", text, open).into());
         };
 
-        if let (0, Some(&node)) = (invitation.remaining(), invitation.used_by.last()) {
+        if invitation.remaining() == 0
+            && let Some(&node) = invitation.used_by.last()
+        {
             return Err(AdminError::TokenUsed {
                 id,
                 node: state.node_name(node),
@@ -343,6 +334,14 @@ impl CommandHandler {
             .map_err(AdminError::RestartRejected)
     }
 
+    /// Restarts this director as the only voter, without the members that `excluded` names.
+    async fn recover(&self, force: bool, excluded: BTreeSet<String>) -> Result<String, AdminError> {
+        recovery::check(&self.collector, force).await?;
+        self.restart(RestartPurpose::Recover { excluded }).await?;
+        Ok("restarting as the only voter".to_owned())
+    }
+
+    /// Raises the cluster's format level to the newest that this version supports.
     async fn finalize_upgrade(&self) -> Result<String, AdminError> {
         let level = LEVELS.newest;
         if self.cluster.state().format_level() >= level {
@@ -358,6 +357,7 @@ impl CommandHandler {
         ))
     }
 
+    /// Pins the group of `vip` to the node `to`, and waits until that node holds it.
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
         let node = self.find_node(to)?;
         let group = self.find_group(&vip)?;
@@ -390,13 +390,22 @@ impl CommandHandler {
         Err(AdminError::MoveTimedOut { vip, reason })
     }
 
-    /// Without a quorum the status is out of date, and the command fails for that reason instead.
+    async fn unpin_vip(&self, vip: &str) -> Result<String, AdminError> {
+        let group = self.find_group(vip)?;
+        self.propose(Command::Pin { group, node: None }).await?;
+        Ok(format!("{vip} is unpinned; priorities apply again"))
+    }
+
+    /// Fails if `check` finds a risk in taking `node` out of service.
+    ///
+    /// Without a quorum the status is out of date, so the check is skipped. The command's proposal
+    /// then fails for lack of a quorum instead.
     async fn ensure_safe(
         &self,
         node: &str,
         check: fn(&Status, &str) -> Result<(), Risk>,
     ) -> Result<(), AdminError> {
-        let status = self.collector.collect(false).await;
+        let status = self.collector.collect(ServerDetail::Counts).await;
         if !status.cluster.quorum {
             return Ok(());
         }
@@ -407,6 +416,7 @@ impl CommandHandler {
         })
     }
 
+    /// Marks a node as drained, and waits until its VIPs and the leadership have moved away.
     async fn drain_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
         if !force {
@@ -446,10 +456,31 @@ impl CommandHandler {
         Err(AdminError::DrainTimedOut { node: name, reason })
     }
 
+    async fn undrain_node(&self, name: &str) -> Result<String, AdminError> {
+        let node = self.find_node(name)?;
+        self.propose(Command::Drain {
+            node,
+            drained: false,
+        })
+        .await?;
+        Ok(format!("{name} is back in service"))
+    }
+
+    /// Connects to a member that has moved to `address`, and gives it this node's address.
+    async fn connect_node(&self, address: SocketAddr) -> Result<String, AdminError> {
+        let local_address = self.config.borrow().node.address.clone();
+        let name = self
+            .relocations
+            .connect(&self.cluster.mesh, address, &local_address)
+            .await?;
+        Ok(format!("connected to {name} at {address}"))
+    }
+
+    /// Removes a stopped node from the cluster, and waits until it has left the Raft membership.
     async fn remove_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
 
-        // The leader would take this for the request of a node that is stopping.
+        // The leader would mistake this proposal for a stopping node's request to remove itself.
         if node == self.cluster.node {
             let reason = format!("{name} is running; drain and stop it before removing it");
             return Err(ProposalError::Refused(reason).into());
@@ -494,6 +525,7 @@ impl CommandHandler {
         ))
     }
 
+    /// Makes `requested` the tie-breaker, or the default choice if it is `None`.
     async fn set_tie_breaker(
         &self,
         requested: Option<IpAddr>,
@@ -513,6 +545,7 @@ impl CommandHandler {
         Ok(format!("{address} is the tie-breaker{condition}"))
     }
 
+    /// Commits the tie-breaker `address`, or removes the tie-breaker if it is `None`.
     async fn replace_tie_breaker(
         &self,
         address: Option<IpAddr>,
@@ -536,6 +569,7 @@ impl CommandHandler {
         Ok(())
     }
 
+    /// Overrides the weight or state of a real server. A `setting` of `None` clears the override.
     async fn override_server(
         &self,
         service: String,
@@ -575,7 +609,7 @@ impl CommandHandler {
         Ok(output)
     }
 
-    /// Returns whether `condition` became true before the timeout.
+    /// Waits until `condition` holds for the local Raft state. Returns false on a timeout.
     async fn wait_until(&self, condition: impl Fn(&ClusterView, &RaftStatus) -> bool) -> bool {
         let mut views = self.cluster.raft.view();
         let mut statuses = self.cluster.raft.status();
@@ -625,7 +659,8 @@ impl CommandHandler {
             .ok_or_else(|| NotFound::new("node", name, names).into())
     }
 
-    /// Returns the lease that moves with `name`. A member of a sync group resolves to that group.
+    /// Returns the group whose lease moves the VIP `name`, and rejects anycast VIPs. A member of a
+    /// sync group resolves to that group.
     fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
         let state = self.cluster.state();
         let config = self.config.borrow().clone();
@@ -653,6 +688,7 @@ impl CommandHandler {
     }
 }
 
+/// Collects the members' own IP and MAC addresses, which cannot serve as a tie-breaker.
 fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
     let mut members = MemberAddresses::default();
     for member in snapshot.state.members.values() {
@@ -672,6 +708,7 @@ fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
     members
 }
 
+/// The names of the groups that `node` holds, as they are shown to operators.
 fn held_groups(state: &State, node: NodeId) -> Vec<String> {
     state
         .groups

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use utoipa::ToSchema;
 
+/// The most alternatives that a [`NotFound`] error lists.
 const MAX_LISTED_NAMES: usize = 20;
 
 /// The body of every response with a status of 400 or more.
@@ -19,6 +20,7 @@ pub struct ErrorResponse {
     pub error: String,
 }
 
+/// The failure of a request, which is sent as an [`ErrorResponse`].
 #[derive(Clone, Debug)]
 pub(super) struct ApiError {
     pub(super) status: StatusCode,
@@ -53,6 +55,7 @@ pub struct NotFound {
 }
 
 impl NotFound {
+    /// Reports that no object of this `kind`, such as "VIP", is called `name`.
     pub fn new(
         kind: &'static str,
         name: impl ToString,
@@ -79,8 +82,7 @@ impl From<NotFound> for ApiError {
     }
 }
 
-/// Converts the plain text with which axum rejects a path, a query or a body to an
-/// [`ErrorResponse`].
+/// Converts axum's plain-text rejection of a path, query or body to an [`ErrorResponse`].
 pub(super) async fn convert_rejection(response: Response) -> Response {
     let is_json = response
         .headers()

@@ -1,4 +1,8 @@
-//! An HTTP server with bounded resources.
+//! An HTTP/1 server with bounded resources.
+//!
+//! Each connection takes one of a fixed number of slots. If none is free, the oldest connection is
+//! evicted; see [`Limits`]. A handler that legitimately takes long, such as an event stream,
+//! protects its connection with an [`Exemption`].
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
@@ -17,15 +21,15 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const MAX_HEADER_BYTES: usize = 16 << 10;
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// Limits the CPU time that a flood of connections can use.
+/// The pause after each accepted connection, which limits the CPU time that a flood can use.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// These limits do not apply to a connection while it has an [`Exemption`].
+/// Bounds on the connections of a server. They do not apply to one that has an [`Exemption`].
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
-    /// Further connections wait in the kernel's backlog, where they use no file descriptor.
+    /// The number of slots. Further clients wait in the kernel's backlog, and use no descriptor.
     pub(super) connections: usize,
     /// A connection of this age is closed if a new one needs its slot. Slow clients thus cannot
     /// lock others out.
@@ -42,17 +46,20 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 /// The connection of a request. Handlers receive it as an extension.
 #[derive(Clone)]
 pub(super) struct Connection {
+    /// Carries no values, and only counts its receivers: each one is an [`Exemption`].
     exemptions: watch::Sender<()>,
     shutdown: watch::Receiver<()>,
 }
 
-/// Keeps a connection from being evicted or timed out. The code that creates exemptions must limit
-/// their number.
+/// Keeps a connection from being evicted or timed out, until it is dropped.
+///
+/// An exempt connection takes no slot, so the code that creates exemptions must limit their number.
 pub(super) struct Exemption(
     #[expect(dead_code, reason = "the connection counts the receivers")] watch::Receiver<()>,
 );
 
 impl Connection {
+    /// Exempts this connection from the [`Limits`] while the result is alive.
     pub(super) fn exempt(&self) -> Exemption {
         Exemption(self.exemptions.subscribe())
     }
@@ -67,6 +74,7 @@ impl Connection {
 struct Slot {
     accepted: Instant,
     task: AbortHandle,
+    /// Closed while the connection has no [`Exemption`].
     exemptions: watch::Sender<()>,
 }
 
@@ -76,7 +84,7 @@ impl Slot {
     }
 }
 
-/// Stops accepting connections when dropped.
+/// A handle to a running server, which stops accepting connections when the handle is dropped.
 pub(super) struct HttpServer {
     shutdown: watch::Sender<()>,
 }
@@ -99,21 +107,17 @@ impl HttpServer {
         let (shutdown, signal) = watch::channel(());
         let router = router.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
 
-        tokio::spawn(accept(
-            listener,
-            limits,
-            signal,
-            move |stream, address, connection| {
-                let handshake = handshake(stream, address);
-                let router = router.clone();
-                async move {
-                    let (stream, peer) = handshake.await?;
-                    serve(stream, peer, connection, limits, router)
-                        .await
-                        .map_err(io::Error::other)
-                }
-            },
-        ));
+        let serve_connection = move |stream, address, connection| {
+            let handshake = handshake(stream, address);
+            let router = router.clone();
+            async move {
+                let (stream, peer) = handshake.await?;
+                serve(stream, peer, connection, limits, router)
+                    .await
+                    .map_err(io::Error::other)
+            }
+        };
+        tokio::spawn(accept(listener, limits, signal, serve_connection));
 
         Self { shutdown }
     }
@@ -125,6 +129,7 @@ impl HttpServer {
     }
 }
 
+/// Accepts connections until `shutdown` changes, and runs `serve` in a task for each.
 async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static>(
     mut listener: L,
     limits: Limits,
@@ -158,9 +163,10 @@ async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static
     }
 }
 
-/// Returns when there is room for another connection.
+/// Waits until there is room for another connection, and evicts the oldest one if necessary.
 async fn free_slot(tasks: &mut JoinSet<()>, oldest_first: &mut Vec<Slot>, limits: Limits) {
     loop {
+        // Forget the connections that have ended.
         while tasks.try_join_next().is_some() {}
         oldest_first.retain(|slot| !slot.task.is_finished());
 
@@ -184,6 +190,7 @@ async fn free_slot(tasks: &mut JoinSet<()>, oldest_first: &mut Vec<Slot>, limits
     }
 }
 
+/// Drives the connection `served` until it ends, or until it times out without an exemption.
 async fn limit_lifetime(
     served: impl Future<Output = io::Result<()>>,
     limits: Limits,
@@ -208,6 +215,7 @@ async fn limit_lifetime(
     }
 }
 
+/// Serves HTTP on `stream`. A shutdown lets the request in progress finish first.
 async fn serve(
     stream: Box<dyn Transport>,
     peer: impl Clone + Send + Sync + 'static,

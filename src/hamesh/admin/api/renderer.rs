@@ -23,20 +23,23 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Under sustained load, a renderer uses one part in this many of a CPU.
 const CPU_SHARE_DIVISOR: u32 = 4;
-/// CPU time that was not used within this period can be spent at once, so that a single client does
-/// not wait.
+/// How long unused CPU time is saved up, so that an occasional request does not have to wait.
 const BURST_PERIOD: Duration = Duration::from_secs(2);
 /// Rendering pauses while the pages that clients still receive exceed this size.
 const MAX_SENDING_BYTES: usize = 32 << 20;
 /// After this time, a page that keeps rendering paused is freed, and its remaining clients are
 /// disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the renderer checks whether the clients have finished receiving their pages.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How much of a page is copied for a client at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
 type Rendered = Result<Vec<u8>, ApiError>;
 
+/// A request for one page.
 struct Job {
+    /// Jobs with equal keys produce equal pages, and can share one.
     key: String,
     render: BoxFuture<'static, Rendered>,
     reply: oneshot::Sender<Result<Page, ApiError>>,
@@ -51,6 +54,7 @@ struct Page {
 }
 
 impl Page {
+    /// Streams the page in chunks. The stream fails if the renderer frees the page first.
     fn into_body(self) -> Body {
         let chunks = (0..self.length).step_by(CHUNK_BYTES).map(move |start| {
             let bytes = self.bytes.upgrade().ok_or(io::ErrorKind::TimedOut)?;
@@ -61,8 +65,7 @@ impl Page {
     }
 }
 
-/// A handle to a thread that renders one page at a time. The thread exits when the last clone is
-/// dropped.
+/// A handle to a thread that renders one page at a time, and exits with the last handle.
 #[derive(Clone)]
 pub(super) struct Renderer(mpsc::UnboundedSender<Job>);
 
@@ -73,8 +76,7 @@ impl Renderer {
         Ok(Self(jobs))
     }
 
-    /// Responds with the output of `render`, or of another caller's `render` that has the same
-    /// `key`.
+    /// Responds with the output of `render`, or with that of a concurrent call with the same `key`.
     pub(super) async fn respond(
         &self,
         key: String,
@@ -111,23 +113,18 @@ impl Renderer {
     }
 }
 
+/// Renders the queued jobs in order, pausing as needed to stay within the CPU and memory limits.
 async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
     let mut waiting = VecDeque::<Job>::new();
     let mut sending = PagesInFlight::default();
     let mut next_start = Instant::now();
 
     loop {
-        while waiting.is_empty() {
-            let poll_interval = if sending.release_sent() == 0 {
-                Duration::MAX
-            } else {
-                RELEASE_POLL_INTERVAL
+        if waiting.is_empty() {
+            let Some(job) = wait_for_job(&mut jobs, &mut sending).await else {
+                return;
             };
-            match timeout(poll_interval, jobs.recv()).await {
-                Ok(Some(job)) => waiting.push_back(job),
-                Ok(None) => return,
-                Err(_) => {}
-            }
+            waiting.push_back(job);
         }
 
         sleep_until(next_start).await;
@@ -147,16 +144,38 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
             continue;
         };
 
+        // Delay the next job in proportion to the cost of this one, less the time saved up.
         let cost = thread_cpu_time().saturating_sub(cpu_before);
         let now = Instant::now();
         let burst_start = now.checked_sub(BURST_PERIOD + cost).unwrap_or(now);
         next_start = next_start.max(burst_start) + cost * CPU_SHARE_DIVISOR;
 
+        // Also answer the waiting requests for the same page.
         let page = rendered.map(|bytes| sending.insert(bytes));
         let (equal, others): (VecDeque<_>, _) = waiting.into_iter().partition(|job| job.key == key);
         waiting = others;
         for reply in equal.into_iter().map(|job| job.reply).chain([reply]) {
             reply.send(page.clone()).ok();
+        }
+    }
+}
+
+/// Waits for the next job, and meanwhile frees the pages that have been sent. Returns `None` once
+/// all handles are dropped.
+async fn wait_for_job(
+    jobs: &mut mpsc::UnboundedReceiver<Job>,
+    sending: &mut PagesInFlight,
+) -> Option<Job> {
+    loop {
+        let remaining_bytes = sending.release_sent();
+        let poll_interval = if remaining_bytes == 0 {
+            Duration::MAX
+        } else {
+            RELEASE_POLL_INTERVAL
+        };
+
+        if let Ok(job) = timeout(poll_interval, jobs.recv()).await {
+            return job;
         }
     }
 }
@@ -167,9 +186,15 @@ fn thread_cpu_time() -> Duration {
         .unwrap_or_default()
 }
 
-/// The pages that clients are receiving, oldest first, with the time at which each was rendered.
+/// The pages that clients are receiving, oldest first.
 #[derive(Default)]
-struct PagesInFlight(VecDeque<(Instant, Arc<Vec<u8>>)>);
+struct PagesInFlight(VecDeque<StoredPage>);
+
+struct StoredPage {
+    rendered_at: Instant,
+    /// Each client's [`Page`] holds a weak reference.
+    bytes: Arc<Vec<u8>>,
+}
 
 impl PagesInFlight {
     fn insert(&mut self, bytes: Vec<u8>) -> Page {
@@ -178,20 +203,24 @@ impl PagesInFlight {
             bytes: Arc::downgrade(&bytes),
             length: bytes.len(),
         };
-        self.0.push_back((Instant::now(), bytes));
+        self.0.push_back(StoredPage {
+            rendered_at: Instant::now(),
+            bytes,
+        });
         page
     }
 
     /// Frees the pages that have no client left. Returns the size of the others.
     fn release_sent(&mut self) -> usize {
-        self.0.retain(|(_, bytes)| Arc::weak_count(bytes) > 0);
-        self.0.iter().map(|(_, bytes)| bytes.len()).sum()
+        self.0.retain(|page| Arc::weak_count(&page.bytes) > 0);
+        self.0.iter().map(|page| page.bytes.len()).sum()
     }
 
+    /// Waits until the pages fit into [`MAX_SENDING_BYTES`], and frees those that take too long.
     async fn make_room(&mut self) {
         while self.release_sent() > MAX_SENDING_BYTES {
             let oldest = self.0.front();
-            if oldest.is_some_and(|(rendered, _)| rendered.elapsed() >= SEND_TIMEOUT) {
+            if oldest.is_some_and(|page| page.rendered_at.elapsed() >= SEND_TIMEOUT) {
                 self.0.pop_front();
             } else {
                 sleep(RELEASE_POLL_INTERVAL).await;

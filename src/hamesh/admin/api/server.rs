@@ -34,20 +34,23 @@ const TCP_LIMITS: Limits = Limits {
     single_request_timeout: Some(Duration::from_secs(30)),
     ..ADMIN_LIMITS
 };
-/// For each listener, in addition to its connections.
+/// The most event streams that each listener serves. They do not count towards its connections.
 const MAX_EVENT_STREAMS: usize = 64;
 
+/// The reason why the API could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     #[error("cannot listen on the admin socket {0}: {1}")]
     Admin(PathBuf, io::Error),
-    #[error("cannot listen on admin.metrics {0}: {1}")]
+    #[error("cannot listen on admin.listen {0}: {1}")]
     Tcp(SocketAddr, io::Error),
     #[error("cannot start a thread of the API: {0}")]
     Thread(#[from] io::Error),
 }
 
+/// The running listeners of the API.
 pub struct ApiServer {
+    /// The supervisor removes the admin socket's file once this connection is closed.
     socket_keeper: SupervisorConnection,
     listeners: Vec<HttpServer>,
 }
@@ -61,9 +64,7 @@ impl ApiServer {
         commands: Arc<CommandHandler>,
     ) -> Result<Self, ListenError> {
         let config = collector.config.clone();
-        let AdminConfig {
-            socket, metrics, ..
-        } = config.borrow().admin.clone();
+        let AdminConfig { socket, listen, .. } = config.borrow().admin.clone();
 
         let listings = Renderer::start("render-servers")?;
         let readiness = Renderer::start("render-ready")?;
@@ -90,7 +91,7 @@ impl ApiServer {
             identify,
         )];
 
-        if let Some(address) = metrics {
+        if let Some(address) = listen {
             let tcp_thread = thread::spawn("http", pending)?;
             let _context = tcp_thread.enter();
             let loopback = address.ip().to_canonical().is_loopback();
@@ -126,11 +127,15 @@ impl ApiServer {
     }
 }
 
+/// Identifies the client of the admin socket by its user ID.
 fn identify_user(stream: UnixStream) -> io::Result<(Box<dyn Transport>, Peer)> {
     let peer = Peer::Unix(stream.peer_cred()?.uid().into());
     Ok((Box::new(stream), peer))
 }
 
+/// Prepares a connection from `address`, with a TLS handshake if there is a `certificate`.
+///
+/// `loopback` is true if the listener is bound to a loopback address.
 async fn accept_tcp(
     stream: TcpStream,
     address: SocketAddr,
@@ -163,9 +168,10 @@ async fn accept_tcp(
 
 /// Checks that the TCP listener of `next` can be bound once that of `running` is closed.
 pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(), ListenError> {
-    let Some(configured) = next.metrics else {
+    let Some(configured) = next.listen else {
         return Ok(());
     };
+    // A failure to bind the default address is tolerated; see `bind_tcp`.
     if configured == DEFAULT_API_ADDRESS {
         return Ok(());
     }
@@ -173,7 +179,7 @@ pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(
     let mut address = configured;
     // This process has the port, so only the IP address can be tested.
     if running
-        .metrics
+        .listen
         .is_some_and(|current| current.port() == address.port())
     {
         address.set_port(0);
@@ -183,7 +189,8 @@ pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(
     Ok(())
 }
 
-/// The supervisor removes the socket when the returned connection is closed.
+/// Obtains the admin socket from the supervisor, which removes it again when the returned
+/// connection is closed.
 fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), ListenError> {
     let bind = || {
         let (descriptor, connection) = privsep::request_descriptor(&Request::BindAdminSocket)?;
@@ -194,8 +201,10 @@ fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), Lis
     bind().map_err(|error| ListenError::Admin(socket.to_owned(), error))
 }
 
-/// Returns `None` if the default address is unavailable. The operator may not even know that hamesh
-/// listens there, so it must not keep the daemon from serving its VIPs.
+/// Binds the TCP listener. Returns `None` instead of an error if the default address is taken.
+///
+/// The operator may not even know that hamesh listens there, so that failure must not keep the
+/// daemon from serving its VIPs.
 fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
     let listener = std::net::TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
@@ -208,7 +217,7 @@ fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
             tracing::warn!(
                 %address,
                 %error,
-                "no dashboard, metrics or API over TCP; free the port or set admin.metrics"
+                "no dashboard, metrics or API over TCP; free the port or set admin.listen"
             );
             Ok(None)
         }
@@ -224,16 +233,16 @@ mod tests {
     async fn listener_check_detects_unusable_addresses() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = listener.local_addr().unwrap();
-        let admin = |metrics| AdminConfig {
-            metrics,
+        let admin = |listen| AdminConfig {
+            listen,
             ..AdminConfig::default()
         };
-        let (running, with_metrics) = (admin(None), admin(Some(taken)));
+        let (running, with_listener) = (admin(None), admin(Some(taken)));
         check_tcp_listener(&running, &running).unwrap();
-        check_tcp_listener(&with_metrics, &with_metrics).unwrap();
-        let error = check_tcp_listener(&running, &with_metrics).unwrap_err();
+        check_tcp_listener(&with_listener, &with_listener).unwrap();
+        let error = check_tcp_listener(&running, &with_listener).unwrap_err();
         assert!(
-            error.to_string().contains("cannot listen on admin.metrics"),
+            error.to_string().contains("cannot listen on admin.listen"),
             "{error}"
         );
         check_tcp_listener(&running, &admin(Some((taken.ip(), 0).into()))).unwrap();

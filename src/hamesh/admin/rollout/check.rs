@@ -1,11 +1,14 @@
-//! Determines the effect of a new configuration on this director.
+//! Predicts the effect of a new configuration on this director.
+//!
+//! [`check_node`] combines the results of the `rehearsal` with the state of the running instances.
+//! Throughout, `old` is the running configuration and `new` is the proposed one.
 
 use super::inputs::Checked;
 use super::rehearsal::{
-    Outcome, find_address_users, running_position, test_services, test_trackers,
+    Outcome, TestedTracker, find_address_users, running_position, test_services, test_trackers,
 };
 use crate::checks::track::{TrackHandle, priority_delta};
-use hamesh_config::{Config, InstanceConfig, TrackTarget, diff, missing_interfaces};
+use hamesh_config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
 use hamesh_director::{DirectorStatus, InstanceChange};
 use hamesh_state::state::State;
@@ -14,23 +17,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// `director` and `trackers` describe the `old` configuration.
+/// Predicts what installing `checked` would change on this director.
+///
+/// `director` and `trackers` describe the running configuration, `old`.
 pub async fn check_node(
     old: &Config,
-    Checked {
-        config: new,
-        scripts,
-    }: &Checked,
+    checked: &Checked,
     state: &State,
     director: &DirectorStatus,
     trackers: &TrackHandle,
 ) -> NodeCheck {
+    let new = &*checked.config;
     let (outcomes, failing_services, in_use) = tokio::join!(
-        test_trackers(old, new, scripts),
+        test_trackers(old, new, &checked.scripts),
         test_services(old, new),
         find_address_users(old, new, state)
     );
 
+    // The instances whose VIPs this director serves now.
     let served: BTreeMap<_, _> = director
         .instances
         .iter()
@@ -43,13 +47,13 @@ pub async fn check_node(
         .collect();
 
     let failing_services = failing_services.into_iter().map(|(name, reason)| {
-        let running = old.services.get(&name);
-        let is_served = running.is_some_and(|service| {
-            service
+        let is_served = match old.services.get(&name) {
+            Some(running) => running
                 .vip
                 .as_deref()
-                .is_none_or(|vip| served.contains_key(vip))
-        });
+                .is_none_or(|vip| served.contains_key(vip)),
+            None => false,
+        };
         (name, ServiceFailure { is_served, reason })
     });
 
@@ -79,13 +83,14 @@ pub async fn check_node(
     }
 }
 
-/// Predicts the priority or FAULT of each instance. `outcomes` are those of the trackers that do
-/// not run yet.
+/// Predicts the priority or FAULT of each instance.
+///
+/// A running tracker contributes its current state, and a new one its entry in `outcomes`.
 fn check_vips(
     old: &Config,
     new: &Config,
     trackers: &TrackHandle,
-    outcomes: &[(TrackTarget, Outcome)],
+    outcomes: &[TestedTracker],
 ) -> BTreeMap<String, VipCheck> {
     // A fault of one instance affects its whole sync group.
     let mut faults = BTreeMap::new();
@@ -113,16 +118,12 @@ fn check_vips(
                 if status.fault {
                     faults.insert(group, format!("{} is {}", status.object, status.state));
                 }
-            } else if let Some((_, outcome)) =
-                outcomes.iter().find(|(target, _)| *target == track.target)
+            } else if let Some(tested) =
+                outcomes.iter().find(|tested| tested.target == track.target)
             {
-                match priority_delta(track, outcome.is_ok().into()) {
-                    Some(weight) => delta += weight,
-                    None => {
-                        let reason = outcome
-                            .clone()
-                            .err()
-                            .unwrap_or_else(|| "a tracker with `reverse` is up".to_owned());
+                match predict_delta(track, &tested.outcome) {
+                    Ok(weight) => delta += weight,
+                    Err(reason) => {
                         faults.insert(group, reason);
                     }
                 }
@@ -147,12 +148,27 @@ fn check_vips(
     vips
 }
 
+/// Returns the amount that `track` adds to the priority, or the reason why it causes FAULT.
+fn predict_delta(track: &Track, outcome: &Outcome) -> Result<i64, String> {
+    if let Some(delta) = priority_delta(track, outcome.is_ok().into()) {
+        return Ok(delta);
+    }
+
+    match outcome {
+        Ok(()) => Err("a tracker with `reverse` is up".to_owned()),
+        Err(reason) => Err(reason.clone()),
+    }
+}
+
+/// Adds the trackers' `delta` to a priority. The address owner's priority never changes, and any
+/// other stays in the range of a backup router (RFC 9568 section 5.2.4).
 fn adjust_priority(base: u8, delta: i64) -> u8 {
     if base == OWNER_PRIORITY {
         return base;
     }
 
-    u8::try_from((i64::from(base) + delta).clamp(1, 254)).unwrap_or(base)
+    let adjusted = (i64::from(base) + delta).clamp(1, i64::from(OWNER_PRIORITY - 1));
+    u8::try_from(adjusted).unwrap_or(base)
 }
 
 /// Finds the `served` addresses that `new` keeps, but under a new lease. See
@@ -162,24 +178,7 @@ fn find_interruptions(
     served: &BTreeMap<&str, &InstanceConfig>,
     new: &Config,
 ) -> BTreeMap<IpAddr, Duration> {
-    // One instance that needs a new lease interrupts its whole group.
-    let mut delays = BTreeMap::<&str, Duration>::new();
-    for (name, instance) in &new.instances {
-        let change = served
-            .get(name.as_str())
-            .map(|old| InstanceChange::between(old, instance));
-        let delay = match change {
-            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
-                continue;
-            }
-            Some(InstanceChange::Readdress) => Duration::ZERO,
-            None if old.instances.contains_key(name) => Duration::ZERO,
-            Some(InstanceChange::Replace) | None => listening_time(instance),
-        };
-
-        let longest = delays.entry(instance.group_name(name)).or_default();
-        *longest = delay.max(*longest);
-    }
+    let delays = lease_delays(old, served, new);
 
     let mut holders = BTreeMap::new();
     for (name, instance) in served {
@@ -207,6 +206,35 @@ fn find_interruptions(
     interrupted
 }
 
+/// Returns the groups that need a new lease, each with the time until it can request one.
+///
+/// One instance that needs a new lease interrupts its whole group.
+fn lease_delays<'a>(
+    old: &Config,
+    served: &BTreeMap<&str, &InstanceConfig>,
+    new: &'a Config,
+) -> BTreeMap<&'a str, Duration> {
+    let mut delays = BTreeMap::<&str, Duration>::new();
+    for (name, instance) in &new.instances {
+        let change = served
+            .get(name.as_str())
+            .map(|old| InstanceChange::between(old, instance));
+        let delay = match change {
+            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
+                continue;
+            }
+            Some(InstanceChange::Readdress) => Duration::ZERO,
+            None if old.instances.contains_key(name) => Duration::ZERO,
+            Some(InstanceChange::Replace) | None => listening_time(instance),
+        };
+
+        let longest = delays.entry(instance.group_name(name)).or_default();
+        *longest = delay.max(*longest);
+    }
+
+    delays
+}
+
 /// How long a new router waits for an external MASTER before it requests the lease, without the
 /// skew time.
 fn listening_time(instance: &InstanceConfig) -> Duration {
@@ -220,8 +248,10 @@ fn listening_time(instance: &InstanceConfig) -> Duration {
     instance.interval * u32::from(instance.timing.down_timer_adverts)
 }
 
+/// Estimates the longest time until the VIPs are served again after `new` is installed.
+///
 /// A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may
-/// have to expire.
+/// have to expire first.
 fn takeover_time(old: &Config, new: &Config) -> Duration {
     let interval = new
         .instances
@@ -242,38 +272,26 @@ fn takeover_time(old: &Config, new: &Config) -> Duration {
 /// The longest time until a script or check that `new` adds or changes has failed often enough to
 /// count as down.
 fn detection_time(old: &Config, new: &Config) -> Duration {
-    let scripts = new
-        .scripts
-        .iter()
-        .filter(|(name, script)| old.scripts.get(*name) != Some(*script))
-        .map(|(_, script)| {
-            script
-                .interval
-                .max(script.timeout)
-                .saturating_mul(script.fall)
-        });
-
-    let checks = new.instances.iter().flat_map(|(name, instance)| {
-        let known = old
-            .instances
-            .get(name)
-            .map(|old| old.track.as_slice())
-            .unwrap_or_default();
-        instance
-            .track
-            .iter()
-            .filter(move |track| !known.contains(track))
-    });
-    // The first result of a new check counts at once.
-    let checks = checks.filter_map(|track| {
-        if let TrackTarget::Check(tracked) = &track.target {
-            Some(tracked.check.timeout)
-        } else {
-            None
+    let mut longest = Duration::ZERO;
+    for (name, script) in &new.scripts {
+        if old.scripts.get(name) != Some(script) {
+            let attempt = script.interval.max(script.timeout);
+            longest = longest.max(attempt.saturating_mul(script.fall));
         }
-    });
+    }
 
-    scripts.chain(checks).max().unwrap_or_default()
+    for (name, instance) in &new.instances {
+        let running = old.instances.get(name);
+        for track in &instance.track {
+            let is_running = running.is_some_and(|running| running.track.contains(track));
+            // The first result of a new check counts at once, regardless of `fall`.
+            if !is_running && let TrackTarget::Check(tracked) = &track.target {
+                longest = longest.max(tracked.check.timeout);
+            }
+        }
+    }
+
+    longest
 }
 
 #[cfg(test)]

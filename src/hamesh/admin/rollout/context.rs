@@ -1,4 +1,4 @@
-//! The state that the parts of a rollout share, and the replies to other nodes.
+//! [`Rollout`], the state that the rollout tasks share, and its requests to and from other nodes.
 
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
@@ -27,16 +27,18 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// This node's part in the replicated configuration.
 pub struct Rollout {
     pub(super) inputs: RolloutInputs,
-    /// Only the installer changes it.
+    /// The saved texts and this node's progress. Only the installer changes them.
     pub(super) store: watch::Sender<Arc<Store>>,
+    /// Decides what the installer does next.
     pub(super) reconciler: Mutex<Reconciler>,
-    /// Taken before the last pending revision was installed.
+    /// This director's state before it installed the last pending revision.
     pub(super) baseline: Mutex<Option<Baseline>>,
-    /// The last value that the director has received.
+    /// The value that [`Self::publish_known_revision`] last passed to the director.
     published: Mutex<KnownRevision>,
 }
 
 impl Rollout {
+    /// Reads the stored revisions, and reports the installed one to the director.
     pub async fn load(inputs: RolloutInputs) -> Self {
         let data_dir = inputs.config.borrow().node.data_dir.clone();
         let store = spawn_blocking(move || Store::load(&data_dir))
@@ -60,6 +62,7 @@ impl Rollout {
         }
     }
 
+    /// Passes the newest revision that this node knows to the director, if it has changed.
     pub(super) fn publish_known_revision(&self) {
         let known = lock(&self.reconciler).known_revision().clone();
         let previous = std::mem::replace(&mut *lock(&self.published), known.clone());
@@ -77,6 +80,7 @@ impl Rollout {
         self.serve(from, request).await
     }
 
+    /// Handles a request from any node, including this one.
     async fn serve(
         &self,
         from: NodeId,
@@ -105,6 +109,7 @@ impl Rollout {
         })
     }
 
+    /// Validates `text`, and predicts its effect on this director without installing it.
     async fn check(&self, text: String) -> Result<NodeCheck, HandlerError> {
         let old = self.config();
         check_writable(&old).await?;
@@ -115,6 +120,7 @@ impl Rollout {
         Ok(check_node(&old, &new, &state, &status.director, &self.inputs.trackers).await)
     }
 
+    /// Describes this director's state for the node that assesses a trial.
     async fn report(&self) -> TrialReport {
         // The attempt is read first, so that the VIPs are those after it.
         let attempt = lock(&self.reconciler).attempt();
@@ -130,7 +136,9 @@ impl Rollout {
         }
     }
 
-    /// Sends `request` to a director, which may be this node. Nothing that a witness sends is used.
+    /// Sends `request` to the director `to`, which may be this node.
+    ///
+    /// Fails for any other node, because a witness is not trusted to supply a configuration.
     pub(super) async fn call<C: Call<RolloutRequest, RolloutReply>>(
         &self,
         to: NodeId,
@@ -159,7 +167,7 @@ impl Rollout {
         self.inputs.cluster.mesh.is_director(node)
     }
 
-    /// Includes this node if it is a director.
+    /// Returns the directors that are running and connected, including this node if it is one.
     pub(super) fn reachable_directors(&self) -> Vec<NodeId> {
         let is_reachable =
             |node: &NodeId| self.inputs.proposer.is_running(*node) && self.is_director(*node);
@@ -183,10 +191,12 @@ impl Rollout {
         self.store.borrow().clone()
     }
 
+    /// Returns the text of the `cluster.toml` that is in effect, or an empty string if none is.
     pub(super) fn running_text(&self) -> String {
         self.config().cluster_text().unwrap_or_default().to_owned()
     }
 
+    /// Adds a configuration event to the history.
     pub(super) fn record(&self, code: &str, severity: Severity, subject: &str, message: String) {
         let event = NewEvent::new(EventKind::Config, code, severity, subject, message);
         self.inputs.history.record(event);

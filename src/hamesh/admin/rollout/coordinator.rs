@@ -1,4 +1,7 @@
-//! The operator's commands: apply a text, end a trial, and read a revision.
+//! The operator's commands: apply a `cluster.toml`, end a trial, and read a revision.
+//!
+//! A *trial* is the time during which a new revision is in effect but can still be rolled back.
+//! These methods run on the director that received the command, which calls the other directors.
 
 use super::context::Rollout;
 use super::plan::{Checks, Plan, define_trial};
@@ -20,11 +23,13 @@ use std::time::Duration;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-/// The text must fit into one request on the mesh.
+/// The size limit for `cluster.toml`, which must fit into one request on the mesh.
 pub const MAX_TEXT_BYTES: usize = 1000 << 10;
-/// Allows for the largest text on a slow link.
+/// The time limit for a call that carries a text. It allows for the largest one on a slow link.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a director has to report its state during a trial.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit for committing a command, and again for applying it on this node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The subject of the events that concern all nodes.
 const EVENT_SUBJECT: &str = "cluster.toml";
@@ -45,6 +50,7 @@ pub struct Change {
     pub confirm_within_secs: Option<u32>,
 }
 
+/// The reason why an operator's command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RolloutError {
     #[error("this node is a witness. Run the command on a director")]
@@ -86,6 +92,7 @@ impl Rollout {
         let running = self.running_text();
         let revisions = &state.revisions;
 
+        // Only one revision can be on trial at a time.
         if let Some((pending, _)) = revisions.pending() {
             if pending.digest != digest {
                 let reason = CommandError::RevisionPending(pending.number).to_string();
@@ -102,12 +109,12 @@ impl Rollout {
         let checks: Checks = self
             .call_each(&directors, CheckText(text.clone()), TRANSFER_TIMEOUT)
             .await;
-        let is_return = revisions
+        let has_run_before = revisions
             .iter()
             .any(|old| has_run(old) && old.digest == digest);
         let plan = Plan {
             running,
-            ..Plan::new(&state, &checks, &priority_names(&text), is_return)
+            ..Plan::new(&state, &checks, &priority_names(&text), has_run_before)
         };
 
         if dry_run {
@@ -117,6 +124,7 @@ impl Rollout {
             return Err(RolloutError::Rejected([plan.errors, plan.risks].concat()));
         }
 
+        // A text that is already in effect on all directors needs no new revision.
         let is_running_everywhere = checks.values().flatten().all(|check| check.is_running);
         if let Some(current) = revisions.current()
             && current.digest == digest
@@ -147,6 +155,7 @@ impl Rollout {
         })
     }
 
+    /// Sends `text` to `directors`, so that they have it when its revision is committed.
     async fn stage(&self, directors: &[NodeId], text: String) -> Result<(), RolloutError> {
         let replies = self
             .call_each(directors, StageText(text), TRANSFER_TIMEOUT)
@@ -167,8 +176,9 @@ impl Rollout {
         }
     }
 
-    /// Returns the number of the pending revision.
+    /// Commits `new` as the pending revision, and returns its number.
     async fn start_trial(&self, new: NewRevision) -> Result<u64, ProposalError> {
+        // A locally edited text is recorded as a revision of its own, before the new one.
         let number = new.previous + u64::from(new.local.is_some()) + 1;
         let message = format!("{} applied revision {number}", new.author);
 
@@ -178,7 +188,7 @@ impl Rollout {
         Ok(number)
     }
 
-    /// Ends a trial at the request of `user`.
+    /// Confirms the pending `revision` at the request of `user`, or else rolls it back.
     pub async fn decide(
         &self,
         revision: u64,
@@ -192,6 +202,7 @@ impl Rollout {
         Ok(self.end_trial(revision, failure).await?)
     }
 
+    /// Rolls `revision` back if there is a `failure`, and confirms it otherwise.
     pub(super) async fn end_trial(
         &self,
         revision: u64,
@@ -267,6 +278,7 @@ impl Rollout {
             .ok_or(RolloutError::TextUnavailable(number))
     }
 
+    /// Fetches the stored text with this `digest` from the first reachable director that has it.
     pub(super) async fn find_text(&self, digest: ConfigDigest) -> Option<String> {
         for director in self.reachable_directors() {
             let reply = self
@@ -290,6 +302,7 @@ impl Rollout {
         }
     }
 
+    /// Collects the reports of the trial's directors, and judges the pending `revision` by them.
     pub(super) async fn assess(&self, revision: u64, trial: &Trial) -> Condition {
         let replies = self
             .call_each(&trial.directors, GetTrialReport, REPORT_TIMEOUT)
@@ -304,6 +317,7 @@ impl Rollout {
         Condition::assess(revision, trial, &reports)
     }
 
+    /// Sends `request` to all `directors` concurrently, and returns each reply or error.
     async fn call_each<C: Call<RolloutRequest, RolloutReply> + Clone>(
         &self,
         directors: &[NodeId],
@@ -330,6 +344,7 @@ impl Rollout {
     }
 }
 
+/// Whether `revision` has been in effect outside a trial.
 fn has_run(revision: &Revision) -> bool {
     matches!(
         revision.status,
@@ -337,8 +352,9 @@ fn has_run(revision: &Revision) -> bool {
     )
 }
 
-/// Returns the digest of the `running` text, unless that is the `new` text or the last revision
-/// that has run.
+/// Returns the digest of the `running` text if it is a local edit that the history lacks.
+///
+/// That is the case unless it equals the `new` text or the last revision that has run.
 fn unrecorded_digest(
     revisions: &Revisions,
     running: &str,

@@ -8,9 +8,11 @@ use hamesh_kernel::main_thread;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// This also gives an installation or an operator time to complete the file and the reload.
+/// How often the configuration files are compared with the running configuration. The first wait
+/// gives the installer or an operator time to finish writing and reloading.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Publishes the digests after each reload, and polls the files in between. Returns on a witness.
 pub async fn run(rollout: &Rollout) {
     if !rollout.is_director(rollout.inputs.cluster.node) {
         return;
@@ -29,21 +31,24 @@ pub async fn run(rollout: &Rollout) {
             .await
             .ok();
 
-        let watch_file = async {
-            loop {
-                sleep(FILE_POLL_INTERVAL).await;
-                let edited = privsep::call(&Request::FindEditedFile)
-                    .await
-                    .unwrap_or_default();
-                rollout
-                    .inputs
-                    .status
-                    .send_modify(|status| status.edited_file = edited);
-            }
-        };
         tokio::select! {
-            () = watch_file => {}
+            () = watch_files(rollout) => {}
             changed = configs.changed() => if changed.is_err() { return },
         }
+    }
+}
+
+/// Keeps the status up to date with any configuration file that has changed since it was loaded.
+async fn watch_files(rollout: &Rollout) {
+    loop {
+        sleep(FILE_POLL_INTERVAL).await;
+
+        let edited = privsep::call(&Request::FindEditedFile)
+            .await
+            .unwrap_or_default();
+        rollout
+            .inputs
+            .status
+            .send_modify(|status| status.edited_file = edited);
     }
 }

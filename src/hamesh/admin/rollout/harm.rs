@@ -1,8 +1,10 @@
-//! Finds the problems of this director that end a trial at once, because waiting would not cure
-//! them.
+//! Detects the harm that a pending revision does on this director.
+//!
+//! The problems found here do not go away by waiting. [`Baseline`] finds new address conflicts and
+//! failed services, and [`find_faults`] finds the instances that this director cannot serve.
 
 use super::inputs::RolloutInputs;
-use crate::checks::health::{NodeNames, ServiceStatus};
+use crate::checks::health::{NodeNames, ServerDetail, ServiceStatus};
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::peer_links;
 use hamesh_config::{Config, TrackTarget, missing_interfaces};
@@ -16,15 +18,19 @@ use hamesh_vrrp::neighbour::format_mac;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The state of a director before it installed a pending revision. Problems that it already had do
-/// not count.
+/// The state of a director before it installed a pending revision.
+///
+/// Problems that the director already had are not blamed on the revision.
 pub struct Baseline {
     taken_at: LeaseInstant,
+    /// The VIPs of the previous configuration.
     vips: BTreeSet<IpAddr>,
+    /// The services that had enough healthy real servers.
     working_services: BTreeSet<String>,
 }
 
 impl Baseline {
+    /// Records the current state.
     pub fn take(inputs: &RolloutInputs) -> Self {
         let working = services(inputs)
             .into_iter()
@@ -48,30 +54,38 @@ impl Baseline {
             .or_else(|| self.find_failed_service(inputs, &config, director))
     }
 
+    /// Describes a host outside the cluster that uses a VIP which the revision has added.
     fn find_conflict(&self, inputs: &RolloutInputs, director: &DirectorStatus) -> Option<String> {
         let now = lease_now();
-        director.instances.values().find_map(|instance| {
-            let conflict = instance.conflict?;
+        for instance in director.instances.values() {
+            let Some(conflict) = instance.conflict else {
+                continue;
+            };
+
             let is_new =
                 conflict.last_seen.reached(self.taken_at) && !self.vips.contains(&conflict.address);
-            // A keepalived answers for the address until it has yielded.
+            // An external MASTER, such as keepalived, answers for the address until it has yielded.
             let has_other_router = instance
                 .external_masters
                 .within(now, now.since(self.taken_at))
                 .next()
                 .is_some();
             if !is_new || has_other_router || is_director_mac(inputs, conflict.mac) {
-                return None;
+                continue;
             }
 
             let mac = format_mac(conflict.mac);
-            Some(format!(
+            return Some(format!(
                 "the host with MAC {mac} also uses {}",
                 conflict.address
-            ))
-        })
+            ));
+        }
+
+        None
     }
 
+    /// Describes a service that this director serves, and that has lost its quorum of real servers
+    /// since the baseline.
     fn find_failed_service(
         &self,
         inputs: &RolloutInputs,
@@ -108,15 +122,16 @@ impl Baseline {
 }
 
 fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
-    inputs
-        .health
-        .as_ref()
-        .map(|health| health.status(&NodeNames::new(), false))
-        .unwrap_or_default()
+    match &inputs.health {
+        Some(health) => health.status(&NodeNames::new(), ServerDetail::Counts),
+        None => Vec::new(),
+    }
 }
 
-/// The director mistakes a member for a stranger until gossip has delivered that member's link
-/// state for a new instance.
+/// Whether `mac` belongs to another director.
+///
+/// For a new instance, a member is reported as a conflicting host until gossip has delivered its
+/// link state for that instance. This function therefore searches the links of all groups.
 fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
     let facts = live_facts(&inputs.cluster.gossip.facts().borrow());
     let links = peer_links(&facts);
@@ -128,8 +143,9 @@ fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
         .any(|link| link.mac == Some(mac))
 }
 
-/// Returns the instances that this director cannot serve, with the reason. One that is only
-/// starting is not included.
+/// Returns the instances that this director cannot serve, each with the reason.
+///
+/// An instance that only waits for the first results of a script is not included.
 pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<InstanceName, String> {
     // A fault of one instance affects its whole sync group.
     let mut faults = BTreeMap::new();

@@ -15,11 +15,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no
-/// file.
+/// Loads this node's configuration with `text` in place of its `cluster.toml`, and changes no file.
 pub trait Reload: Send + Sync {
-    /// Returns the configuration, or the reason why a reload would reject it. Runs its new tracking
-    /// scripts once.
+    /// Validates the configuration as a reload would, and runs its new tracking scripts once.
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>>;
     /// Puts the configuration into effect, and returns a summary of the changes.
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;
@@ -43,6 +41,7 @@ pub struct RolloutInputs {
     pub health: Option<HealthChecker>,
     pub history: History,
     pub reload: Arc<dyn Reload>,
+    /// Publishes the differences that the rollout tasks find, for the node's status.
     pub status: watch::Sender<LocalStatus>,
 }
 
@@ -51,6 +50,6 @@ pub struct RolloutInputs {
 pub struct LocalStatus {
     /// A configuration file that has changed since it was loaded.
     pub edited_file: Option<PathBuf>,
-    /// The operation that the node keeps retrying, and the reason for its failure.
+    /// Why the node is behind the current revision: the error of the step that it keeps retrying.
     pub behind: Option<String>,
 }

@@ -1,4 +1,7 @@
-//! Performs the operations that bring this node to the current revision.
+//! Brings this node to the current revision.
+//!
+//! The sans-I/O reconciler decides on the next [`Task`], such as fetching a text or reloading it.
+//! This module performs each task, and retries with a growing delay if it fails.
 
 use super::context::Rollout;
 use super::harm::Baseline;
@@ -10,21 +13,25 @@ use hamesh_director::rollout::progress::Progress;
 use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Task};
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
+use hamesh_state::ClusterView;
 use hamesh_state::state::{Revision, Revisions};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+/// How often a node that runs a pending revision checks whether it still has a quorum.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long one director has to provide the text of a revision.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failed step doubles within these limits.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Quicker retries are normal, because the directors need a moment to install a text before they
-/// can provide it.
+/// The retry delay from which a failure appears in the status. Earlier failures are normal, because
+/// the directors need a moment to install a text before they can provide it.
 const MIN_REPORTED_DELAY: Duration = Duration::from_secs(1);
 
+/// Performs the reconciler's tasks, and waits for the replicated state to change in between.
 pub async fn run(rollout: &Rollout) {
     let mut views = rollout.inputs.cluster.raft.view();
     let start = Instant::now();
@@ -38,24 +45,13 @@ pub async fn run(rollout: &Rollout) {
         let progress = store.progress;
         let replaced = find_replaced_text(rollout, &store).await;
 
-        let reachable = view
-            .state
-            .members
-            .keys()
-            .copied()
-            .filter(|node| rollout.inputs.proposer.is_running(*node));
-        let registered = view
-            .state
-            .members
-            .get(&rollout.inputs.cluster.node)
-            .map(|member| member.incarnation);
         let node = NodeState {
             revisions,
             progress,
             running: config.cluster_text().unwrap_or_default(),
             replaced: replaced.as_deref(),
-            is_registered: registered == Some(rollout.inputs.cluster.incarnation),
-            has_quorum: view.effective.is_quorum(&reachable.collect()),
+            is_registered: is_registered(rollout, &view),
+            has_quorum: has_quorum(rollout, &view),
         };
 
         let task = lock(&rollout.reconciler).next_task(start.elapsed(), &node);
@@ -94,6 +90,21 @@ pub async fn run(rollout: &Rollout) {
     }
 }
 
+/// Whether `view` lists this node with the incarnation of the running process.
+fn is_registered(rollout: &Rollout, view: &ClusterView) -> bool {
+    let cluster = &rollout.inputs.cluster;
+    let member = view.state.members.get(&cluster.node);
+    member.is_some_and(|member| member.incarnation == cluster.incarnation)
+}
+
+/// Whether the members that this node can reach form a quorum.
+fn has_quorum(rollout: &Rollout, view: &ClusterView) -> bool {
+    let members = view.state.members.keys().copied();
+    let reachable = members.filter(|node| rollout.inputs.proposer.is_running(*node));
+    view.effective.is_quorum(&reachable.collect())
+}
+
+/// Sets or clears the reason why this node is behind the current revision.
 fn set_behind(rollout: &Rollout, behind: Option<String>) {
     rollout
         .inputs
@@ -111,13 +122,17 @@ async fn find_replaced_text(rollout: &Rollout, store: &Store) -> Option<String> 
     }
 }
 
+/// Performs one task against a fixed list of revisions.
 struct Installer<'a> {
     rollout: &'a Rollout,
     revisions: &'a Revisions,
 }
 
 impl Installer<'_> {
-    /// `is_overdue` is true once the retry delay has reached [`MIN_REPORTED_DELAY`].
+    /// Performs `task`, and returns a message for the operator if it fails.
+    ///
+    /// `is_overdue` is true once the retry delay has reached [`MIN_REPORTED_DELAY`]. After that, a
+    /// failed fetch lets the director proceed with its own file.
     async fn run_task(&self, task: Task, is_overdue: bool) -> Result<(), String> {
         match task {
             Task::Fetch(revision) => {
@@ -143,6 +158,8 @@ impl Installer<'_> {
         }
     }
 
+    /// Queries the directors until one has the text of `revision`, and passes their replies
+    /// to the reconciler.
     async fn fetch(&self, revision: &Revision) -> Result<(), String> {
         let mut replies = Vec::<RunningText>::new();
         for director in self.rollout.reachable_directors() {
@@ -159,6 +176,7 @@ impl Installer<'_> {
         lock(&self.rollout.reconciler).receive(revision, replies)
     }
 
+    /// Performs the operations of `job` in order, and reports the result to the reconciler.
     async fn run(&self, mut job: Job) -> Result<(), String> {
         if job.purpose == Purpose::Try {
             *lock(&self.rollout.baseline) = Some(Baseline::take(&self.rollout.inputs));
@@ -194,7 +212,7 @@ impl Installer<'_> {
         lock(&self.rollout.reconciler).finish(job)
     }
 
-    /// Returns the summary of a reload.
+    /// Performs one operation. Returns a summary of the changes if it was a reload.
     async fn perform(&self, operation: Operation) -> Result<Option<String>, HandlerError> {
         match operation {
             Operation::CheckWritable
@@ -218,6 +236,7 @@ impl Installer<'_> {
         Ok(spawn_blocking(move || write_cluster_file(&config, &text, &revisions)).await??)
     }
 
+    /// Writes `progress` and `texts` to the store. Other tasks see them once they are on disk.
     async fn save(&self, progress: Progress, texts: &[String]) -> Result<(), HandlerError> {
         let mut store = Store::clone(&self.rollout.store());
         let config = self.rollout.config();

@@ -1,4 +1,12 @@
-//! Runs the checks that a new configuration adds, once, and probes the LAN for its new addresses.
+//! Predicts whether a new configuration would work on this director, before it is installed.
+//!
+//! The rehearsal has three independent parts, whose results `check` combines:
+//!
+//! - [`test_trackers`] tests each tracked object that the configuration adds.
+//! - [`test_services`] probes the real servers of new and replaced services.
+//! - [`find_address_users`] looks for hosts on the LAN that already use a new address.
+//!
+//! Throughout, `old` is the running configuration and `new` is the proposed one.
 
 use crate::checks::health::probe;
 use crate::checks::health::probe::local::count_processes;
@@ -15,22 +23,31 @@ use hamesh_state::command::Family;
 use hamesh_state::state::State;
 use nix::net::if_::if_nametoindex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// A slower script or check has no result, and is left to the trial.
+/// The time limit for one script or check. A slower one counts as neither success nor failure.
 pub const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// These two bound the number of sockets.
+/// The most services that one rehearsal tests, which bounds the number of open sockets.
 const MAX_SERVICES: usize = 32;
+/// The most real servers that are tested for each service.
 const MAX_SERVERS_PER_SERVICE: usize = 8;
 
 /// The outcome of a script or check. The error is the reason for its failure.
 pub type Outcome = Result<(), String>;
 
-/// Returns the position of `track` in the running `instance`, unless `new` adds or redefines it.
+/// A tracked object that does not run yet, and the outcome of testing it once.
+pub struct TestedTracker {
+    pub target: TrackTarget,
+    pub outcome: Outcome,
+}
+
+/// Returns the index of `track` among the tracks of the running `instance`.
+///
+/// Returns `None` if `new` adds the track or redefines its script, so that it has no result yet.
 pub fn running_position(
     old: &Config,
     new: &Config,
@@ -49,51 +66,65 @@ pub fn running_position(
         .position(|known| known == track)
 }
 
-/// The tracked objects that have no result yet. One that several instances track is repeated.
-fn new_targets<'a>(old: &'a Config, new: &'a Config) -> impl Iterator<Item = &'a TrackTarget> {
-    let local = new
-        .instances
-        .iter()
-        .filter(|(_, instance)| instance.priority.is_some());
-    let tracks =
-        local.flat_map(|(name, instance)| instance.track.iter().map(move |track| (name, track)));
-
-    tracks
-        .filter(|(name, track)| running_position(old, new, name, track).is_none())
-        .map(|(_, track)| &track.target)
-}
-
-/// The names of the tracking scripts that have no result yet. Only the supervisor can run them.
-pub fn new_scripts(old: &Config, new: &Config) -> BTreeSet<String> {
-    let name = |target: &TrackTarget| {
-        if let TrackTarget::Script(name) = target {
-            Some(name.clone())
-        } else {
-            None
+/// Returns the objects that this node tracks under `new`, and that have no result yet.
+fn new_targets<'a>(old: &Config, new: &'a Config) -> Vec<&'a TrackTarget> {
+    let mut targets = Vec::new();
+    for (name, instance) in &new.instances {
+        // This node takes no part in an instance for which it has no priority.
+        if instance.priority.is_none() {
+            continue;
         }
-    };
-    new_targets(old, new).filter_map(name).collect()
+
+        for track in &instance.track {
+            if running_position(old, new, name, track).is_none() {
+                targets.push(&track.target);
+            }
+        }
+    }
+
+    // Several instances can track the same object.
+    targets.sort();
+    targets.dedup();
+    targets
 }
 
-/// The outcomes of the tracked objects that `new` adds, as far as one attempt can tell.
+/// Returns the names of the tracking scripts that have no result yet.
+///
+/// Only the supervisor can run them. Their outcomes are then passed to [`test_trackers`].
+pub fn new_scripts(old: &Config, new: &Config) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for target in new_targets(old, new) {
+        if let TrackTarget::Script(name) = target {
+            names.insert(name.clone());
+        }
+    }
+    names
+}
+
+/// Tests each tracked object that `new` adds once, and omits those without a conclusive result.
+///
+/// `scripts` holds the outcomes of the [`new_scripts`], which have already run.
 pub async fn test_trackers(
     old: &Config,
     new: &Config,
     scripts: &BTreeMap<String, Outcome>,
-) -> Vec<(TrackTarget, Outcome)> {
-    let targets: Vec<_> = new_targets(old, new)
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .collect();
-    let outcomes = join_all(targets.iter().map(|target| test_tracker(target, scripts))).await;
+) -> Vec<TestedTracker> {
+    let targets = new_targets(old, new);
+    let results = join_all(targets.iter().map(|target| test_tracker(target, scripts))).await;
 
-    targets
-        .into_iter()
-        .zip(outcomes)
-        .filter_map(|(target, outcome)| Some((target.clone(), outcome?)))
-        .collect()
+    let mut tested = Vec::new();
+    for (target, result) in targets.into_iter().zip(results) {
+        if let Some(outcome) = result {
+            tested.push(TestedTracker {
+                target: target.clone(),
+                outcome,
+            });
+        }
+    }
+    tested
 }
 
+/// Tests one tracked object. Returns `None` if a single attempt cannot predict its state.
 async fn test_tracker(
     target: &TrackTarget,
     scripts: &BTreeMap<String, Outcome>,
@@ -109,7 +140,10 @@ async fn test_tracker(
         }
         TrackTarget::Process(process) => {
             let count = count_processes(process).await.ok()?;
-            (count < process.min_count).then(|| Err(format!("process {process} is not running")))
+            if count >= process.min_count {
+                return None;
+            }
+            Some(Err(format!("process {process} is not running")))
         }
         TrackTarget::Check(tracked) => {
             let outcome = run_check(tracked.address, &tracked.check).await?;
@@ -119,6 +153,7 @@ async fn test_tracker(
     }
 }
 
+/// Probes `address` once. Returns `None` if the probe could not run or took too long.
 async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
     let finished = timeout(REHEARSAL_TIMEOUT, probe::run(address, check))
         .await
@@ -131,8 +166,9 @@ async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
     }
 }
 
-/// Finds the services whose servers or checks are all new, and all fail. Returns the first failure
-/// of each, by name.
+/// Tests the services that keep none of their running real servers with the same checks.
+///
+/// Returns the services whose tested servers all fail, by name, each with its first failure.
 pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, String> {
     let mut changed = Vec::new();
     for (name, service) in &new.services {
@@ -152,13 +188,17 @@ pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, Strin
     }
 
     let failures = join_all(changed.iter().map(|(_, service)| test_service(service))).await;
-    changed
-        .into_iter()
-        .zip(failures)
-        .filter_map(|((name, _), failure)| Some((name.clone(), failure?)))
-        .collect()
+
+    let mut failing = BTreeMap::new();
+    for ((name, _), failure) in changed.into_iter().zip(failures) {
+        if let Some(reason) = failure {
+            failing.insert(name.clone(), reason);
+        }
+    }
+    failing
 }
 
+/// Whether both versions of a service have a real server with the same address and checks.
 fn has_common_server(old: &ServiceConfig, new: &ServiceConfig) -> bool {
     let running: BTreeMap<_, _> = old
         .servers
@@ -171,16 +211,17 @@ fn has_common_server(old: &ServiceConfig, new: &ServiceConfig) -> bool {
         .any(|server| running.get(&server.address) == Some(&&server.checks))
 }
 
+/// Returns the failure of the first real server, if all tested servers of `service` fail.
 async fn test_service(service: &ServiceConfig) -> Option<String> {
     let servers = service.servers.iter().take(MAX_SERVERS_PER_SERVICE);
     let results = join_all(servers.map(test_server)).await;
 
-    // The service fails only if all of these servers do.
+    // A server that passes has the result `None`, which ends the collection.
     let failures = results.into_iter().collect::<Option<Vec<_>>>()?;
     failures.into_iter().next()
 }
 
-/// Returns the first failure of the server's network checks.
+/// Runs the network checks of `server`, and returns the first failure.
 async fn test_server(server: &RealServerConfig) -> Option<String> {
     let mut checks = Vec::new();
     for check in server.checks.iter() {
@@ -195,61 +236,95 @@ async fn test_server(server: &RealServerConfig) -> Option<String> {
     Some(format!("{}: {reason}", server.address))
 }
 
-/// Finds the hosts on this director's LANs that use an address which `new` adds and the cluster
-/// does not hold.
+/// Finds other hosts on this director's LANs that already use an address which `new` adds.
+///
+/// Returns the MAC address of each such host. Addresses that the cluster holds are not probed.
 pub async fn find_address_users(
     old: &Config,
     new: &Config,
     state: &State,
 ) -> BTreeMap<IpAddr, Mac> {
     let mut known = old.vips();
-    known.extend(static_addresses(old).map(|(_, address)| address));
+    known.extend(static_addresses(old).iter().map(|entry| entry.address));
     known.extend(state.held_addresses().into_keys());
 
-    let own_addresses = Disk.interface_addresses();
-    let mut added: Vec<_> = static_addresses(new).collect();
-    for instance in new.instances.values() {
-        if instance.priority.is_none() {
-            continue;
-        }
-
-        for address in instance.definition().addresses {
-            if let Some(interface) = lan_interface(instance, address, &own_addresses) {
-                added.push((interface, address));
-            }
-        }
-    }
-
-    let mut lans = BTreeMap::<(String, Family), BTreeSet<IpAddr>>::new();
-    for (interface, address) in added {
+    let mut lans = BTreeMap::<Lan, BTreeSet<IpAddr>>::new();
+    for LanAddress { interface, address } in lan_addresses(new) {
         if !known.contains(&address) {
-            let lan = (interface.to_owned(), Family::of(address));
+            let lan = Lan {
+                interface,
+                family: Family::of(address),
+            };
             lans.entry(lan).or_default().insert(address);
         }
     }
 
     let probes = lans
         .into_iter()
-        .map(|((interface, _), addresses)| probe_lan(interface, addresses));
-    let users = join_all(probes).await;
-    users.into_iter().flatten().flatten().collect()
+        .map(|(lan, addresses)| probe_lan(lan, addresses));
+
+    let mut users = BTreeMap::new();
+    for found in join_all(probes).await {
+        users.extend(found.unwrap_or_default());
+    }
+    users
 }
 
-/// The static addresses, each with its interface.
-fn static_addresses(config: &Config) -> impl Iterator<Item = (&str, IpAddr)> {
-    let interfaces = config.statics.addresses.iter();
-    interfaces
-        .flat_map(|(interface, vips)| vips.iter().map(|vip| (interface.as_str(), vip.address)))
+/// The scope of one ARP or neighbour discovery probe.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Lan {
+    interface: String,
+    family: Family,
+}
+
+/// A configured address, and the interface on whose LAN another host could use it.
+struct LanAddress {
+    interface: String,
+    address: IpAddr,
+}
+
+/// Returns the static addresses, and the VIPs of the instances that this node takes part in.
+fn lan_addresses(config: &Config) -> Vec<LanAddress> {
+    let host_addresses = Disk.interface_addresses();
+
+    let mut addresses = static_addresses(config);
+    for instance in config.instances.values() {
+        if instance.priority.is_none() {
+            continue;
+        }
+
+        for address in instance.definition().addresses {
+            if let Some(interface) = lan_interface(instance, address, &host_addresses) {
+                addresses.push(LanAddress {
+                    interface: interface.to_owned(),
+                    address,
+                });
+            }
+        }
+    }
+
+    addresses
+}
+
+fn static_addresses(config: &Config) -> Vec<LanAddress> {
+    let mut addresses = Vec::new();
+    for (interface, vips) in &config.statics.addresses {
+        addresses.extend(vips.iter().map(|vip| LanAddress {
+            interface: interface.clone(),
+            address: vip.address,
+        }));
+    }
+    addresses
 }
 
 /// The interface on whose LAN another host could use `address`.
 fn lan_interface<'a>(
     instance: &'a InstanceConfig,
     address: IpAddr,
-    own: &'a [InterfaceAddress],
+    host_addresses: &'a [InterfaceAddress],
 ) -> Option<&'a str> {
     if !instance.uses_vrrp() {
-        return find_interface(own, &[address]);
+        return find_interface(host_addresses, &[address]);
     }
 
     // A macvlan does not exist yet, so its parent stands in for it.
@@ -260,30 +335,37 @@ fn lan_interface<'a>(
     Some(parent.unwrap_or(instance.interface_of(address)))
 }
 
-/// `addresses` are of one family. Returns `None` if the interface is unusable, which the plan
-/// reports separately.
-async fn probe_lan(
-    interface: String,
-    addresses: BTreeSet<IpAddr>,
-) -> Option<BTreeMap<IpAddr, Mac>> {
+/// Probes `lan` for `addresses`, and returns the MAC address of each host that answers.
+///
+/// Returns `None` if the interface is unusable, which the plan reports separately.
+async fn probe_lan(lan: Lan, addresses: BTreeSet<IpAddr>) -> Option<BTreeMap<IpAddr, Mac>> {
     let first = *addresses.first()?;
-    let link = link::connect().ok()?.0.get(&interface, &[]).await.ok()??;
+    let source = probe_source(&lan, first).await?;
 
-    // A host may ignore a request from outside its subnet. ARP also works without a source (RFC
-    // 5227 section 2.1.1).
-    let in_subnet = link
-        .own_addresses
-        .iter()
-        .zip(&link.networks)
-        .find(|(_, network)| network.contains(&first));
-    let unspecified = first.is_ipv4().then_some(IpAddr::from([0; 4]));
-    let source = in_subnet
-        .map(|(own, _)| *own)
-        .or(link.primary_address(Family::of(first)))
-        .or(unspecified)?;
+    let task = spawn_blocking(move || find_users(&lan.interface, source, &addresses));
+    match task.await {
+        Ok(Ok(users)) => Some(users),
+        Ok(Err(_)) | Err(_) => None,
+    }
+}
 
-    spawn_blocking(move || find_users(&interface, source, &addresses))
-        .await
-        .ok()?
-        .ok()
+/// Chooses the source address of a probe for `target`.
+async fn probe_source(lan: &Lan, target: IpAddr) -> Option<IpAddr> {
+    let (links, _) = link::connect().ok()?;
+    let Ok(Some(link)) = links.get(&lan.interface, &[]).await else {
+        return None;
+    };
+
+    // Prefer the target's subnet, because a host may ignore a request from outside it.
+    for (address, network) in link.own_addresses.iter().zip(&link.networks) {
+        if network.contains(&target) {
+            return Some(*address);
+        }
+    }
+    if let Some(primary) = link.primary_address(lan.family) {
+        return Some(primary);
+    }
+
+    // ARP also works without a source address (RFC 5227 section 2.1.1).
+    target.is_ipv4().then_some(Ipv4Addr::UNSPECIFIED.into())
 }

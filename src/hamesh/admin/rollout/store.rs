@@ -1,4 +1,8 @@
-//! The files that a rollout writes: the node's record of the revisions, and `cluster.toml`.
+//! Reads and writes the files that a rollout changes on this node.
+//!
+//! A *revision* is one version of `cluster.toml`. The replicated state holds only its digest, so
+//! each node keeps the contents, or *text*, in its [`Store`]. [`write_cluster_file`] saves the text
+//! of an installed revision where the next start will load it.
 
 use crate::host::privsep::{self, Request};
 use hamesh_config::{ClusterFile, Config, SourceFile, witness_copy};
@@ -14,6 +18,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+/// The permissions of the files that are written to the data directory: owner only.
+const FILE_MODE: u32 = 0o600;
+
+/// The reason why the [`Store`] or `cluster.toml` cannot be written.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("hamesh.toml names no cluster.toml; set node.cluster")]
@@ -26,27 +34,30 @@ pub enum StoreError {
     Encode(#[from] serde_json::Error),
 }
 
-/// The contents of `revisions.json` in the data directory.
+/// This node's persistent record of the revisions: `revisions.json` in the data directory.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Store {
+    /// Which revision this node has installed, and which text a rollback would restore.
     pub progress: Progress,
-    /// By digest, in hexadecimal.
+    /// The texts of `cluster.toml`, by their digest in hexadecimal.
     texts: BTreeMap<String, String>,
 }
 
 impl Store {
-    /// A node without a readable file starts again with the current revision.
+    /// Loads the store from `data_dir`, without the texts that do not match their digest.
+    ///
+    /// A missing or unreadable file yields an empty store. The node then installs the cluster's
+    /// current revision again.
     pub fn load(data_dir: &Path) -> Self {
         let path = data_dir.join(REVISIONS_FILE);
-        let read = || -> io::Result<Self> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
-        let mut store = read().unwrap_or_else(|error| {
+        let mut store = Self::read(&path).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "cannot read the stored revisions");
             }
             Self::default()
         });
 
-        // A damaged text can still be a valid configuration.
+        // A damaged text might still parse, so only its digest reveals the damage.
         let damaged = store
             .texts
             .extract_if(.., |digest, text| digest_of(text).to_string() != *digest);
@@ -61,22 +72,30 @@ impl Store {
         store
     }
 
+    fn read(path: &Path) -> io::Result<Self> {
+        let json = fs::read(path)?;
+        Ok(serde_json::from_slice(&json)?)
+    }
+
+    /// Replaces the file in `data_dir` atomically. Blocks.
     pub fn save(&self, data_dir: &Path) -> Result<(), StoreError> {
         let path = data_dir.join(REVISIONS_FILE);
         let json = serde_json::to_vec(self)?;
-        Ok(write_atomically(&path, &json, 0o600)?)
+        Ok(write_atomically(&path, &json, FILE_MODE)?)
     }
 
+    /// Returns the stored text that has this `digest`.
     pub fn text(&self, digest: ConfigDigest) -> Option<&String> {
         self.texts.get(&digest.to_string())
     }
 
+    /// Adds `text` under its digest. The file is unchanged until [`Self::save`].
     pub fn insert(&mut self, text: &str) {
         self.texts
             .insert(digest_of(text).to_string(), text.to_owned());
     }
 
-    /// Keeps only the texts of `revisions`, and the text for a rollback.
+    /// Discards all texts except those of `revisions` and the one that a rollback would restore.
     pub fn prune(&mut self, revisions: &Revisions) {
         let needed = revisions
             .iter()
@@ -101,39 +120,43 @@ pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
         .map_err(|error| StoreError::Replace(file.path.clone(), error))
 }
 
-/// Reads the text that is in `cluster.toml` now, and decodes it as a load does. Blocks.
+/// Reads `cluster.toml` from disk, and decodes it as the configuration loader does. Blocks.
 fn read_cluster_file(file: &ClusterFile) -> io::Result<String> {
     let mut bytes = Vec::new();
     privsep::open_file(&file.path)?.read_to_end(&mut bytes)?;
     Ok(SourceFile::decode(&file.path, &bytes).text)
 }
 
-/// Makes `text` the node's `cluster.toml`. A previous file that is not among `revisions` is kept
-/// beside it. Blocks.
+/// Saves `text` as this node's `cluster.toml`. Blocks.
+///
+/// On a director, the supervisor replaces the file. A witness may write only to its data directory,
+/// so it saves a copy there; see [`witness_copy`].
 pub fn write_cluster_file(
     config: &Config,
     text: &str,
     revisions: &Revisions,
 ) -> Result<(), StoreError> {
+    let is_witness = config.node.role == Role::Witness;
     let Some(file) = &config.cluster_file else {
-        return if config.node.role == Role::Witness {
+        return if is_witness {
             Ok(())
         } else {
             Err(StoreError::NoClusterFile)
         };
     };
 
-    let failed = |error| StoreError::Replace(file.path.clone(), error);
-    let previous = read_cluster_file(file).map_err(failed)?;
+    let replace_error = |error| StoreError::Replace(file.path.clone(), error);
+    let previous = read_cluster_file(file).map_err(replace_error)?;
 
-    if config.node.role == Role::Witness {
+    if is_witness {
         let path = witness_copy(&config.node, &previous);
-        return Ok(write_atomically(&path, text.as_bytes(), 0o600)?);
+        return Ok(write_atomically(&path, text.as_bytes(), FILE_MODE)?);
     }
     if previous == text {
         return Ok(());
     }
 
+    // A file that matches no revision was edited locally. Keep a copy, so the edit is not lost.
     let digest = digest_of(&previous);
     let keeps_copy = revisions.iter().all(|revision| revision.digest != digest);
     let request = Request::WriteClusterFile {
@@ -142,7 +165,7 @@ pub fn write_cluster_file(
     };
     privsep::call_blocking::<()>(&request)
         .map(drop)
-        .map_err(failed)
+        .map_err(replace_error)
 }
 
 #[cfg(test)]

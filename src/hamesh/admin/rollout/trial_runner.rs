@@ -1,4 +1,7 @@
-//! Ends each trial. Every node keeps the time, and the current leader decides.
+//! Confirms or rolls back a pending revision at the end of its trial.
+//!
+//! Every node measures the duration of the trial, so that a new Raft leader can take over. Only the
+//! current leader polls the directors and decides.
 
 use super::context::Rollout;
 use hamesh_director::rollout::trial::{TrialTimer, Verdict};
@@ -6,8 +9,10 @@ use hamesh_state::command::Trial;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+/// The pause between two assessments of a trial.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Waits for pending revisions, and supervises the trial of each.
 pub async fn run(rollout: &Rollout) {
     let mut views = rollout.inputs.cluster.raft.view();
     while views
@@ -21,26 +26,13 @@ pub async fn run(rollout: &Rollout) {
     }
 }
 
-/// Returns when `revision` is no longer pending.
+/// Assesses the trial whenever this node leads, until `revision` is no longer pending.
 async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
     let start = Instant::now();
     let mut timer = TrialTimer::default();
 
-    while rollout
-        .state()
-        .revisions
-        .pending()
-        .is_some_and(|(pending, _)| pending.number == revision)
-    {
-        let is_leader = rollout
-            .inputs
-            .cluster
-            .raft
-            .status()
-            .borrow()
-            .leading
-            .is_some();
-        if is_leader {
+    while is_pending(rollout, revision) {
+        if is_leader(rollout) {
             let condition = rollout.assess(revision, trial).await;
             if let Some(verdict) = timer.observe(trial, start.elapsed(), condition) {
                 enforce_verdict(rollout, revision, verdict).await;
@@ -53,6 +45,18 @@ async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
     }
 }
 
+fn is_pending(rollout: &Rollout, revision: u64) -> bool {
+    let state = rollout.state();
+    let pending = state.revisions.pending();
+    pending.is_some_and(|(pending, _)| pending.number == revision)
+}
+
+fn is_leader(rollout: &Rollout) -> bool {
+    let status = rollout.inputs.cluster.raft.status();
+    status.borrow().leading.is_some()
+}
+
+/// Proposes the end of the trial. If that fails, the revision stays pending and is assessed again.
 async fn enforce_verdict(rollout: &Rollout, revision: u64, verdict: Verdict) {
     let failure = match verdict {
         Verdict::Confirm => None,

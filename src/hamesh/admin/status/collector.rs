@@ -1,4 +1,7 @@
 //! Builds the [`Status`] from the state of the daemon's components.
+//!
+//! [`StatusCollector`] takes a [`Snapshot`] and gathers the problems of all nodes.
+//! [`StatusBuilder`] then turns both into the entries for the cluster, each node and each VIP.
 
 use super::diagnosis;
 use super::explain::{Explanation, explain};
@@ -13,19 +16,19 @@ use crate::admin::status::report::{
 };
 use crate::checks::bfd::SessionStatus;
 use crate::checks::health::{
-    HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
+    HealthChecker, HealthMonitor, NodeNames, ServerDetail, ServerQuery, ServicePage, ServiceStatus,
 };
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::{LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
-use crate::cluster::history::{History, Problem, Severity, Transfer};
+use crate::cluster::history::{History, Problem, Severity};
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::failover::{Failover, GateStatus};
 use crate::host::lvs::Lvs;
 use crate::host::privsep;
 use chrono::{DateTime, Utc};
 use hamesh_config::{Config, InstanceConfig, VipMode};
-use hamesh_director::PeerLinkState;
+use hamesh_director::{InstanceStatus, PeerLinkState};
 use hamesh_gate::lease_now;
 use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
@@ -38,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 
+/// Handles to the components of the daemon whose state appears in the status.
 pub struct StatusCollector {
     pub identity: Arc<Identity>,
     pub cluster: ClusterHandle,
@@ -57,10 +61,12 @@ pub struct StatusCollector {
 }
 
 impl StatusCollector {
-    /// With `servers`, lists all real servers, which can occupy the calling thread for a long time.
-    pub async fn collect(&self, servers: bool) -> Status {
+    /// Builds the status of the cluster as this node sees it.
+    ///
+    /// With [`ServerDetail::Full`], this can occupy the calling thread for a long time.
+    pub async fn collect(&self, detail: ServerDetail) -> Status {
         let snapshot = self.snapshot().await;
-        let services = self.services(servers);
+        let services = self.services(detail);
         let problems = self.problems(&snapshot, &services);
         let builder = StatusBuilder::new(self, &snapshot, &problems);
 
@@ -107,11 +113,11 @@ impl StatusCollector {
         }
     }
 
-    /// Returns `None` if no node has a VIP of this name.
+    /// Explains who holds `vip` and why. Returns `None` if no node has a VIP of this name.
     pub async fn explain(&self, vip: &str) -> Option<Explanation> {
         let snapshot = self.snapshot().await;
         let name = snapshot.vip_names().into_iter().find(|name| *name == vip)?;
-        let problems = self.problems(&snapshot, &self.services(false));
+        let problems = self.problems(&snapshot, &self.services(ServerDetail::Counts));
         let builder = StatusBuilder::new(self, &snapshot, &problems);
 
         Some(explain(
@@ -123,7 +129,7 @@ impl StatusCollector {
         ))
     }
 
-    /// Returns `None` if this node has no service of this name.
+    /// Returns the service `name` with the real servers that `query` selects, if this node has it.
     pub fn service_page(&self, name: &str, query: &ServerQuery) -> Option<ServicePage> {
         let names = self.node_names();
         match &self.health {
@@ -134,8 +140,7 @@ impl StatusCollector {
         }
     }
 
-    /// Fails with the reason unless this node has a quorum and every VIP has a holder or an
-    /// external MASTER.
+    /// Checks that this node has a quorum, and that every VIP has a holder or an external MASTER.
     pub async fn check_readiness(&self) -> Result<(), String> {
         let snapshot = self.snapshot().await;
         if !snapshot.quorum {
@@ -155,6 +160,7 @@ impl StatusCollector {
         }
     }
 
+    /// Copies the current state of the components.
     pub async fn snapshot(&self) -> Snapshot {
         let failover = self.failover.status().await;
 
@@ -176,17 +182,18 @@ impl StatusCollector {
         .with_power(self.power.status())
     }
 
-    fn services(&self, servers: bool) -> Vec<ServiceStatus> {
+    fn services(&self, detail: ServerDetail) -> Vec<ServiceStatus> {
         let names = self.node_names();
         match &self.health {
-            Some(health) => health.status(&names, servers),
+            Some(health) => health.status(&names, detail),
             None => self
                 .idle_monitor()
-                .status(&names, &self.lvs.status().stats, servers),
+                .status(&names, &self.lvs.status().stats, detail),
         }
     }
 
-    /// A witness runs no checks, so it lists the services in their initial state.
+    /// A health monitor in its initial state. A witness runs no checks, and lists the services
+    /// from this instead.
     fn idle_monitor(&self) -> HealthMonitor {
         let config = self.config.borrow().clone();
         HealthMonitor::new(lease_now(), self.cluster.node, config)
@@ -201,7 +208,7 @@ impl StatusCollector {
             .collect()
     }
 
-    /// The problems of this node that its peers also receive.
+    /// Finds the problems of this node that are also sent to its peers.
     pub(super) fn check_node(&self, snapshot: &Snapshot) -> ProblemSet {
         let mut problems = ProblemSet::default();
         diagnosis::check_connections(snapshot, &mut problems);
@@ -270,33 +277,36 @@ impl StatusCollector {
         problems
     }
 
+    /// Finds all problems of this node, including those that its peers do not receive.
     fn collect_own_problems(&self, snapshot: &Snapshot) -> Vec<Problem> {
-        let mut own = self.check_node(snapshot);
+        let mut problems = self.check_node(snapshot);
 
-        // These are usually the same on all nodes and never change, so the peers do not receive
-        // them.
+        // The following are usually constant and equal on all nodes, so they are not sent to peers.
         if let Some(GateStatus::Enabled {
             persistent,
             fences_packet_sockets,
         }) = snapshot.failover.gate
         {
             if !persistent {
-                own.add(ProblemKind::GateFlushable);
+                problems.add(ProblemKind::GateFlushable);
             }
             if !fences_packet_sockets {
-                own.add(ProblemKind::AnnouncementsNotGated);
+                problems.add(ProblemKind::AnnouncementsNotGated);
             }
         }
         if self.lvs.is_disabled() {
-            own.add(ProblemKind::IpvsDisabled);
+            problems.add(ProblemKind::IpvsDisabled);
         }
         for warning in &snapshot.config.warnings {
-            own.add(ProblemKind::Config(warning.clone()));
+            problems.add(ProblemKind::Config(warning.clone()));
         }
 
-        own.problems(Some(&self.identity.record.name)).collect()
+        problems
+            .problems(Some(&self.identity.record.name))
+            .collect()
     }
 
+    /// Adds the problems that the reachable peers have sent.
     fn add_peer_problems(&self, snapshot: &Snapshot, problems: &mut Vec<Problem>) {
         for peer in &snapshot.reachable {
             if *peer == snapshot.local {
@@ -304,12 +314,12 @@ impl StatusCollector {
             }
 
             for mut problem in self.history.problems_of(*peer) {
-                // Service continues on the side that has a quorum.
+                // A peer's lack of a quorum is not critical: the side that has one still serves.
                 if problem.code == NO_QUORUM {
                     problem.severity = Severity::Warning;
                 }
 
-                // Every node reports a failed member.
+                // Every node reports an unreachable member, so list it only once.
                 let is_repeated = problem.code == Problem::NODE_UNREACHABLE
                     && problems
                         .iter()
@@ -440,6 +450,8 @@ impl<'a> StatusBuilder<'a> {
         }
     }
 
+    /// Builds the entry of the VIP `name`.
+    ///
     /// A sync group has no entry of its own. Its lease is shown with each of its instances.
     fn vip(&self, name: &'a str) -> VipStatus {
         let snapshot = self.snapshot;
@@ -447,6 +459,7 @@ impl<'a> StatusBuilder<'a> {
         let mode = snapshot.mode_of(name);
         let sync = snapshot.sync_group_of(name);
 
+        // An anycast VIP has one group for each node. Any other VIP has a single group.
         let groups: BTreeSet<_> = state
             .members
             .keys()
@@ -490,16 +503,6 @@ impl<'a> StatusBuilder<'a> {
             holders.first().cloned()
         };
 
-        let problems = self.problems_by_vip.get(name).into_iter().flatten();
-        let faults = problems
-            .clone()
-            .filter(|problem| problem.fault)
-            .filter_map(|problem| {
-                Some(FaultStatus {
-                    node: problem.node.clone()?,
-                    reason: problem.message.clone(),
-                })
-            });
         let standbys = self
             .standings
             .rank(name)
@@ -526,12 +529,7 @@ impl<'a> StatusBuilder<'a> {
             token: grant.map(|grant| grant.token.0),
             session: grant.map(|grant| grant.sid.0),
             lease_remaining_ms: lease_remaining.map(|remaining| remaining.as_millis()),
-            gate: match snapshot.failover.gate.zip(local) {
-                None => GateState::NotConfigured,
-                Some((GateStatus::Disabled, _)) => GateState::Off,
-                Some((_, local)) if local.gate_open => GateState::Open,
-                Some(_) => GateState::Closed,
-            },
+            gate: gate_state(snapshot.failover.gate, local),
             addresses: definition
                 .iter()
                 .flat_map(|definition| definition.addresses.iter().copied())
@@ -540,12 +538,12 @@ impl<'a> StatusBuilder<'a> {
             track: self.sources.trackers.status(name),
             candidates,
             health: if snapshot.quorum {
-                Health::of(problems.copied())
+                Health::of(self.problems_of(name))
             } else {
                 Health::Critical
             },
             standbys: standbys.map(|member| member.name.to_owned()).collect(),
-            faults: faults.collect(),
+            faults: self.faults(name),
             since: groups
                 .iter()
                 .filter_map(|group| self.last_change(group, state.holder(group)))
@@ -553,6 +551,27 @@ impl<'a> StatusBuilder<'a> {
         }
     }
 
+    fn problems_of(&self, vip: &str) -> impl Iterator<Item = &'a Problem> {
+        self.problems_by_vip.get(vip).into_iter().flatten().copied()
+    }
+
+    /// Lists the nodes on which `vip` is in FAULT, with each reason.
+    fn faults(&self, vip: &str) -> Vec<FaultStatus> {
+        let mut faults = Vec::new();
+        for problem in self.problems_of(vip) {
+            if problem.fault
+                && let Some(node) = &problem.node
+            {
+                faults.push(FaultStatus {
+                    node: node.clone(),
+                    reason: problem.message.clone(),
+                });
+            }
+        }
+        faults
+    }
+
+    /// Lists the nodes that have applied for the lease of `group`.
     fn candidates(&self, group: &str) -> Vec<CandidateStatus> {
         let snapshot = self.snapshot;
         let state = &snapshot.state;
@@ -587,19 +606,34 @@ impl<'a> StatusBuilder<'a> {
 
     /// The time of the transfer that led to `grant`, or that left `group` without one.
     fn last_change(&self, group: &str, grant: Option<&Grant>) -> Option<DateTime<Utc>> {
-        let token = grant.map(|grant| grant.token.0);
-        let is_current =
-            |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
-
         let event = self.sources.history.last_transfer(group)?;
-        event
-            .transfer
-            .as_ref()
-            .is_some_and(is_current)
-            .then_some(event.time)
+        let transfer = event.transfer.as_ref()?;
+
+        // The history can lag behind the replicated state.
+        let is_current = match grant {
+            Some(grant) => transfer.to.is_some() && transfer.token == grant.token.0,
+            None => transfer.to.is_none(),
+        };
+        is_current.then_some(event.time)
     }
 }
 
+/// The state of this node's `gate` for one `instance`. Either is `None` if the node lacks it.
+fn gate_state(gate: Option<GateStatus>, instance: Option<&InstanceStatus>) -> GateState {
+    let (Some(gate), Some(instance)) = (gate, instance) else {
+        return GateState::NotConfigured;
+    };
+
+    if matches!(gate, GateStatus::Disabled) {
+        GateState::Off
+    } else if instance.gate_open {
+        GateState::Open
+    } else {
+        GateState::Closed
+    }
+}
+
+/// Formats a node's interface for one instance, such as `eth0 up 192.0.2.1 (web)`.
 fn describe_interface(instance: &str, link: &PeerLinkState) -> String {
     let state = if link.up { "up" } else { "FAULT" };
     let address = link

@@ -12,8 +12,10 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+/// The time limit for obtaining a permit, and again for the request itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limits the load that API clients can put on the mesh, which also carries Raft.
+/// Permits for concurrent requests to other nodes. They limit the load that API clients can put on
+/// the mesh, which also carries Raft.
 static MESH_REQUESTS: Semaphore = Semaphore::const_new(4);
 
 /// Returns the counters of the service `name` on `node`, or `None` if it is not programmed there.
@@ -43,7 +45,7 @@ pub async fn respond(
     _from: NodeId,
     GetCounters(name): GetCounters,
 ) -> Result<Option<ServiceCounters>, HandlerError> {
-    // The duration grows with the number of real servers.
+    // Reading the counters of many real servers takes too long for the async runtime.
     let counters = spawn_blocking(move || {
         let config = collector.config.borrow().clone();
         collector.lvs.counters(config.services.get(&name)?)

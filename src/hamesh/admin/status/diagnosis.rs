@@ -1,4 +1,8 @@
 //! Finds the problems of the local node and of the cluster.
+//!
+//! Each `check_*` function examines one area, usually in a [`Snapshot`], and adds its findings to a
+//! [`ProblemSet`]. Those up to [`check_director`] concern the local node, whose problems are also
+//! sent to its peers. Every node derives the others itself.
 
 use super::problem_kind::{NoTakeover, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
@@ -33,9 +37,12 @@ use std::time::Duration;
 
 /// How long a packet from an external host is reported.
 const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
+/// How long before its expiry the node's certificate is reported.
 const CERTIFICATE_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
-/// Leaves time to migrate to a new cluster.
+/// How long before its expiry the CA certificate is reported.
 const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
+/// The smallest number of voters whose quorum survives the failure of one.
+const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Adds the failed connections of the local node.
 pub(super) fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
@@ -47,7 +54,7 @@ pub(super) fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) 
             .map(ProblemKind::ListenAddressMissing),
     );
     if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
-        // The peers are not to blame.
+        // Without any address of its own, the node would report every peer as unreachable.
         return problems.add(ProblemKind::NoMeshAddress);
     }
 
@@ -57,33 +64,38 @@ pub(super) fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) 
     check_links(snapshot, problems);
 }
 
+/// Adds the most specific reason why the local node has no quorum.
 fn check_quorum(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Snapshot { state, voters, .. } = snapshot;
-    let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
+    if let Some(fault) = snapshot.log_fault {
+        return problems.add(ProblemKind::Rejoining(fault));
+    }
+    // The checks of power fencing and of the tie-breaker report a node that waits for its peer.
+    if snapshot.quorum || snapshot.waits_for_peer() {
+        return;
+    }
 
-    match (snapshot.quorum, unreachable.is_empty()) {
-        _ if let Some(fault) = snapshot.log_fault => problems.add(ProblemKind::Rejoining(fault)),
-        _ if snapshot.waits_for_peer() => {}
-        (false, _)
-            if let Some(voter) = snapshot.absent_sole_voter
-                && find_dead_link(snapshot).is_none() =>
-        {
-            problems.add(ProblemKind::SoleVoterAbsent(state.node_name(voter)));
-        }
-        (false, true) => problems.add(ProblemKind::NoLeader),
-        (false, false) => {
-            problems.add(ProblemKind::NoQuorum {
-                voters: voters.len(),
-                unreachable,
-                dead_link: find_dead_link(snapshot),
-            });
-        }
-        (true, _) => {}
+    let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
+    let dead_link = find_dead_link(snapshot);
+    if let Some(voter) = snapshot.absent_sole_voter
+        && dead_link.is_none()
+    {
+        problems.add(ProblemKind::SoleVoterAbsent(state.node_name(voter)));
+    } else if unreachable.is_empty() {
+        problems.add(ProblemKind::NoLeader);
+    } else {
+        problems.add(ProblemKind::NoQuorum {
+            voters: voters.len(),
+            unreachable,
+            dead_link,
+        });
     }
 }
 
+/// Adds the members that are unreachable, or whose version cannot read the Raft log.
 fn check_members(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let state = &snapshot.state;
+    // A member has incarnation 0 until its daemon has registered for the first time.
     let is_joining = |node: &NodeId| {
         let member = state.members.get(node);
         member.is_none_or(|member| member.incarnation == 0)
@@ -109,6 +121,7 @@ fn check_members(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 }
 
+/// Adds the members that are connected on the mesh port, but not on the lease port.
 fn check_lease_port(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let mut blocked = &snapshot.reachable - &snapshot.failover.lease_peers;
     blocked.remove(&snapshot.local);
@@ -127,6 +140,7 @@ fn check_lease_port(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 }
 
+/// Adds each redundant link that is down to a member which is still connected over another link.
 fn check_links(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let connected = &snapshot.reachable & &snapshot.failover.lease_peers;
     for (index, address) in snapshot.config.node.address.listen().enumerate() {
@@ -145,8 +159,8 @@ fn check_links(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 }
 
-/// Returns a VIP's interface that is down, if the node reaches no member. The fault is then
-/// probably its own.
+/// Returns a VIP's interface that is down, if the node reaches no other member. The node's own
+/// connection is then the likely cause.
 fn find_dead_link(snapshot: &Snapshot) -> Option<String> {
     if snapshot.reachable.len() > 1 {
         return None;
@@ -157,7 +171,9 @@ fn find_dead_link(snapshot: &Snapshot) -> Option<String> {
     Some(snapshot.config.instances.get(name)?.interface.clone())
 }
 
-/// With `ip_nonlocal_bind`, the mesh can listen on an address that the host lacks.
+/// Returns the addresses of `node.listen` that no interface has.
+///
+/// With `ip_nonlocal_bind`, the mesh can listen on such an address without an error.
 fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
     // Listing thousands of VIPs takes time, and a connection proves that its address exists.
     let is_fully_connected = snapshot.reachable.len() == snapshot.state.members.len()
@@ -284,8 +300,8 @@ pub(super) fn check_director(
     }
     problems.extend(lengthened_lease(snapshot));
 
-    for kind in &snapshot.failover.director.problems {
-        match kind {
+    for problem in &snapshot.failover.director.problems {
+        match problem {
             DirectorProblem::ClaimFailed(group, error) => {
                 problems.add_for(
                     snapshot.config.instances_of(group),
@@ -293,10 +309,10 @@ pub(super) fn check_director(
                 );
             }
             DirectorProblem::AddressesRejected { instance, .. } => {
-                problems.add_for([instance.clone()], ProblemKind::Director(kind.clone()));
+                problems.add_for([instance.clone()], ProblemKind::Director(problem.clone()));
             }
             DirectorProblem::ArmFailed(_) | DirectorProblem::AddressInUse { .. } => {
-                problems.add(ProblemKind::Director(kind.clone()));
+                problems.add(ProblemKind::Director(problem.clone()));
             }
         }
     }
@@ -314,6 +330,7 @@ pub(super) fn check_director(
     }
 }
 
+/// Reports that this node uses a longer lease than configured, after repeated losses.
 fn lengthened_lease(snapshot: &Snapshot) -> Option<ProblemKind> {
     let Snapshot {
         config,
@@ -327,6 +344,7 @@ fn lengthened_lease(snapshot: &Snapshot) -> Option<ProblemKind> {
         return None;
     }
 
+    // The advice names a script that runs on becoming MASTER, because it may block the mesh.
     let instances = config.instances.values().map(|instance| &instance.notify);
     let mut notifiers = instances.chain(config.sync_groups.values().map(|group| &group.notify));
     let script = notifiers.find_map(|notify| {
@@ -345,6 +363,7 @@ fn lengthened_lease(snapshot: &Snapshot) -> Option<ProblemKind> {
     })
 }
 
+/// Finds the problems of the local instance `name`.
 fn instance_problems(
     snapshot: &Snapshot,
     trackers: &TrackHandle,
@@ -354,8 +373,8 @@ fn instance_problems(
     let now = lease_now();
     let mut problems = Vec::new();
 
-    // Without a quorum nobody can commit the end of the lease, so no transfer shows when service
-    // stopped.
+    // The end of a lease cannot be committed without a quorum, so the state still names this node
+    // as the holder. Only this problem records when service stopped.
     if !snapshot.quorum
         && !instance.gate_open
         && snapshot.state.holder_node(&snapshot.group_of(name)) == Some(snapshot.local)
@@ -366,8 +385,8 @@ fn instance_problems(
     check_interfaces(snapshot, name, instance, &mut problems);
     check_trackers(trackers, name, instance, &mut problems);
 
-    // A standby requests the lease when advertisements stop. A guard does so whenever its
-    // keepalived is MASTER.
+    // A standby that requests a held lease has missed the holder's advertisements. That does not
+    // apply in guard mode, where a node requests the lease whenever its keepalived is MASTER.
     if let Some(holder) = snapshot.state.holder_node(&snapshot.group_of(name))
         && holder != snapshot.local
         && snapshot.quorum
@@ -389,6 +408,7 @@ fn instance_problems(
     problems
 }
 
+/// Adds the interfaces of an instance that are down, missing or on the wrong LAN.
 fn check_interfaces(
     snapshot: &Snapshot,
     name: &str,
@@ -419,6 +439,7 @@ fn check_interfaces(
     }
 }
 
+/// Adds the trackers that fail, or that keep the instance in FAULT until they have a result.
 fn check_trackers(
     trackers: &TrackHandle,
     name: &str,
@@ -580,7 +601,7 @@ fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
         problems.add(ProblemKind::NodeLagging(node));
     }
 
-    if snapshot.voters.len() < 3 {
+    if snapshot.voters.len() < MIN_REDUNDANT_VOTERS {
         if snapshot.guarantee() == Guarantee::Quorum {
             let state = &snapshot.state;
             problems.add(ProblemKind::TooFewVoters {
@@ -604,16 +625,16 @@ fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 }
 
-/// Adds the VIPs that are not served or not redundant. `node_problems` are those of all reachable
-/// nodes.
+/// Adds the VIPs that are not served, or that would not survive a failure.
+///
+/// `node_problems` are the problems of all reachable nodes.
 pub(super) fn check_vips(
     snapshot: &Snapshot,
     standings: &Standings<'_>,
     node_problems: &[Problem],
     problems: &mut ProblemSet,
 ) {
-    // Without a quorum the replicated state is out of date, and that problem explains everything
-    // else.
+    // Without a quorum, the replicated state is too old to judge the VIPs by.
     if !snapshot.quorum {
         return;
     }
@@ -655,11 +676,11 @@ pub(super) fn check_vips(
         }
 
         let grant = snapshot.state.holder(&snapshot.group_of(vip));
-        for member in &ranking {
-            if let Some(grant) = grant
-                && let Some(kind) = find_standby_problem(snapshot, vip, member, grant)
-            {
-                add(kind);
+        if let Some(grant) = grant {
+            for member in &ranking {
+                if let Some(kind) = find_standby_problem(snapshot, vip, member, grant) {
+                    add(kind);
+                }
             }
         }
 
@@ -705,19 +726,23 @@ fn find_standby_problem(
 /// Finds the first address of `vip` that is held under a name that this node does not know.
 fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<ProblemKind> {
     let addresses = snapshot.config.instances.get(vip)?.definition().addresses;
-    addresses.into_iter().find_map(|address| {
-        let remote = snapshot.group_holding(address)?;
-        if public_name(remote) == vip || !snapshot.config.instances_of(remote).is_empty() {
-            return None;
-        }
+    for address in addresses {
+        let Some(remote) = snapshot.group_holding(address) else {
+            continue;
+        };
 
-        let grant = snapshot.state.holder(remote)?;
-        Some(ProblemKind::NameMismatch {
-            remote: public_name(remote).to_owned(),
-            holder: snapshot.state.session_owner(grant.sid),
-            address,
-        })
-    })
+        let is_known =
+            public_name(remote) == vip || !snapshot.config.instances_of(remote).is_empty();
+        if !is_known && let Some(grant) = snapshot.state.holder(remote) {
+            return Some(ProblemKind::NameMismatch {
+                remote: public_name(remote).to_owned(),
+                holder: snapshot.state.session_owner(grant.sid),
+                address,
+            });
+        }
+    }
+
+    None
 }
 
 /// Adds the services that have failed real servers.

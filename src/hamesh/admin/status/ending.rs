@@ -27,6 +27,9 @@ impl Ending {
         clippy::wildcard_enum_match_arm,
         reason = "no other problem hides the remaining ones"
     )]
+    /// Determines why `occurrence` is no longer reported, by testing its condition in `snapshot`.
+    ///
+    /// `tracks_of` returns the trackers of a VIP.
     pub(super) fn find(
         occurrence: &Occurrence,
         snapshot: &Snapshot,
@@ -85,7 +88,8 @@ impl Ending {
         }
     }
 
-    /// The ending of a problem with the connections to the members `names`.
+    /// The ending of a problem with the connections to the members `names`. It is resolved once
+    /// `is_up` holds for all of them.
     fn of_members(snapshot: &Snapshot, names: &[String], is_up: impl Fn(NodeId) -> bool) -> Self {
         let state = &snapshot.state;
         let nodes: Option<Vec<_>> = names.iter().map(|name| state.member_named(name)).collect();
@@ -95,11 +99,11 @@ impl Ending {
         }
     }
 
-    /// The ending of a problem with the primary interface of the instances that `is_user` selects.
-    fn of_interface(snapshot: &Snapshot, is_user: impl Fn(&InstanceConfig) -> bool) -> Self {
+    /// The ending of a problem with the primary interface of the instances matching `is_affected`.
+    fn of_interface(snapshot: &Snapshot, is_affected: impl Fn(&InstanceConfig) -> bool) -> Self {
         for (name, instance) in &snapshot.failover.director.instances {
             if let Some(config) = snapshot.config.instances.get(name)
-                && is_user(config)
+                && is_affected(config)
             {
                 return Self::resolved_if(instance.interface == InterfaceStatus::Up);
             }

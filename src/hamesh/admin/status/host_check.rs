@@ -3,6 +3,7 @@
 use crate::host::privsep;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_gate::{TABLE_NAME, flowtables, is_mesh_untracked};
+use hamesh_kernel::address::Addresses;
 use hamesh_kernel::{link, thread};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -11,10 +12,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
+/// The pause between two checks stays within these limits.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval is this many times the duration of a check, which grows with the number of
-/// addresses.
+/// The pause is this many times the duration of a check, which limits the CPU time on a host
+/// with many addresses.
 const IDLE_RATIO: u32 = 200;
 /// The files that distributions load into nftables at boot.
 pub const FIREWALL_FILES: [&str; 3] = [
@@ -121,11 +123,14 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
             tracing::warn!(%finding, advice = %finding.advice(), "host setting affects fencing");
         }
 
-        tokio::time::sleep((start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+        let pause = (start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        tokio::time::sleep(pause).await;
     }
 }
 
-/// Adds the current findings. Needs `CAP_NET_ADMIN`.
+/// Inspects the firewall, the interfaces and the addresses, and adds the results to `findings`.
+///
+/// Needs `CAP_NET_ADMIN`. The findings that precede an error are kept.
 pub async fn check(
     config: &Config,
     findings: &mut BTreeSet<HostFinding>,
@@ -163,19 +168,34 @@ pub async fn check(
         }
     }
 
-    let mut expected_devices = BTreeMap::new();
+    check_vip_copies(config, &addresses, findings).await
+}
+
+/// Where hamesh itself would add a VIP.
+struct Placement<'a> {
+    uses_vrrp: bool,
+    devices: Vec<&'a str>,
+}
+
+/// Adds a finding for each VIP that is on this host, but that hamesh has not added.
+async fn check_vip_copies(
+    config: &Config,
+    addresses: &Addresses,
+    findings: &mut BTreeSet<HostFinding>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let mut placements = BTreeMap::new();
     for instance in config.instances.values() {
         for vip in instance.all_addresses().map(|address| address.addr()) {
-            let devices = instance
-                .macvlans()
-                .into_iter()
-                .map(|device| device.name)
-                .chain([instance.interface_of(vip)]);
-            expected_devices.insert(vip, (instance.uses_vrrp(), devices.collect::<Vec<_>>()));
+            let macvlans = instance.macvlans().into_iter().map(|device| device.name);
+            let placement = Placement {
+                uses_vrrp: instance.uses_vrrp(),
+                devices: macvlans.chain([instance.interface_of(vip)]).collect(),
+            };
+            placements.insert(vip, placement);
         }
     }
 
-    let vips: Vec<_> = expected_devices.keys().copied().collect();
+    let vips: Vec<_> = placements.keys().copied().collect();
     let copies = addresses.find_everywhere(&vips).await?;
     for (index, assigned) in copies {
         if assigned.origin.is_own_vip() {
@@ -189,10 +209,10 @@ pub async fn check(
         };
         let device = device.to_string_lossy().into_owned();
 
-        let (uses_vrrp, expected) = &expected_devices[&vip];
-        if !uses_vrrp && assigned.lifetime.is_none() {
+        let placement = &placements[&vip];
+        if !placement.uses_vrrp && assigned.lifetime.is_none() {
             findings.insert(HostFinding::PermanentAnnouncement { vip, device });
-        } else if !expected.contains(&device.as_str()) {
+        } else if !placement.devices.contains(&device.as_str()) {
             findings.insert(HostFinding::VipOnOtherDevice { vip, device });
         } else if !config.node.guard {
             findings.insert(HostFinding::ForeignVip { vip, device });
@@ -202,6 +222,7 @@ pub async fn check(
     Ok(())
 }
 
+/// Whether the text of an nftables `ruleset` defines a table with the gate's name.
 fn defines_gate(ruleset: &str) -> bool {
     ruleset.lines().any(|line| {
         let words: Vec<_> = line.split_whitespace().collect();

@@ -24,8 +24,9 @@ pub enum Risk {
     LastStandby(Vec<String>),
 }
 
-/// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed
-/// to stop too.
+/// Checks that the node `name` can be stopped once it is drained.
+///
+/// The nodes that are already drained are assumed to stop too.
 pub fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
     check_votes(status, name)?;
 
@@ -33,7 +34,7 @@ pub fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
         vip.holder.as_deref() == Some(name) && vip.standbys.is_empty()
     })?;
 
-    // A drained director still holds its lease while it withdraws.
+    // A drained director is listed as an announcer while it withdraws, but does not count as one.
     let remains = |holder: &String| {
         status
             .nodes
@@ -63,16 +64,22 @@ fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
     }
 
     let is_available = |node: &NodeStatus| is_available_without(node, name);
-    // A drained node passes the only vote on. There are two voters while it does.
+    // A small cluster has a single voter, which hands its vote to another director when it is
+    // drained. There are two voters during that handover.
     if voters.len() <= 2 {
         let has_successor = status
             .nodes
             .iter()
             .any(|node| node.role == Role::Director && is_available(node));
-        if !has_successor {
-            return Err(Risk::OnlyVote);
-        }
-    } else if voters.iter().filter(|voter| is_available(voter)).count() * 2 <= voters.len() {
+        return if has_successor {
+            Ok(())
+        } else {
+            Err(Risk::OnlyVote)
+        };
+    }
+
+    let available = voters.iter().filter(|voter| is_available(voter)).count();
+    if available * 2 <= voters.len() {
         let unavailable = voters
             .iter()
             .filter(|voter| voter.name != name && !is_available(voter))
@@ -84,6 +91,7 @@ fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
     Ok(())
 }
 
+/// Whether `node` is connected on both ports and follows the Raft log.
 fn is_running(node: &NodeStatus) -> bool {
     node.reachable && node.lease_port_reachable && !node.lagging
 }
@@ -95,8 +103,8 @@ fn is_available_without(node: &NodeStatus, name: &str) -> bool {
 
 /// Checks that the cluster can do without the stopped node `name` permanently.
 ///
-/// A stopped node is no part of the current quorum, and its vote ends with it. A drained node has
-/// passed [`check_drain`], or the operator has overridden that.
+/// The votes need no check, because a stopped node is no part of the current quorum. Nor does a
+/// drained node: it has passed [`check_drain`], or the operator has overridden that check.
 pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     let is_expected_back = |node: &NodeStatus| node.role == Role::Director && !node.drained;
     if !status
@@ -112,6 +120,7 @@ pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     })
 }
 
+/// Fails with `risk`, built from the names of the affected VIPs, if there are any.
 fn require_none(
     status: &Status,
     risk: fn(Vec<String>) -> Risk,

@@ -1,4 +1,8 @@
 //! Collects the state of this node and its peers, and finds their problems.
+//!
+//! `collector` takes a `snapshot` of the daemon's components. `diagnosis` searches it for the
+//! problems that `problem_kind` lists, and the result is the status defined in `report`. `monitor`
+//! repeats the diagnosis in the background, and records when each problem begins and ends.
 
 pub mod collector;
 pub mod counters;

@@ -1,4 +1,7 @@
 //! Samples this node's problems, publishes them to the peers, and records when they begin and end.
+//!
+//! [`run`] takes the samples. [`ProblemTracker`] turns the differences between them into events for
+//! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
 use super::ending::Ending;
 use super::problem_kind::{LEASE_EXPIRED, Occurrence, ProblemKind, ProblemSet, RELOAD_REJECTED};
@@ -24,17 +27,18 @@ use tokio::time::sleep;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two samples.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// Problems that are normal during an election or a restart become events only if they last this
-/// long.
+/// How long a problem must last to become an event. Brief ones are normal during an election.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
-/// A node becomes a member before its daemon starts, and gets this long for its first connections.
+/// Replaces [`CONFIRMATION_TIME`] for a joining node, which is a member before its daemon starts.
 const FIRST_START_TIME: Duration = Duration::from_secs(30);
 /// A member that has just connected gets this long to catch up with the log.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// A timer that fires this late shows that the process did not run.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs until it is aborted. `follows_crash` is true if the previous process ended without a stop.
+/// Samples the node every second and after each relevant change, until the task is aborted.
+///
+/// `follows_crash` is true if the previous process ended without a clean stop.
 pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let StatusCollector {
         cluster,
@@ -87,6 +91,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             () = sleep(SAMPLE_INTERVAL - MIN_SAMPLE_INTERVAL) => {}
         }
 
+        // A sample that is much too late shows that the process was not scheduled.
         let pause = lease_now().since(now).saturating_sub(SAMPLE_INTERVAL);
         if pause >= MIN_PAUSE.max(config.borrow().lease.ttl / 2) {
             history.record(describe_pause(history.node_name(), pause));
@@ -94,6 +99,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     }
 }
 
+/// Builds the event for a `pause` of the process that has just ended, dated to its start.
 fn describe_pause(node: &str, pause: Duration) -> NewEvent {
     let message = format!(
         "was paused or starved of CPU for at least {:.1} s",
@@ -109,6 +115,7 @@ fn describe_pause(node: &str, pause: Duration) -> NewEvent {
     event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default())
 }
 
+/// Describes the leases that this node holds, for the detection of service interruptions.
 fn sample_leases(snapshot: &Snapshot) -> LeaseSample {
     let Snapshot {
         local,
@@ -118,23 +125,12 @@ fn sample_leases(snapshot: &Snapshot) -> LeaseSample {
         ..
     } = snapshot;
 
-    let own = state
-        .groups
-        .keys()
-        .filter(|group| state.holder_node(group) == Some(*local));
-    let groups = own.filter_map(|group| {
-        let vips = config.instances_of(group);
-        let is_served = failover.director.instances.get(vips.first()?)?.gate_open;
-        let grant = state.holder(group)?;
-        let held = HeldGroup {
-            token: grant.token.0,
-            is_served,
-            mode: lease_mode(group, &grant.definition),
-            has_other_holder: has_other_holder(state, group),
-            vips,
-        };
-        Some((group.clone(), held))
-    });
+    let mut groups = BTreeMap::new();
+    for group in state.groups.keys() {
+        if let Some(held) = sample_group(snapshot, group) {
+            groups.insert(group.clone(), held);
+        }
+    }
 
     let remaining = failover.director.lease_remaining.unwrap_or_default();
     let sessions = state
@@ -146,10 +142,29 @@ fn sample_leases(snapshot: &Snapshot) -> LeaseSample {
         .fold(config.lease.ttl, Ord::max);
 
     LeaseSample {
-        groups: groups.collect(),
+        groups,
         remaining,
         ttl,
     }
+}
+
+/// Describes `group` if this node holds its lease and runs its instances.
+fn sample_group(snapshot: &Snapshot, group: &str) -> Option<HeldGroup> {
+    let state = &snapshot.state;
+    if state.holder_node(group) != Some(snapshot.local) {
+        return None;
+    }
+
+    let grant = state.holder(group)?;
+    let vips = snapshot.config.instances_of(group);
+    let instance = snapshot.failover.director.instances.get(vips.first()?)?;
+    Some(HeldGroup {
+        token: grant.token.0,
+        is_served: instance.gate_open,
+        mode: lease_mode(group, &grant.definition),
+        has_other_holder: has_other_holder(state, group),
+        vips,
+    })
 }
 
 /// Selects the members that this node reports as lagging, without I/O.
@@ -160,10 +175,10 @@ struct LagTracker {
 }
 
 impl LagTracker {
-    /// Returns the report if it has changed.
+    /// Returns the members to report as lagging, if they have changed since the last call.
     ///
-    /// `followers` is empty except on the leader. `own_fault` is this node if its disk has failed,
-    /// because there may then be no leader to report it.
+    /// `followers` are the members that Raft considers behind, which only the leader knows.
+    /// `own_fault` is this node if its disk has failed, since there may be no leader to report it.
     fn update(
         &mut self,
         now: LeaseInstant,
@@ -199,20 +214,24 @@ impl LagTracker {
 /// Turns successive sets of problems into events, without I/O.
 #[derive(Default)]
 struct ProblemTracker {
-    /// By [`ProblemKind::summary`].
+    /// The problems that have not ended, by [`ProblemKind::summary`].
     active: BTreeMap<String, ActiveProblem>,
 }
 
 struct ActiveProblem {
-    /// As it was last seen.
+    /// The problem in its most recent form.
     occurrence: Occurrence,
     first_seen: DateTime<Utc>,
-    /// When it becomes an event. `None` once it has.
+    /// When the problem has lasted long enough to become an event. `None` once it is recorded.
     record_at: Option<LeaseInstant>,
 }
 
 impl ProblemTracker {
-    /// `find_ending` is called for each recorded problem that `problems` lacks.
+    /// Compares `problems` with the previous sample, and returns the events for those that have
+    /// begun or ended.
+    ///
+    /// `now` measures durations, and `time` dates the events. `find_ending` is called for each
+    /// recorded problem that `problems` lacks.
     fn update(
         &mut self,
         now: LeaseInstant,
@@ -246,12 +265,13 @@ impl ProblemTracker {
 
             if active.record_at.is_some_and(|at| now.reached(at)) {
                 active.record_at = None;
-                events.push(began(node, &active.occurrence.problem).at(active.first_seen));
+                events.push(describe_start(node, &active.occurrence.problem).at(active.first_seen));
             }
             self.active.insert(summary, active);
         }
 
         for (summary, old) in previous {
+            // A problem whose start was never recorded ends silently.
             if old.record_at.is_some() {
                 continue;
             }
@@ -293,18 +313,24 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
     }
 }
 
-/// Most notices are permanent properties of the host, which would be repeated at every start. An
-/// expired lease and a rejected reload have events of their own.
+/// Whether `problem` belongs in the history.
+///
+/// Most informational problems are permanent properties of the host, and would be repeated at every
+/// start. An expired lease and a rejected reload have events of their own.
 fn is_notable(problem: &Problem) -> bool {
     (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
         && ![LEASE_EXPIRED, RELOAD_REJECTED].contains(&problem.code.as_str())
 }
 
-fn began(node: &str, problem: &Problem) -> NewEvent {
-    let message = match (problem.fault, summarize_names(&problem.vips)) {
-        (_, vips) if vips.is_empty() => problem.message.clone(),
-        (true, vips) => format!("entered FAULT for {vips}: {}", problem.message),
-        (false, vips) => format!("vip.{vips}: {}", problem.message),
+/// Builds the event for the start of `problem` on `node`.
+fn describe_start(node: &str, problem: &Problem) -> NewEvent {
+    let vips = summarize_names(&problem.vips);
+    let message = if vips.is_empty() {
+        problem.message.clone()
+    } else if problem.fault {
+        format!("entered FAULT for {vips}: {}", problem.message)
+    } else {
+        format!("vip.{vips}: {}", problem.message)
     };
 
     NewEvent::new(

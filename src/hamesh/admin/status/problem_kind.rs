@@ -1,4 +1,7 @@
 //! The catalogue of problems, with their messages, severities and advice.
+//!
+//! The diagnosis adds each [`ProblemKind`] that it finds to a [`ProblemSet`]. The set merges equal
+//! ones, and converts them to the [`Problem`]s that appear in the status.
 
 use super::host_check::HostFinding;
 use crate::checks::track::{TrackState, TrackStatus};
@@ -22,10 +25,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+/// The most differing settings that one message names.
 const MAX_LISTED_SETTINGS: usize = 8;
 
-/// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by
-/// name.
+/// Something that is wrong, with the details for its message. Nodes are identified by name.
+///
+/// The node that has the problem and the VIPs that it affects are added in [`Problem`].
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProblemKind {
     // The cluster.
@@ -332,7 +337,7 @@ pub enum NoTakeover {
 }
 
 impl ProblemKind {
-    /// The codes are a stable interface, and are listed in the manual.
+    /// Returns the problem's code and severity. The codes are stable, and listed in the manual.
     fn code_and_severity(&self) -> (&'static str, Severity) {
         use Severity::{Critical, Info, Warning};
         match self {
@@ -428,6 +433,7 @@ impl ProblemKind {
         clippy::wildcard_enum_match_arm,
         reason = "the other messages need no advice, or contain it"
     )]
+    /// Returns the next step for the operator. `vip` is the name to use in example commands.
     fn advice(&self, vip: &str) -> Option<String> {
         let advice = match self {
             Self::RaftStopped { .. } => {
@@ -702,7 +708,9 @@ pub const DISK_FAILED: &str = "disk_failed";
 pub const DISK_SLOW: &str = "disk_slow";
 /// The code of a node that reaches no quorum on the lease port.
 pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
+/// The code of a holder that has stopped serving, because it cannot renew its lease.
 pub(super) const LEASE_EXPIRED: &str = "lease_expired";
+/// The code of a node whose last reload failed.
 pub(super) const RELOAD_REJECTED: &str = "reload_rejected";
 /// The code of a node without a quorum.
 pub(super) const NO_QUORUM: &str = "no_quorum";
@@ -711,50 +719,72 @@ pub(super) const NO_HOLDER: &str = "no_holder";
 
 /// Problems with the VIPs that they affect. Equal problems of several VIPs are merged.
 #[derive(Default)]
-pub(super) struct ProblemSet(BTreeMap<(String, bool), (ProblemKind, BTreeSet<InstanceName>)>);
+pub(super) struct ProblemSet(BTreeMap<ProblemKey, ProblemEntry>);
 
-/// A problem with its kind.
+/// The properties in which two problems must agree to be merged.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ProblemKey {
+    message: String,
+    is_fault: bool,
+}
+
+struct ProblemEntry {
+    kind: ProblemKind,
+    vips: BTreeSet<InstanceName>,
+}
+
+/// A [`Problem`] together with the [`ProblemKind`] from which it was built.
 pub(super) struct Occurrence {
     pub(super) kind: ProblemKind,
     pub(super) problem: Problem,
 }
 
 impl ProblemSet {
+    /// Adds a problem that concerns no particular VIP.
     pub(super) fn add(&mut self, kind: ProblemKind) {
         self.add_for([], kind);
     }
 
+    /// Adds a problem that affects `vips`.
     pub(super) fn add_for(
         &mut self,
         vips: impl IntoIterator<Item = InstanceName>,
         kind: ProblemKind,
     ) {
-        let key = (kind.to_string(), kind.is_fault());
-        let (_, affected) = self.0.entry(key).or_insert((kind, BTreeSet::new()));
-        affected.extend(vips);
+        let key = ProblemKey {
+            message: kind.to_string(),
+            is_fault: kind.is_fault(),
+        };
+        let entry = self.0.entry(key).or_insert(ProblemEntry {
+            kind,
+            vips: BTreeSet::new(),
+        });
+        entry.vips.extend(vips);
     }
 
-    /// `node` is the node that has these problems.
+    /// Returns the problems as those of `node`, or as those of the cluster if it is `None`.
     pub(super) fn problems(&self, node: Option<&str>) -> impl Iterator<Item = Problem> {
-        self.0.iter().map(move |((message, fault), (kind, vips))| {
-            let (code, severity) = kind.code_and_severity();
-            Problem {
-                code: code.to_owned(),
-                severity,
-                node: node.map(str::to_owned),
-                vips: vips.iter().cloned().collect(),
-                fault: *fault,
-                message: message.clone(),
-                advice: kind.advice(vips.first().map_or("VIP", String::as_str)),
-            }
-        })
+        self.0
+            .iter()
+            .map(move |(key, ProblemEntry { kind, vips })| {
+                let (code, severity) = kind.code_and_severity();
+                Problem {
+                    code: code.to_owned(),
+                    severity,
+                    node: node.map(str::to_owned),
+                    vips: vips.iter().cloned().collect(),
+                    fault: key.is_fault,
+                    message: key.message.clone(),
+                    advice: kind.advice(vips.first().map_or("VIP", String::as_str)),
+                }
+            })
     }
 
     /// Returns one problem per [`ProblemKind::summary`]. If one script causes FAULT for one VIP and
     /// lowers the priority of another, the FAULT is returned.
     pub(super) fn by_summary(&self) -> impl Iterator<Item = Occurrence> {
         let mut found = BTreeMap::<String, Occurrence>::new();
-        for ((kind, _), problem) in self.0.values().zip(self.problems(None)) {
+        for (ProblemEntry { kind, .. }, problem) in self.0.values().zip(self.problems(None)) {
             let summary = kind.summary();
             let is_preferred = found
                 .get(&summary)
@@ -773,15 +803,16 @@ impl ProblemSet {
 }
 
 impl Extend<ProblemKind> for ProblemSet {
-    fn extend<I: IntoIterator<Item = ProblemKind>>(&mut self, problems: I) {
-        for kind in problems {
+    fn extend<I: IntoIterator<Item = ProblemKind>>(&mut self, kinds: I) {
+        for kind in kinds {
             self.add(kind);
         }
     }
 }
 
-/// Finds NAT services whose replies this host would drop. Health checks miss this, because they are
-/// not forwarded.
+/// Reports the NAT services whose replies this host would drop, because IP forwarding is off.
+///
+/// Health checks do not reveal this, because their packets are not forwarded.
 pub fn forwarding_problem(config: &Config) -> Option<ProblemKind> {
     let disabled: Vec<_> = Family::ALL
         .into_iter()
@@ -812,6 +843,7 @@ fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
     values.join("; ")
 }
 
+/// Describes the addresses of a group. A routed group has VRID 0.
 fn format_definition(definition: &GroupDefinition) -> String {
     let addresses: Vec<_> = definition.addresses.iter().map(IpAddr::to_string).collect();
     match definition.vrid {

@@ -5,6 +5,7 @@ use crate::admin::status::collector::StatusCollector;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hamesh_config::VipMode;
+use hamesh_director::InstanceStatus;
 use hamesh_gate::lease_now;
 use hamesh_state::codec::{LEVELS, LOG};
 use hamesh_state::command::Role;
@@ -13,11 +14,11 @@ use hamesh_vrrp::router::{State as RouterState, StateKind};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The other nodes may have failed a moment ago. This covers the connection timeouts and VRRP's
-/// default master down interval.
+/// How long to wait for an obstacle to end, because the other nodes may have failed a moment ago.
+/// This covers the connection timeouts and VRRP's default master down interval.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// A daemon that has just started has received no advertisement yet. This covers VRRP's default
-/// interval.
+/// How long to listen for advertisements before a recovery, because the daemon may have just
+/// started. This covers VRRP's default interval.
 const LISTENING_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -43,7 +44,9 @@ pub enum Obstacle {
     Fault(String),
 }
 
-/// Waits briefly for any obstacle to end.
+/// Checks that this node may start a forced recovery, and waits briefly for any obstacle to end.
+///
+/// `force` overrides [`Obstacle::StillAdvertised`] and [`Obstacle::Fault`].
 pub async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obstacle> {
     let start = Instant::now();
     loop {
@@ -63,7 +66,8 @@ pub async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obsta
 fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     if snapshot.config.node.role == Role::Witness {
         return Some(Obstacle::Witness);
-    } else if snapshot.reaches_quorum() {
+    }
+    if snapshot.reaches_quorum() {
         return Some(Obstacle::HasQuorum);
     }
     if force {
@@ -83,38 +87,38 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
         return None;
     }
 
-    // The other modes send nothing that this node could receive.
-    let mut instances = instances
+    let (name, _) = instances
         .iter()
-        .filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
-    // A node that has restarted without a quorum takes the other members for external routers, so
-    // any sender counts.
-    let (name, _) = instances.find(|(name, instance)| {
-        let interval = snapshot
-            .config
-            .instances
-            .get(*name)
-            .map(|config| config.interval)
-            .unwrap_or_default();
-
-        // Without advertisements, a router leaves BACKUP. It also does so if it ignores them.
-        matches!(instance.vrrp.state, RouterState::Backup { .. })
-            || instance
-                .external_masters
-                .within(lease_now(), interval * 3)
-                .next()
-                .is_some()
-    })?;
-
+        .find(|(name, instance)| is_advertised(snapshot, name, instance))?;
     Some(Obstacle::StillAdvertised(name.clone()))
 }
 
-/// Encodes `state` and the index of the last entry that it includes.
+/// Whether another router seems to be sending advertisements for the instance `name`.
+fn is_advertised(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> bool {
+    // The other modes send nothing that this node could receive.
+    if snapshot.mode_of(name) != VipMode::Vrrp {
+        return false;
+    }
+
+    // A router stays in BACKUP only while it receives advertisements.
+    if matches!(instance.vrrp.state, RouterState::Backup { .. }) {
+        return true;
+    }
+
+    // It also leaves BACKUP if it ignores the sender. Any sender counts here, because a node that
+    // has restarted without a quorum takes the other members for external routers.
+    let config = snapshot.config.instances.get(name);
+    let interval = config.map(|config| config.interval).unwrap_or_default();
+    let mut senders = instance.external_masters.within(lease_now(), interval * 3);
+    senders.next().is_some()
+}
+
+/// Encodes `state`, and the `index` of the last log entry that it includes, as base64.
 pub fn export_state(index: u64, state: &State) -> String {
     STANDARD.encode(LOG.encode(state.format_level(), &(index, state)))
 }
 
-/// Decodes the result of [`export_state`].
+/// Decodes the result of [`export_state`] into the log index and the state.
 pub fn import_state(text: &str) -> anyhow::Result<(u64, State)> {
     let (index, state): (u64, State) = LOG.decode(&STANDARD.decode(text)?, text.len())?;
     let level = state.format_level();

@@ -58,6 +58,7 @@ pub enum Health {
 }
 
 impl Health {
+    /// The health that follows from the most severe of `problems`.
     pub(super) fn of<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Self {
         match problems.into_iter().map(|problem| problem.severity).max() {
             None | Some(Severity::Info) => Self::Ok,
@@ -288,6 +289,7 @@ pub struct CandidateStatus {
 pub struct LocalMetrics {
     pub node_certificate_expiry: WallTime,
     pub ca_certificate_expiry: WallTime,
+    /// How many external changes to the IPVS table have been repaired.
     pub ipvs_repairs: u64,
     pub disk: DiskHealth,
     pub reload_rejected: bool,

@@ -28,31 +28,37 @@ pub struct Snapshot {
     pub local: NodeId,
     pub config: Arc<Config>,
     pub state: Arc<State>,
+    /// The index of the last Raft entry that `state` includes.
     pub applied: u64,
     pub term: u64,
-    /// `None` also if the leader is unreachable.
+    /// The Raft leader, if there is one and it is reachable.
     pub leader: Option<NodeId>,
+    /// Whether this node takes part in a majority of the voters, and has a leader or a valid lease.
     pub quorum: bool,
     pub voters: BTreeSet<NodeId>,
-    /// Includes the local node.
+    /// The members that are connected on the mesh port, including the local node.
     pub reachable: BTreeSet<NodeId>,
-    /// The reachable members that do not follow the Raft log, according to the leader or to
-    /// themselves.
+    /// The reachable members that do not follow the Raft log, by the leader's or their own report.
     pub lagging: BTreeSet<NodeId>,
     /// The reachable nodes that are not rejoining.
     pub participating: BTreeSet<NodeId>,
     /// The only voter, if it is not participating.
     pub absent_sole_voter: Option<NodeId>,
-    /// Set while the local node is rejoining.
+    /// Why the local node is rejoining, during which it neither votes nor serves.
     pub log_fault: Option<LogFault>,
     pub connectivity: BTreeMap<NodeId, PeerConnectivity>,
+    /// The format levels that each node's version supports.
     pub levels: SupportedLevels,
+    /// The state of each link to each peer.
     pub links: BTreeMap<NodeId, Vec<LinkState>>,
+    /// The values that each node has published through gossip.
     pub facts: BTreeMap<NodeId, NodeFacts>,
     pub failover: Arc<FailoverStatus>,
     pub power: PowerStatus,
     membership: Membership,
+    /// Caches [`Self::peer_links`].
     peer_links: OnceLock<PeerLinks>,
+    /// Caches the index behind [`Self::group_holding`].
     held_addresses: OnceLock<BTreeMap<IpAddr, GroupName>>,
 }
 
@@ -130,13 +136,13 @@ impl Snapshot {
         }
     }
 
-    /// A node that waits for its peer has no quorum, even if it has the only vote.
-    pub(super) fn with_power(self, power: PowerStatus) -> Self {
-        let snapshot = Self { power, ..self };
-        Self {
-            quorum: snapshot.quorum && !snapshot.waits_for_peer(),
-            ..snapshot
-        }
+    /// Adds the state of power fencing.
+    ///
+    /// A node that waits for its peer then has no quorum, even if it has the only vote.
+    pub(super) fn with_power(mut self, power: PowerStatus) -> Self {
+        self.power = power;
+        self.quorum = self.quorum && !self.waits_for_peer();
+        self
     }
 
     /// Whether this node of a pair must not serve, because its peer may have taken over.
@@ -174,8 +180,9 @@ impl Snapshot {
         is_majority && !waits_for_peer && self.absent_sole_voter.is_none()
     }
 
-    /// Whether a majority of the voters is connected on the lease port. Raft grants leases without
-    /// it, but they never become valid.
+    /// Whether a majority of the voters is connected on the lease port.
+    ///
+    /// Without that majority, Raft still grants leases, but they never become valid.
     pub(super) fn has_lease_quorum(&self) -> bool {
         let mut connected = self.failover.lease_peers.clone();
         connected.insert(self.local);
@@ -226,14 +233,14 @@ impl Snapshot {
             .keys()
             .chain(self.peer_links().groups.keys());
         let mut names: BTreeSet<_> = known.map(String::as_str).collect();
-        let covered: BTreeSet<_> = names
+        let sync_groups: BTreeSet<_> = names
             .iter()
             .filter_map(|name| self.sync_group_of(name))
             .collect();
 
         for group in self.state.groups.keys() {
             let name = public_name(group);
-            if !covered.contains(name) {
+            if !sync_groups.contains(name) {
                 names.insert(name);
             }
         }
@@ -252,6 +259,7 @@ impl Snapshot {
             .unwrap_or_default()
     }
 
+    /// The mode of `vip` according to its holder, or else its first candidate.
     fn leased_mode(&self, vip: &str) -> Option<VipMode> {
         let (name, group) = match self.state.groups.get_key_value(vip) {
             Some((name, group)) => (name, &**group),
@@ -340,12 +348,16 @@ impl MeshStatus {
     }
 }
 
-/// Returns the voter, if there is only one. A peer that has stopped later than this node may know a
-/// later membership.
-fn find_sole_voter(own: &Membership, peers: &BTreeMap<NodeId, PeerConnectivity>) -> Option<NodeId> {
+/// Returns the voter, if there is only one according to the latest known membership.
+///
+/// A peer that stopped later than this node may know a later membership than the `local` one.
+fn find_sole_voter(
+    local: &Membership,
+    peers: &BTreeMap<NodeId, PeerConnectivity>,
+) -> Option<NodeId> {
     let known = peers.values().filter_map(|peer| peer.outgoing?.voters);
     let later = known
-        .filter(|voters| voters.position() > (own.leadership, own.index))
+        .filter(|voters| voters.position() > (local.leadership, local.index))
         .max_by_key(VoterSummary::position);
-    later.or(own.summary())?.sole_voter
+    later.or(local.summary())?.sole_voter
 }

@@ -5,21 +5,22 @@ use crate::cluster::report::{InstanceReport, NodeReport, PeerReport};
 use crate::cluster::rpc::{self, GetReport, RpcError};
 use chrono::{DateTime, Utc};
 use futures_util::future::join_all;
-use hamesh_config::{Disk, FileSource, InstanceConfig, InterfaceAddress};
-use hamesh_director::InstanceStatus;
+use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
+use hamesh_director::{DirectorStatus, InstanceStatus};
 use hamesh_gate::lease_now;
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::{Family, NodeId};
 use hamesh_vrrp::Auth;
 use hamesh_vrrp::router::StateKind;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
+/// How long a member has to send its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a discarded advertisement is reported.
 const DISCARD_REPORT_DURATION: Duration = Duration::from_secs(5);
@@ -102,6 +103,7 @@ pub async fn respond(
     Ok(local_report(&sources).await)
 }
 
+/// Describes this node's connections to its peers, and its VRRP instances.
 async fn local_report(sources: &StatusCollector) -> NodeReport {
     let failover = sources.failover.status().await;
     let config = sources.config.borrow().clone();
@@ -119,22 +121,7 @@ async fn local_report(sources: &StatusCollector) -> NodeReport {
     let peers = peers.collect();
 
     // Listing the addresses can wait for the kernel's RTNL lock.
-    let instances = spawn_blocking(move || {
-        let vips: BTreeSet<IpAddr> = config.vips();
-        let mut fixed = Disk.interface_addresses();
-        fixed.retain(|own| !vips.contains(&own.address.addr()));
-
-        let instances = failover
-            .director
-            .instances
-            .iter()
-            .filter_map(|(name, status)| {
-                let instance = config.instances.get(name)?;
-                let report = instance_report(instance, status, &fixed, config.node.guard)?;
-                Some((name.clone(), report))
-            });
-        instances.collect()
-    });
+    let instances = spawn_blocking(move || instance_reports(&config, &failover.director));
 
     NodeReport {
         instances: instances.await.unwrap_or_default(),
@@ -143,10 +130,35 @@ async fn local_report(sources: &StatusCollector) -> NodeReport {
     }
 }
 
+/// Describes the running VRRP instances, by name. Blocks.
+fn instance_reports(
+    config: &Config,
+    director: &DirectorStatus,
+) -> BTreeMap<String, InstanceReport> {
+    let vips: BTreeSet<IpAddr> = config.vips();
+    let mut host_addresses = Disk.interface_addresses();
+    host_addresses.retain(|own| !vips.contains(&own.address.addr()));
+
+    let mut reports = BTreeMap::new();
+    for (name, status) in &director.instances {
+        if let Some(instance) = config.instances.get(name)
+            && let Some(report) =
+                instance_report(instance, status, &host_addresses, config.node.guard)
+        {
+            reports.insert(name.clone(), report);
+        }
+    }
+    reports
+}
+
+/// Describes one instance. Returns `None` if it does not use VRRP, or is in INIT or FAULT.
+///
+/// `host_addresses` are this host's addresses other than VIPs. `guard` is true in guard mode, where
+/// keepalived runs VRRP instead of hamesh.
 fn instance_report(
     config: &InstanceConfig,
     status: &InstanceStatus,
-    fixed: &[InterfaceAddress],
+    host_addresses: &[InterfaceAddress],
     guard: bool,
 ) -> Option<InstanceReport> {
     let state = status.vrrp.state.kind();
@@ -154,7 +166,7 @@ fn instance_report(
         return None;
     }
 
-    let subnets: Vec<_> = fixed
+    let subnets: Vec<_> = host_addresses
         .iter()
         .filter(|own| own.interface == config.interface)
         .map(|own| own.address.trunc())

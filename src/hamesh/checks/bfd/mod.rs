@@ -3,6 +3,9 @@
 //!
 //! Trackers and health checks share the sessions through [`Bfd::status`]. Echo and authentication
 //! are not supported.
+//!
+//! `session` is the state machine for one neighbour, and `session_table` passes each `packet` to
+//! its session. Neither performs I/O: `task` runs them on a thread, with the sockets of `socket`.
 
 pub mod packet;
 mod session;

@@ -5,10 +5,19 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The length of a packet without an authentication section.
-pub const PACKET_LEN: usize = 24;
+pub const PACKET_LEN: usize = UNAUTHENTICATED_LEN as usize;
+/// The `Length` field of a packet without an authentication section.
+const UNAUTHENTICATED_LEN: u8 = 24;
+/// The smallest valid `Length` field of a packet with an authentication section.
 const MIN_AUTHENTICATED_LEN: u8 = 26;
 const VERSION: u8 = 1;
 
+// The first byte holds the version and the diagnostic.
+const VERSION_SHIFT: u8 = 5;
+const DIAGNOSTIC_MASK: u8 = 0x1f;
+
+// The second byte holds the state and the flags.
+const STATE_SHIFT: u8 = 6;
 const POLL_FLAG: u8 = 0x20;
 const FINAL_FLAG: u8 = 0x10;
 const AUTHENTICATION_FLAG: u8 = 0x04;
@@ -115,7 +124,7 @@ impl Packet {
         let [first, flags, multiplier, length, rest @ ..] = bytes else {
             return Err(Discard::Short);
         };
-        if first >> 5 != VERSION {
+        if first >> VERSION_SHIFT != VERSION {
             return Err(Discard::Version);
         }
 
@@ -124,7 +133,7 @@ impl Packet {
         let min_len = if authenticated {
             MIN_AUTHENTICATED_LEN
         } else {
-            24
+            UNAUTHENTICATED_LEN
         };
         if *length < min_len || usize::from(*length) > bytes.len() {
             return Err(Discard::Short);
@@ -144,8 +153,8 @@ impl Packet {
 
         let micros = |word: &[u8; 4]| Duration::from_micros(u32::from_be_bytes(*word).into());
         let packet = Self {
-            diagnostic: Diagnostic(first & 0x1f),
-            state: match flags >> 6 {
+            diagnostic: Diagnostic(first & DIAGNOSTIC_MASK),
+            state: match flags >> STATE_SHIFT {
                 0 => State::AdminDown,
                 1 => State::Down,
                 2 => State::Init,
@@ -178,11 +187,12 @@ impl Packet {
     pub fn to_bytes(&self) -> [u8; PACKET_LEN] {
         let state = self.state as u8;
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        let flags = state << 6
+        let flags = state << STATE_SHIFT
             | flag(self.poll, POLL_FLAG)
             | flag(self.is_final, FINAL_FLAG)
             | flag(self.demand, DEMAND_FLAG);
-        let version_and_diagnostic = VERSION << 5 | self.diagnostic.0 & 0x1f;
+        let version_and_diagnostic =
+            (VERSION << VERSION_SHIFT) | (self.diagnostic.0 & DIAGNOSTIC_MASK);
 
         let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
         let words = [
@@ -192,8 +202,14 @@ impl Packet {
             micros(self.min_rx),
         ];
 
+        // The last word, `Required Min Echo RX Interval`, stays 0.
         let mut bytes = [0; PACKET_LEN];
-        bytes[..4].copy_from_slice(&[version_and_diagnostic, flags, self.multiplier, 24]);
+        bytes[..4].copy_from_slice(&[
+            version_and_diagnostic,
+            flags,
+            self.multiplier,
+            UNAUTHENTICATED_LEN,
+        ]);
         for (field, word) in bytes[4..20].chunks_exact_mut(4).zip(words) {
             field.copy_from_slice(&word.to_be_bytes());
         }

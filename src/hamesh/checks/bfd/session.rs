@@ -6,9 +6,11 @@ use hamesh_config::BfdConfig;
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// A new session that is not Up after this time reports its path as down. The handshake sends one
-/// packet per second.
+/// How long a new session has to come Up before it reports its path as down. The handshake is slow,
+/// because it sends only one packet per second.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
+/// One percent of the transmit interval, in the units in which the jitter is drawn.
+const JITTER_PERCENT: u32 = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
@@ -31,14 +33,17 @@ pub(super) struct Session {
     remote: Packet,
     /// Whether a Poll Sequence is in progress (section 6.5).
     polling: bool,
-    /// The intervals before a reload. They limit the timers until the Poll Sequence ends (section
-    /// 6.8.3).
+    /// The intervals before a reload, which still apply during the Poll Sequence (section 6.8.3).
     previous_intervals: Option<Intervals>,
     /// The last packet sent, without the Poll and Final bits.
     last_sent: Option<Packet>,
+    /// When the next periodic packet is due.
     next_tx: LeaseInstant,
+    /// The interval, before jitter, from which `next_tx` was computed.
     tx_interval: Duration,
+    /// When the session expires unless another packet arrives.
     detection_deadline: Option<LeaseInstant>,
+    /// See [`Self::path_up`].
     path_up: Option<bool>,
     /// The path is not reported as down before this time.
     grace_deadline: Option<LeaseInstant>,
@@ -51,6 +56,7 @@ struct Intervals {
 }
 
 impl Session {
+    /// Creates a session in state Down. `seed` determines the jitter of its packets.
     pub fn new(now: LeaseInstant, config: BfdConfig, discriminator: u32, seed: u64) -> Self {
         // The initial values required by section 6.8.1.
         let remote = Packet {
@@ -120,24 +126,24 @@ impl Session {
         // Changed contents and replies to a poll are sent immediately (section 6.8.7).
         let changed = self
             .last_sent
-            .is_some_and(|last_sent| last_sent != self.packet(false, false));
+            .is_some_and(|last_sent| last_sent != self.packet());
         let periodic = self.may_send() && (changed || now.reached(self.next_tx));
         if must_reply || periodic {
-            // A packet must not have both the Poll and the Final bit (section 6.5).
-            let packet = self.packet(self.polling && !must_reply, must_reply);
-            self.last_sent = Some(Packet {
-                poll: false,
-                is_final: false,
-                ..packet
-            });
+            let packet = self.packet();
+            self.last_sent = Some(packet);
             self.tx_interval = tx_interval;
             self.next_tx = now + self.jittered_interval();
-            return Some(packet);
+
+            // A packet must not have both the Poll and the Final bit (section 6.5).
+            return Some(Packet {
+                poll: self.polling && !must_reply,
+                is_final: must_reply,
+                ..packet
+            });
         }
 
         if tx_interval < self.tx_interval {
-            // A shorter interval also applies to the packet that is already scheduled (section
-            // 6.8.3).
+            // A shorter interval also applies to the packet already scheduled (section 6.8.3).
             self.tx_interval = tx_interval;
             self.next_tx = self.next_tx.earlier(now + self.jittered_interval());
         }
@@ -154,8 +160,7 @@ impl Session {
             .reduce(LeaseInstant::earlier)
     }
 
-    /// Whether trackers and health checks should treat the path as up. `None` until there is a
-    /// first result.
+    /// Whether trackers and checks should treat the path as up. `None` before the first result.
     pub fn path_up(&self) -> Option<bool> {
         self.path_up
     }
@@ -190,8 +195,10 @@ impl Session {
         interval * u32::from(self.remote.multiplier)
     }
 
-    /// Sending more slowly and timing out sooner are safe only after the remote system has
-    /// confirmed the change.
+    /// The intervals that the timers use.
+    ///
+    /// After a reload, sending more slowly and timing out sooner are safe only once the remote
+    /// system has confirmed the change. Until then, the more cautious of each pair applies.
     fn effective_intervals(&self) -> Intervals {
         let configured = Intervals {
             min_tx: self.min_tx(),
@@ -255,8 +262,10 @@ impl Session {
         }
     }
 
-    /// AdminDown at the remote system is not a path failure (RFC 5882 section 3.2), so it keeps the
-    /// previous result.
+    /// Derives [`Self::path_up`] from the state of the session.
+    ///
+    /// AdminDown at the remote system is not a path failure (RFC 5882 section 3.2), so it leaves
+    /// the previous result in place.
     fn update_path_state(&mut self, now: LeaseInstant) {
         match (self.state, self.remote.state) {
             (State::Up, _) => {
@@ -288,8 +297,7 @@ impl Session {
         !awaits_remote && !self.remote.min_rx.is_zero() && (!demand_mode || self.polling)
     }
 
-    /// `bfd.DesiredMinTxInterval`, which is at least one second unless the session is Up (section
-    /// 6.8.3).
+    /// `bfd.DesiredMinTxInterval`: at least one second unless the session is Up (section 6.8.3).
     fn min_tx(&self) -> Duration {
         if self.state == State::Up {
             self.config.min_tx
@@ -298,29 +306,32 @@ impl Session {
         }
     }
 
+    /// The transmit interval while the session is not Up.
     fn idle_tx(&self) -> Duration {
         self.config.idle_tx.max(self.config.min_tx)
     }
 
-    /// Returns 75 to 100 % of the transmit interval, or 75 to 90 % if the multiplier is 1 (section
-    /// 6.8.7).
+    /// Returns the transmit interval, reduced by a random jitter (section 6.8.7).
+    ///
+    /// The jitter is 0 to 25 %, or 10 to 25 % if the multiplier is 1.
     fn jittered_interval(&mut self) -> Duration {
         let min_jitter = if self.config.multiplier == 1 {
-            10_000
+            10 * JITTER_PERCENT
         } else {
             0
         };
-        let jitter = self.rng.u32(min_jitter..=25_000);
+        let jitter = self.rng.u32(min_jitter..=25 * JITTER_PERCENT);
         self.tx_interval
-            .saturating_sub(self.tx_interval * jitter / 100_000)
+            .saturating_sub(self.tx_interval * jitter / (100 * JITTER_PERCENT))
     }
 
-    fn packet(&self, poll: bool, is_final: bool) -> Packet {
+    /// The packet that describes the current state, without the Poll and Final bits.
+    fn packet(&self) -> Packet {
         Packet {
             diagnostic: self.diagnostic,
             state: self.state,
-            poll,
-            is_final,
+            poll: false,
+            is_final: false,
             demand: false,
             multiplier: self.config.multiplier,
             my_discriminator: self.discriminator,

@@ -23,7 +23,9 @@ pub(super) struct Datagram<'a> {
 }
 
 impl Datagram<'_> {
-    /// Matches by `your_discriminator`, or by the addresses if that is 0.
+    /// Whether this datagram is for `session`, according to `your_discriminator` from its packet.
+    ///
+    /// That field is 0 until the sender has learned the discriminator. The addresses then decide.
     fn belongs_to(&self, session: &Session, your_discriminator: u32) -> bool {
         let config = session.config();
         if config.multihop != self.multihop {
@@ -121,6 +123,7 @@ impl SessionTable {
             .find(|(_, session)| datagram.belongs_to(session, packet.your_discriminator))
             .ok_or(Discard::NoSession)?;
 
+        // Reject a packet that has crossed more than `max_hops` routers (RFC 5881 section 5).
         let config = session.config();
         if config.max_hops != ANY_HOPS && datagram.ttl.saturating_add(config.max_hops) < config.ttl
         {
@@ -177,6 +180,7 @@ impl SessionTable {
         self.sessions.iter().map(status).collect()
     }
 
+    /// Draws a random, non-zero discriminator that no session has.
     fn unused_discriminator(&mut self) -> u32 {
         loop {
             let candidate = self.rng.u32(1..);

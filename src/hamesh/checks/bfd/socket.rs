@@ -13,12 +13,13 @@ use std::ops::RangeInclusive;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// RFC 5881 section 4.
+/// The destination port of single-hop sessions (RFC 5881 section 4).
 const SINGLE_HOP_PORT: u16 = 3784;
-/// RFC 5883 section 5.
+/// The destination port of multihop sessions (RFC 5883 section 5).
 const MULTIHOP_PORT: u16 = 4784;
-/// RFC 5881 section 4.
+/// The permitted source ports (RFC 5881 section 4).
 const SOURCE_PORTS: RangeInclusive<u16> = 49_152..=65_535;
+/// How many random source ports are tried before opening a socket fails.
 const MAX_BIND_ATTEMPTS: usize = 64;
 /// DSCP CS6 (network control).
 const TRAFFIC_CLASS: u32 = 0xc0;
@@ -69,6 +70,7 @@ impl RxSocket {
         self.address.port() == MULTIHOP_PORT
     }
 
+    /// Waits until [`Self::try_receive`] may have a datagram.
     pub async fn readable(&self) {
         // The next read reports any error.
         self.socket.readable().await.ok();
@@ -148,11 +150,15 @@ impl TxSocket {
         Ok(())
     }
 
+    /// Opens a socket on a random free source port.
     fn open(&mut self) -> io::Result<Socket> {
         let wildcard = listen_address(&self.config).ip();
         let mut source = SocketAddr::new(self.config.source.unwrap_or(wildcard), 0);
-        if let (Some(interface), SocketAddr::V6(source), SocketAddr::V6(destination)) =
-            (&self.config.interface, &mut source, &mut self.destination)
+
+        // A link-local address needs the index of its interface.
+        if let Some(interface) = &self.config.interface
+            && let SocketAddr::V6(source) = &mut source
+            && let SocketAddr::V6(destination) = &mut self.destination
         {
             source.set_scope_id(if_nametoindex(interface.as_str())?);
             destination.set_scope_id(source.scope_id());
@@ -187,6 +193,7 @@ fn udp_socket(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Sets the TTL and the traffic class of outgoing packets.
 fn set_ip_options(socket: &Socket, config: &BfdConfig) -> io::Result<()> {
     if config.neighbour.is_ipv4() {
         socket.set_ttl_v4(config.ttl.into())?;

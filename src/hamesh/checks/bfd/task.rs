@@ -17,6 +17,8 @@ use tokio::time::sleep;
 
 /// The number of datagrams read from one socket before timers and other sockets are handled.
 const RECEIVE_BATCH: usize = 64;
+/// Holds any control packet, whose `Length` field is one byte.
+const RECEIVE_BUFFER_LEN: usize = 256;
 
 /// BFD could not be started or reconfigured.
 #[derive(Debug, thiserror::Error)]
@@ -29,8 +31,9 @@ pub enum BfdError {
     Start(io::Error),
 }
 
-/// A set of sessions whose ports are already bound. Dropping it releases the ports that are not in
-/// use.
+/// The sessions of one configuration, with their receiving ports already bound.
+///
+/// Dropping it releases the ports that the running sessions do not use.
 #[derive(Clone, Debug, Default)]
 pub struct BfdSetup {
     sessions: BTreeMap<String, BfdConfig>,
@@ -48,8 +51,7 @@ pub struct Bfd {
 impl Bfd {
     /// Starts the thread. Without sessions it holds no port and never wakes up.
     pub fn start(sessions: &BTreeMap<String, BfdConfig>) -> Result<Self, BfdError> {
-        let seed = hamesh_mesh::pki::authority::random()
-            .map_err(|error| BfdError::Start(io::Error::other(error)))?;
+        let seed = hamesh_kernel::random::bytes().map_err(BfdError::Start)?;
 
         let (setup, setups) = watch::channel(BfdSetup::default());
         let (publisher, status) = watch::channel(Vec::new());
@@ -90,8 +92,7 @@ impl Bfd {
         })
     }
 
-    /// Switches to a prepared set of sessions. A session stays up unless its name or endpoints
-    /// change.
+    /// Switches to prepared sessions. A session stays up unless its name or endpoints change.
     pub fn apply(&self, setup: BfdSetup) {
         self.setup.send_replace(setup);
     }
@@ -102,6 +103,7 @@ impl Bfd {
     }
 }
 
+/// The body of the thread. The outer loop applies each new setup, and the inner one runs it.
 async fn run(
     mut sessions: SessionTable,
     mut setups: watch::Receiver<BfdSetup>,
@@ -150,8 +152,7 @@ fn exchange_packets(
     setup: &BfdSetup,
     senders: &mut BTreeMap<String, TxSocket>,
 ) {
-    // Read queued packets before the timers, so that a delay of this thread does not time out a
-    // session.
+    // Read queued packets first, so that a delay of this thread does not time out a session.
     let mut transmits = Vec::new();
     for socket in setup.sockets.values() {
         receive_batch(socket, sessions, &mut transmits);
@@ -165,8 +166,9 @@ fn exchange_packets(
     }
 }
 
+/// Passes up to [`RECEIVE_BATCH`] datagrams to their sessions, and adds the replies to `transmits`.
 fn receive_batch(socket: &RxSocket, sessions: &mut SessionTable, transmits: &mut Vec<Transmit>) {
-    let mut buffer = [0; 256];
+    let mut buffer = [0; RECEIVE_BUFFER_LEN];
     for _ in 0..RECEIVE_BATCH {
         let info = match socket.try_receive(&mut buffer) {
             Ok(Some(info)) => info,
@@ -200,6 +202,7 @@ fn receive_batch(socket: &RxSocket, sessions: &mut SessionTable, transmits: &mut
     }
 }
 
+/// Publishes the `current` status if it has changed, and logs each path that went up or down.
 fn publish(current: Vec<SessionStatus>, publisher: &watch::Sender<Vec<SessionStatus>>) {
     if *publisher.borrow() == current {
         return;

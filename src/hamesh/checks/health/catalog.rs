@@ -1,4 +1,7 @@
 //! Numbers the services and targets of a configuration, and records which of them belong together.
+//!
+//! A target is one check of one address. Services that check the same server in the same way share
+//! the target, and the monitor uses this index to find the services that a result affects.
 
 use super::target::Target;
 use hamesh_config::{Check, Config, HealthConfig, Probe, RealServerConfig, ServiceConfig};
@@ -18,27 +21,47 @@ pub(super) type TargetIndex = usize;
 #[derive(Debug)]
 pub(super) struct Catalog {
     config: Arc<Config>,
-    /// The name of each service, and the targets of all its servers in configuration order.
-    services: Vec<(String, Box<[TargetIndex]>)>,
+    /// By [`ServiceIndex`].
+    services: Vec<IndexedService>,
+    /// By [`TargetIndex`].
     targets: Vec<TargetEntry>,
     target_indices: BTreeMap<TargetId, TargetIndex>,
-    /// Each target with each service that uses it, sorted.
-    uses: Vec<(TargetIndex, ServiceIndex)>,
+    /// Sorted, so that the uses of one target are adjacent.
+    uses: Vec<TargetUse>,
+    /// The targets of all services of each instance.
     instance_targets: BTreeMap<InstanceName, Vec<TargetIndex>>,
+    /// The targets whose check reads the state of a BFD session.
     bfd_targets: Vec<TargetIndex>,
 }
 
 #[derive(Debug)]
+struct IndexedService {
+    name: String,
+    /// The targets of all its servers, in configuration order.
+    targets: Box<[TargetIndex]>,
+}
+
+/// Records that a service has a server with this target.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TargetUse {
+    target: TargetIndex,
+    service: ServiceIndex,
+}
+
+/// A target, and the properties of its services that decide which directors probe it.
+#[derive(Debug)]
 pub(super) struct TargetEntry {
     pub(super) id: TargetId,
     pub(super) target: Target,
-    /// Whether all services that use the target have `ha_suspend` or are anycast services.
+    /// Whether only the holders of a VIP probe the target. This is the case if all services that
+    /// use it have `ha_suspend` or are anycast services.
     pub(super) holder_only: bool,
-    /// Whether a standalone service uses the target. Every director forwards to it, and so tests
-    /// its own path.
+    /// Whether a service without a VIP uses the target. Every director forwards the traffic of such
+    /// a service, and therefore probes the target itself.
     pub(super) standalone: bool,
 }
 
+/// A view of one service in the [`Catalog`].
 #[derive(Clone, Copy)]
 pub(super) struct ServiceEntry<'a> {
     pub(super) index: ServiceIndex,
@@ -47,6 +70,7 @@ pub(super) struct ServiceEntry<'a> {
     targets: &'a [TargetIndex],
 }
 
+/// A view of one real server of a service.
 #[derive(Clone, Copy)]
 pub(super) struct ServerEntry<'a> {
     /// The position among the servers of the service.
@@ -57,6 +81,7 @@ pub(super) struct ServerEntry<'a> {
 }
 
 impl<'a> ServiceEntry<'a> {
+    /// The real servers in configuration order, each with its part of the service's targets.
     pub(super) fn servers(self) -> impl Iterator<Item = ServerEntry<'a>> {
         let servers = self.config.servers.iter().enumerate();
         servers.scan(self.targets, |remaining, (index, config)| {
@@ -98,7 +123,10 @@ impl Catalog {
 
                 targets[target].standalone |= service.vip.is_none();
                 targets[target].holder_only &= service.ha_suspend || service.anycast;
-                uses.push((target, index));
+                uses.push(TargetUse {
+                    target,
+                    service: index,
+                });
                 used.push(target);
             }
 
@@ -108,7 +136,10 @@ impl Catalog {
                     .or_default()
                     .extend(&used);
             }
-            services.push((name.clone(), used.into()));
+            services.push(IndexedService {
+                name: name.clone(),
+                targets: used.into(),
+            });
         }
 
         targets.shrink_to_fit();
@@ -141,7 +172,7 @@ impl Catalog {
     }
 
     pub(super) fn service(&self, index: ServiceIndex) -> ServiceEntry<'_> {
-        let (name, targets) = &self.services[index];
+        let IndexedService { name, targets } = &self.services[index];
         ServiceEntry {
             index,
             name,
@@ -157,7 +188,7 @@ impl Catalog {
     pub(super) fn find_service(&self, name: &str) -> Option<ServiceEntry<'_>> {
         let index = self
             .services
-            .binary_search_by_key(&name, |(name, _)| name)
+            .binary_search_by_key(&name, |service| &service.name)
             .ok()?;
         Some(self.service(index))
     }
@@ -182,11 +213,11 @@ impl Catalog {
         &self,
         target: TargetIndex,
     ) -> impl Iterator<Item = ServiceEntry<'_>> {
-        let start = self.uses.partition_point(|(other, _)| *other < target);
+        let start = self.uses.partition_point(|entry| entry.target < target);
         self.uses[start..]
             .iter()
-            .take_while(move |(other, _)| *other == target)
-            .map(|(_, service)| self.service(*service))
+            .take_while(move |entry| entry.target == target)
+            .map(|entry| self.service(entry.service))
     }
 
     /// The targets of all services of `instance`, without repetitions.
@@ -204,11 +235,19 @@ impl Catalog {
 /// Creates the targets of all servers, in configuration order.
 #[derive(Default)]
 struct TargetFactory {
-    /// The checks of the previous server. The next one usually has equal checks, and then shares
-    /// these.
+    /// The checks of the previous server. The next server usually has equal checks, and then shares
+    /// these allocations.
     checks: Vec<Arc<Check>>,
-    /// Numbers the targets that differ only in their source address and port. See [`Target::id`].
-    source_indices: BTreeMap<(TargetId, Option<IpAddr>, u16), usize>,
+    /// The sources of the targets that differ in nothing else, in order of appearance. The key is
+    /// the ID of the first such target. See [`Target::id`].
+    sources: BTreeMap<TargetId, Vec<ProbeSource>>,
+}
+
+/// The source address and port that a check is configured with.
+#[derive(Clone, Copy, PartialEq)]
+struct ProbeSource {
+    address: Option<IpAddr>,
+    port: u16,
 }
 
 impl TargetFactory {
@@ -227,19 +266,25 @@ impl TargetFactory {
             .collect()
     }
 
+    /// Returns the ID of `target`.
+    ///
+    /// The source differs between directors, so the ID contains its position among the sources of
+    /// otherwise equal targets instead.
     fn identify(&mut self, target: &Target) -> TargetId {
-        let first = target.id(0);
-        let options = &target.check.connect;
-        let next_index = self
-            .source_indices
-            .range((first, None, 0)..)
-            .take_while(|((id, ..), _)| *id == first)
-            .count();
+        let first_id = target.id(0);
+        let source = ProbeSource {
+            address: target.check.connect.source,
+            port: target.check.connect.source_port,
+        };
 
-        let key = (first, options.source, options.source_port);
-        let index = *self.source_indices.entry(key).or_insert(next_index);
+        let sources = self.sources.entry(first_id).or_default();
+        if !sources.contains(&source) {
+            sources.push(source);
+        }
+
+        let index = sources.iter().take_while(|known| **known != source).count();
         match index {
-            0 => first,
+            0 => first_id,
             index => target.id(index),
         }
     }

@@ -11,21 +11,32 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub(super) struct CheckState {
     check: Arc<Check>,
+    /// The state according to `rise` and `fall` alone. [`Self::state`] also considers loss.
     state: Option<TargetState>,
     /// The number of consecutive results that differ from `state`.
     streak: u8,
+    /// When the running probe started, or `None` between probes.
     probe_started: Option<Duration>,
     next_probe: Duration,
     last_error: Option<Box<str>>,
     down_reason: Option<Box<str>>,
+    /// The weight adjustment that the latest success reported.
     adjustment: WeightAdjustment,
     response_time: Option<Duration>,
+    /// Whether the weight is reduced because of slow responses.
     is_slow: bool,
     /// The number of consecutive successes whose speed differs from `is_slow`.
     slow_streak: u8,
     /// Recent results, with the latest in the lowest bit. A set bit is a failure.
     history: u128,
+    /// The number of results in `history`, saturating. Skipped probes do not count.
     result_count: u8,
+}
+
+/// The number of failures among the last `window` results.
+struct Loss {
+    failures: u32,
+    window: u8,
 }
 
 impl CheckState {
@@ -47,7 +58,9 @@ impl CheckState {
         }
     }
 
-    /// `None` until the first success, `fall` consecutive failures, or excessive loss.
+    /// Whether the target is up or down on this director.
+    ///
+    /// Returns `None` until the first success, `fall` consecutive failures, or excessive loss.
     pub(super) fn state(&self) -> Option<TargetState> {
         if self.excessive_loss().is_some() {
             Some(TargetState::Down)
@@ -56,15 +69,17 @@ impl CheckState {
         }
     }
 
-    /// Returns the number of failures and the window size if the loss limit is exceeded.
-    fn excessive_loss(&self) -> Option<(u32, u8)> {
+    /// Returns the recent loss if it exceeds the check's limit.
+    fn excessive_loss(&self) -> Option<Loss> {
         let LossPolicy {
             window,
             max_failures,
         } = self.check.loss?;
-        let failures = (self.history & !(u128::MAX << window)).count_ones();
+
+        let window_mask = !(u128::MAX << window);
+        let failures = (self.history & window_mask).count_ones();
         let is_excessive = self.result_count >= window && failures > u32::from(max_failures);
-        is_excessive.then_some((failures, window))
+        is_excessive.then_some(Loss { failures, window })
     }
 
     /// Whether probes were attempted, but none could run.
@@ -122,7 +137,9 @@ impl CheckState {
         self.probe_started.is_none().then_some(self.next_probe)
     }
 
-    /// Makes the next probe due now, unless this director has already seen a failure.
+    /// Reacts to a peer's report of a failure by making the next probe due now.
+    ///
+    /// Does nothing if this director has already seen a failure.
     pub(super) fn suspect_failure(&mut self, now: Duration) {
         if self.state() == Some(TargetState::Up) && self.streak == 0 {
             self.next_probe = self.next_probe.min(now);
@@ -156,26 +173,20 @@ impl CheckState {
     /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has
     /// changed.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
-        let state = self.state();
-        let weight = self.weight();
+        let old_state = self.state();
+        let old_weight = self.weight();
         let always_skipped = self.was_always_skipped();
 
-        let (observed, required) = match self.apply_slow_policy(report.result, report.elapsed) {
+        let observed = match self.apply_slow_policy(report.result, report.elapsed) {
             CheckResult::Up(adjustment) => {
                 self.last_error = None;
                 self.adjustment = adjustment;
                 self.response_time = Some(report.elapsed);
-
-                let required = if self.state.is_none() {
-                    1
-                } else {
-                    self.check.rise
-                };
-                (TargetState::Up, required)
+                TargetState::Up
             }
             CheckResult::Down(error) => {
                 self.last_error = Some(error.into());
-                (TargetState::Down, self.check.fall)
+                TargetState::Down
             }
             CheckResult::Skipped(error) => {
                 self.last_error = Some(error.into());
@@ -184,7 +195,7 @@ impl CheckState {
             }
         };
         self.record_loss(observed);
-        self.record_streak(observed, required);
+        self.record_streak(observed);
 
         let interval = if self.streak > 0 {
             self.check.retry_interval
@@ -193,11 +204,11 @@ impl CheckState {
         };
         self.schedule_next(now, interval);
 
-        if state != self.state() {
+        if old_state != self.state() {
             self.down_reason.clone_from(&self.last_error);
         }
 
-        state != self.state() || weight != self.weight() || always_skipped
+        old_state != self.state() || old_weight != self.weight() || always_skipped
     }
 
     /// Records the speed of a success. A slow success becomes a failure if `weight_percent` is 0.
@@ -221,31 +232,41 @@ impl CheckState {
         result
     }
 
+    /// Adds a result to `history`, and sets the error if a success cannot outweigh the recent loss.
     fn record_loss(&mut self, observed: TargetState) {
         self.history = self.history << 1 | u128::from(observed == TargetState::Down);
         self.result_count = self.result_count.saturating_add(1);
 
-        if let Some((failures, window)) = self.excessive_loss()
+        if let Some(Loss { failures, window }) = self.excessive_loss()
             && observed == TargetState::Up
         {
             self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
         }
     }
 
-    /// Changes the state after `required` consecutive results that differ from it.
-    fn record_streak(&mut self, observed: TargetState, required: u8) {
+    /// Changes the state after `rise` or `fall` consecutive results that differ from it.
+    fn record_streak(&mut self, observed: TargetState) {
         if self.state == Some(observed) {
             self.streak = 0;
         } else {
             self.streak += 1;
         }
 
+        let required = if observed == TargetState::Down {
+            self.check.fall
+        } else if self.state.is_none() {
+            // The first success counts at once.
+            1
+        } else {
+            self.check.rise
+        };
         if self.streak >= required {
             self.state = Some(observed);
             self.streak = 0;
         }
     }
 
+    /// Marks the target as slow after `fall` slow successes, and as fast after `rise` fast ones.
     fn record_speed(&mut self, is_slow: bool) {
         if is_slow == self.is_slow {
             self.slow_streak = 0;
@@ -264,7 +285,9 @@ impl CheckState {
         }
     }
 
-    /// The interval runs from the start of the previous probe. Missed probes are not made up.
+    /// Ends the running probe, and schedules the next one `interval` after its start.
+    ///
+    /// If that time has passed, the next probe is due now. Missed probes are not made up.
     fn schedule_next(&mut self, now: Duration, interval: Duration) {
         self.next_probe = self
             .probe_started

@@ -1,7 +1,7 @@
 //! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to
 //! gossip and IPVS.
 
-use super::monitor::{Action, Event, HealthChange, HealthMonitor};
+use super::monitor::{Action, Event, HealthChange, HealthMonitor, ServerDetail};
 use super::probe;
 use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use super::target::{CheckReport, CheckResult, Target};
@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 
+/// How long [`HealthChecker::shutdown`] waits for the thread.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many probes start before the thread polls for their replies. Thousands can be due at once,
 /// and starting them together would inflate their response times and the number of open sockets.
@@ -105,11 +106,10 @@ impl HealthChecker {
         })
     }
 
-    /// Returns the state of all services, including the IPVS counters. See
-    /// [`HealthMonitor::status`].
-    pub fn status(&self, names: &NodeNames, servers: bool) -> Vec<ServiceStatus> {
+    /// Returns the state of all services, including the IPVS counters.
+    pub fn status(&self, names: &NodeNames, detail: ServerDetail) -> Vec<ServiceStatus> {
         let stats = self.lvs.status().stats;
-        lock(&self.monitor).status(names, &stats, servers)
+        lock(&self.monitor).status(names, &stats, detail)
     }
 
     /// Returns the durations of the probes that this node has run.
@@ -138,6 +138,7 @@ impl HealthChecker {
     }
 }
 
+/// The state of the thread: turns its inputs into events, and performs the monitor's actions.
 struct Driver {
     handles: HealthHandles,
     /// The configuration that the monitor has.
@@ -150,6 +151,7 @@ struct Driver {
 }
 
 impl Driver {
+    /// Runs until all handles are dropped. Each `shutdown` request is acknowledged on its sender.
     async fn run(mut self, mut shutdown: mpsc::Receiver<oneshot::Sender<()>>) {
         let mut facts = self.handles.gossip.facts();
         self.handles.bfd.mark_changed();
@@ -193,6 +195,7 @@ impl Driver {
         }
     }
 
+    /// Starts the next batch of due probes.
     fn start_probes(&mut self) {
         let batch_size = PROBE_BATCH_SIZE.min(self.due.len());
         for (id, Target { address, check }) in self.due.drain(..batch_size) {
@@ -237,6 +240,7 @@ impl Driver {
             .record(report.elapsed);
     }
 
+    /// Passes the overrides and this node's instances from the replicated state to the monitor.
     async fn apply_cluster_state(&mut self) {
         // A borrow of the view blocks Raft, so it must end before this thread waits for the
         // monitor's lock.
@@ -256,17 +260,13 @@ impl Driver {
         // A state without this node's session can be too old to list the announcing directors and
         // the overrides.
         if state.has_session(self.handles.node) {
-            let anycast = config
-                .instances
-                .iter()
-                .filter(|(_, instance)| {
-                    instance.priority.is_some() && instance.mode == VipMode::Anycast
-                })
-                .map(|(name, _)| {
+            let mut anycast = BTreeMap::new();
+            for (name, instance) in &config.instances {
+                if instance.priority.is_some() && instance.mode == VipMode::Anycast {
                     let holders = anycast_holders(&state, name).into_iter().collect();
-                    (name.clone(), holders)
-                })
-                .collect();
+                    anycast.insert(name.clone(), holders);
+                }
+            }
             self.dispatch(Event::AnycastInstances(anycast)).await;
         }
     }
@@ -284,9 +284,11 @@ impl Driver {
         self.dispatch(Event::BfdSessions(results.collect())).await;
     }
 
-    /// Whether this director records the events of the services of `vip`. That is the holder, whose
-    /// view of the real servers is in effect, or the first of an anycast VIP's holders, or else the
-    /// first director that has a lease session.
+    /// Whether this director records the events of the services of `vip`, so that only one does.
+    ///
+    /// That director is the VIP's holder, whose view of the real servers is in effect. Among the
+    /// holders of an anycast VIP, it is the one with the lowest ID. Without a holder, it is the
+    /// director with the lowest ID that has a lease session.
     fn is_responsible_for(&self, vip: Option<&str>) -> bool {
         let state = self.handles.view.borrow().state.clone();
         let holder = vip.and_then(|vip| {
@@ -296,12 +298,12 @@ impl Driver {
                 .or(state.holder_node(self.config.group_of(vip)))
         });
 
-        let first = || state.sessions.values().map(|session| session.node).min();
-        holder
-            .or_else(first)
-            .is_none_or(|node| node == self.handles.node)
+        let responsible =
+            holder.or_else(|| state.sessions.values().map(|session| session.node).min());
+        responsible.is_none_or(|node| node == self.handles.node)
     }
 
+    /// Passes `event` to the monitor, and performs the resulting actions in order.
     async fn dispatch(&mut self, event: Event) {
         let actions = lock(&self.monitor).handle(lease_now(), event);
         for action in actions {
@@ -340,6 +342,7 @@ impl Driver {
     }
 }
 
+/// Converts a change into an event for the history.
 fn describe(change: HealthChange) -> NewEvent {
     let HealthChange {
         service,
@@ -352,28 +355,27 @@ fn describe(change: HealthChange) -> NewEvent {
         .map(|reason| format!(": {reason}"))
         .unwrap_or_default();
 
-    let (code, severity, message) = match (server, up) {
-        (Some(server), true) => (
-            "server_up",
-            Severity::Info,
-            format!("real server {server} is up"),
-        ),
-        (Some(server), false) => (
-            "server_down",
-            Severity::Warning,
-            format!("real server {server} is down{reason}"),
-        ),
-        (None, true) => (
-            "service_up",
-            Severity::Info,
-            "has enough healthy real servers".to_owned(),
-        ),
-        (None, false) => (
-            "service_down",
-            Severity::Critical,
-            "has too few healthy real servers".to_owned(),
-        ),
+    let new_event = |code, severity, message| {
+        NewEvent::new(EventKind::Server, code, severity, &service, message)
+    };
+    let event = match server {
+        Some(server) if up => {
+            let message = format!("real server {server} is up");
+            new_event("server_up", Severity::Info, message)
+        }
+        Some(server) => {
+            let message = format!("real server {server} is down{reason}");
+            new_event("server_down", Severity::Warning, message)
+        }
+        None if up => {
+            let message = "has enough healthy real servers".to_owned();
+            new_event("service_up", Severity::Info, message)
+        }
+        None => {
+            let message = "has too few healthy real servers".to_owned();
+            new_event("service_down", Severity::Critical, message)
+        }
     };
 
-    NewEvent::new(EventKind::Server, code, severity, &service, message).with_vips(vip)
+    event.with_vips(vip)
 }

@@ -22,10 +22,11 @@ use std::time::Duration;
 
 /// The gossip key of a director's requests: a list of `TARGET:NUMBER`.
 const REQUESTS_KEY: &str = "cross-check";
-/// A fact must fit into one gossip message. Further targets wait until earlier requests have ended.
+/// The most requests that a director has open, so that their list fits into one gossip message.
+/// Further targets wait until earlier requests have ended.
 const MAX_REQUESTS: usize = 256;
 
-/// The gossip key of the requests of `requester` whose targets a director has reached.
+/// The gossip key of a director's replies to `requester`: the requests whose targets it reached.
 fn replies_key(requester: NodeId) -> String {
     format!("cross-check/{}", requester.0)
 }
@@ -33,11 +34,23 @@ fn replies_key(requester: NodeId) -> String {
 /// The cross-checks that this director has requested, and those that its peers have.
 #[derive(Debug, Default)]
 pub(super) struct CrossChecks {
+    /// The number of the latest request from this director.
     last_number: u64,
+    /// This director's open requests.
     sent: BTreeMap<TargetId, SentRequest>,
-    received: BTreeMap<(TargetId, NodeId), ReceivedRequest>,
+    /// The open requests of the peers.
+    received: BTreeMap<RequestKey, ReceivedRequest>,
+    /// The targets whose failure is confirmed to be a fault of this director's path.
     confirmed: BTreeSet<TargetId>,
+    /// The gossip facts as of the last [`Self::take_changes`].
     published: BTreeMap<String, String>,
+}
+
+/// Identifies a received request. The field order keeps the requests for one target adjacent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RequestKey {
+    target: TargetId,
+    requester: NodeId,
 }
 
 #[derive(Debug)]
@@ -51,6 +64,7 @@ struct SentRequest {
 struct ReceivedRequest {
     number: u64,
     arrived_at: Duration,
+    /// Whether a probe that started after `arrived_at` has succeeded. If so, a reply is published.
     is_reached: bool,
 }
 
@@ -102,19 +116,22 @@ impl CrossChecks {
         let mut previous = std::mem::take(&mut self.received);
         for (peer, facts) in peers {
             for (target, number) in parse_list(facts, REQUESTS_KEY) {
-                let known = previous
-                    .remove(&(target, *peer))
-                    .filter(|request| request.number == number);
-                if known.is_none() {
-                    to_probe.push(target);
-                }
-
-                let request = known.unwrap_or(ReceivedRequest {
-                    number,
-                    arrived_at: now,
-                    is_reached: false,
-                });
-                self.received.insert((target, *peer), request);
+                let key = RequestKey {
+                    target,
+                    requester: *peer,
+                };
+                let request = match previous.remove(&key) {
+                    Some(known) if known.number == number => known,
+                    Some(_) | None => {
+                        to_probe.push(target);
+                        ReceivedRequest {
+                            number,
+                            arrived_at: now,
+                            is_reached: false,
+                        }
+                    }
+                };
+                self.received.insert(key, request);
             }
         }
 
@@ -187,9 +204,9 @@ impl CrossChecks {
         for (target, request) in &self.sent {
             append(REQUESTS_KEY.to_owned(), target, request.number);
         }
-        for ((target, peer), request) in &self.received {
+        for (RequestKey { target, requester }, request) in &self.received {
             if request.is_reached {
-                append(replies_key(*peer), target, request.number);
+                append(replies_key(*requester), target, request.number);
             }
         }
 
@@ -206,11 +223,14 @@ impl CrossChecks {
 }
 
 /// The keys of the received requests for `target`.
-fn all_peers(target: TargetId) -> RangeInclusive<(TargetId, NodeId)> {
-    (target, NodeId(0))..=(target, NodeId(u64::MAX))
+fn all_peers(target: TargetId) -> RangeInclusive<RequestKey> {
+    let key = |requester| RequestKey { target, requester };
+    key(NodeId(0))..=key(NodeId(u64::MAX))
 }
 
-/// Skips malformed entries, because a later version may have written them.
+/// Parses the `TARGET:NUMBER` entries of the fact `key`.
+///
+/// Malformed entries are skipped, because a later version may have written them.
 fn parse_list(facts: &Facts, key: &str) -> impl Iterator<Item = (TargetId, u64)> {
     let entries = facts.get(key).into_iter().flat_map(|list| list.split(';'));
     entries.take(MAX_REQUESTS).filter_map(|entry| {

@@ -14,6 +14,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+/// Encodes the `check` of `address` as canonical JSON.
+///
 /// `source_index` distinguishes checks that differ only in their source address or port.
 pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: usize) -> String {
     let Check {
@@ -73,6 +75,7 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
     .to_string()
 }
 
+/// Encodes a probe as an array of its type and its parameters.
 fn encode_probe(probe: &Probe) -> Value {
     match probe {
         Probe::Tcp => json!(["tcp"]),
@@ -134,6 +137,7 @@ fn encode_http(http: &HttpProbe) -> Value {
     json!(["http", path, host, version, status, digest, patterns, tls])
 }
 
+/// Encodes a duration as whole seconds and nanoseconds, which serialize as an array of two.
 fn encode_duration(duration: Duration) -> (u64, u32) {
     (duration.as_secs(), duration.subsec_nanos())
 }

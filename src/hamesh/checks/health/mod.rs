@@ -26,7 +26,7 @@ mod verdict;
 
 pub use checker::{CheckDurations, HealthChecker, HealthHandles};
 pub use hamesh_gossip::observation::WeightAdjustment;
-pub use monitor::{Action, Event, HealthChange, HealthMonitor};
+pub use monitor::{Action, Event, HealthChange, HealthMonitor, ServerDetail};
 pub use status::{
     NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,
     ServicePage, ServiceStatus,

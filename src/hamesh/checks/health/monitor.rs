@@ -1,10 +1,14 @@
-//! The state machine that schedules checks, shares their results and derives the desired IPVS
-//! services.
+//! The state machine that schedules checks, shares their results and derives the
+//! desired IPVS services.
 //!
-//! An evaluation visits only the targets that were marked as changed and the services that use
-//! them, so its cost does not depend on the number of other services.
+//! Each [`Event`] updates the inputs, and marks the targets and services that it affects. An
+//! *evaluation* then visits only those, so its cost does not depend on the number of other
+//! services. It combines the local and the peers' results into a [`Verdict`] for each target, and
+//! passes the verdicts to each service's [`ServicePolicy`], which returns the IPVS entries.
+//!
+//! The methods from [`HealthMonitor::status`] onwards only read this state, for the operator.
 
-use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetIndex};
+use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
 use super::check_state::CheckState;
 use super::cross_check::CrossChecks;
 use super::peers::{HEARTBEAT_INTERVAL, HEARTBEAT_KEY, ObservationChange, Peers};
@@ -22,8 +26,9 @@ use hamesh_gossip::Facts;
 use hamesh_gossip::assignment::observers;
 use hamesh_gossip::observation::{Encoder, Observation, ObservedWeight, TargetId, TargetState};
 use hamesh_model::InstanceName;
-use hamesh_model::ipvs::{DesiredServices, Table, TableStats};
+use hamesh_model::ipvs::{DesiredServices, ServiceGroup, Table, TableStats};
 use hamesh_state::command::{NodeId, RealServerOverride};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::SocketAddr;
@@ -39,6 +44,8 @@ const WARMUP_SLOTS: u32 = 64;
 /// file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// An instance's network path is suspected once one in this many of its targets fails only here.
+const DEGRADED_PATH_DIVISOR: usize = 4;
 
 /// The administrator's overrides, by service name and real server.
 type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
@@ -105,55 +112,135 @@ pub struct HealthChange {
     pub reason: Option<String>,
 }
 
+/// How much a [`ServiceStatus`] contains about the real servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServerDetail {
+    /// Only the number of servers in each state, which is much cheaper.
+    Counts,
+    /// Also the status of every server.
+    Full,
+}
+
 /// The health state of all services on one director.
 #[derive(Debug)]
 pub struct HealthMonitor {
     /// All other times are relative to this instant.
     started: LeaseInstant,
     node: NodeId,
+    /// The services and targets of the running configuration.
     catalog: Catalog,
-    /// By [`ServiceIndex`].
+    /// The state of each service, by [`ServiceIndex`].
     policies: Vec<ServicePolicy>,
-    /// By [`TargetIndex`]. Present while this director probes the target.
-    checks: Vec<Option<CheckState>>,
-    /// The observations in `peers`, by [`TargetIndex`].
-    tallies: Vec<Tally>,
-    /// Upcoming probes. An entry is stale if it differs from the target's
-    /// [`CheckState::next_probe`].
-    schedule: BTreeSet<(Duration, TargetIndex)>,
-    peers: Peers,
+    local: LocalChecks,
+    remote: RemoteResults,
+    instances: Instances,
+    paths: PathHealth,
+    /// The administrator's overrides, by service name and then by real server.
+    overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
+    evaluation: EvaluationState,
+    heartbeat: Heartbeat,
+    /// The services last passed to IPVS. `None` until the configuration has been evaluated.
+    desired: Option<DesiredServices>,
+}
+
+/// The checks that this director runs itself.
+#[derive(Debug, Default)]
+struct LocalChecks {
+    /// The state of each target, by [`TargetIndex`]. `None` unless this director probes it.
+    states: Vec<Option<CheckState>>,
+    /// Upcoming probes. An entry is stale if it differs from [`CheckState::next_probe`].
+    schedule: BTreeSet<ScheduledProbe>,
+    /// The latest result of each BFD session, by session name.
     bfd_sessions: BTreeMap<String, CheckResult>,
+    /// Encodes the results as gossip facts.
+    published: Encoder,
+}
+
+impl LocalChecks {
+    /// Whether `target` has a local state, or cannot get one because its probes cannot run.
+    fn is_settled(&self, target: TargetIndex) -> bool {
+        match &self.states[target] {
+            Some(check) => check.state().is_some() || check.was_always_skipped(),
+            None => false,
+        }
+    }
+
+    /// Schedules the next probe of `target`, unless one is running or the target is not probed.
+    fn schedule_next(&mut self, target: TargetIndex) {
+        if let Some(check) = &self.states[target]
+            && let Some(due) = check.next_probe()
+        {
+            self.schedule.insert(ScheduledProbe { due, target });
+        }
+    }
+}
+
+/// An entry in the schedule of probes, ordered by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ScheduledProbe {
+    due: Duration,
+    target: TargetIndex,
+}
+
+/// The results that the other directors have published.
+#[derive(Debug)]
+struct RemoteResults {
+    peers: Peers,
+    /// A summary of the observations in `peers` for each target, by [`TargetIndex`].
+    tallies: Vec<Tally>,
+}
+
+/// The instances for which this director probes all targets.
+#[derive(Debug, Default)]
+struct Instances {
+    /// The instances whose VIPs this node holds.
     held: BTreeSet<InstanceName>,
+    /// The anycast instances that this node takes part in, and the directors that announce each.
     anycast: BTreeMap<InstanceName, BTreeSet<NodeId>>,
     /// The anycast instances for which [`Action::ServicesReady`] has yet to be sent.
     unready: BTreeSet<InstanceName>,
-    overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
+}
+
+/// The evidence of faults in this director's own network paths to the real servers.
+#[derive(Debug, Default)]
+struct PathHealth {
+    /// The targets that fail only on this director, for each instance that has any.
+    local_failures: BTreeMap<InstanceName, BTreeSet<TargetIndex>>,
+    cross_checks: CrossChecks,
+    /// The instances that were reported as degraded with [`Action::PathDegraded`].
+    degraded: BTreeSet<InstanceName>,
+}
+
+/// When the next evaluation runs, and what it has to visit.
+#[derive(Debug, Default)]
+struct EvaluationState {
+    /// Whether an input has changed or a deadline has passed since the latest evaluation.
+    is_needed: bool,
     changed: Changed,
     /// The next slow-start step or drain timeout of each service that has one.
     service_deadlines: BTreeMap<ServiceIndex, Duration>,
     /// The earliest of `service_deadlines`.
-    policy_deadline: Option<Duration>,
-    needs_evaluation: bool,
+    first_deadline: Option<Duration>,
     /// The earliest time of the next evaluation that is not urgent.
-    next_evaluation: Duration,
+    not_before: Duration,
     /// The time of the latest event, if it caused an evaluation.
-    evaluation_started: Option<Duration>,
-    heartbeat: u64,
-    next_heartbeat: Duration,
-    published_heartbeat: Option<u64>,
-    published_results: Encoder,
-    /// `None` until the current configuration has been evaluated.
-    desired: Option<DesiredServices>,
-    /// The targets that fail only on this director, for each instance that has any.
-    local_failures: BTreeMap<InstanceName, BTreeSet<TargetIndex>>,
-    cross_checks: CrossChecks,
-    degraded: BTreeSet<InstanceName>,
+    started: Option<Duration>,
+}
+
+/// The gossiped counter that shows the other directors that this one's checks are running.
+#[derive(Debug, Default)]
+struct Heartbeat {
+    count: u64,
+    /// When `count` is next incremented.
+    due: Duration,
+    /// The value in gossip, or `None` if the key is absent.
+    published: Option<u64>,
 }
 
 /// The inputs that have changed since the latest evaluation.
 #[derive(Debug, Default)]
 struct Changed {
-    /// The directors, or the instances whose targets are all probed here.
+    /// Whether the set of targets that this director probes must be computed again.
     assignment: bool,
     targets: BTreeSet<TargetIndex>,
     services: BTreeSet<ServiceIndex>,
@@ -183,14 +270,42 @@ impl DirectorResults<'_> {
     }
 }
 
-/// The cluster's results for one check of an anycast server. The greatest value is the closest to
-/// taking the server down.
+/// The cluster's results for one check of an anycast server.
+///
+/// The field order makes the check that is closest to taking the server down compare greatest.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct MajorityResult {
     is_down: bool,
     fails_only_here: bool,
     down: usize,
     total: usize,
+}
+
+/// Orders the servers on a page. The greatest value is listed first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Urgency {
+    is_down: bool,
+    /// Whether any director reports a failed check, even if the server stays in use.
+    is_reported_down: bool,
+}
+
+/// Whose results decide the state of a target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Authority {
+    /// This director's own result, or the agreement of its peers while it has none.
+    Local,
+    /// The majority of all directors, so that the directors of an anycast VIP use the same servers.
+    Majority,
+}
+
+impl Authority {
+    fn of(service: &ServiceConfig) -> Self {
+        if service.anycast {
+            Self::Majority
+        } else {
+            Self::Local
+        }
+    }
 }
 
 impl HealthMonitor {
@@ -201,30 +316,25 @@ impl HealthMonitor {
             started: now,
             node,
             policies: vec![ServicePolicy::default(); catalog.service_count()],
-            checks: vec![None; catalog.targets().len()],
-            tallies: vec![Tally::default(); catalog.targets().len()],
-            changed: Changed::everything(&catalog),
-            catalog,
-            schedule: BTreeSet::new(),
-            peers: Peers::default(),
-            bfd_sessions: BTreeMap::new(),
-            held: BTreeSet::new(),
-            anycast: BTreeMap::new(),
-            unready: BTreeSet::new(),
+            local: LocalChecks {
+                states: vec![None; catalog.targets().len()],
+                ..LocalChecks::default()
+            },
+            remote: RemoteResults {
+                peers: Peers::default(),
+                tallies: vec![Tally::default(); catalog.targets().len()],
+            },
+            instances: Instances::default(),
+            paths: PathHealth::default(),
             overrides: BTreeMap::new(),
-            service_deadlines: BTreeMap::new(),
-            policy_deadline: None,
-            needs_evaluation: true,
-            next_evaluation: Duration::ZERO,
-            evaluation_started: None,
-            heartbeat: 0,
-            next_heartbeat: Duration::ZERO,
-            published_heartbeat: None,
-            published_results: Encoder::default(),
+            evaluation: EvaluationState {
+                is_needed: true,
+                changed: Changed::everything(&catalog),
+                ..EvaluationState::default()
+            },
+            heartbeat: Heartbeat::default(),
             desired: None,
-            local_failures: BTreeMap::new(),
-            cross_checks: CrossChecks::default(),
-            degraded: BTreeSet::new(),
+            catalog,
         }
     }
 
@@ -255,8 +365,8 @@ impl HealthMonitor {
                 actions.extend(self.configure(config).into_iter().map(Action::Notify));
             }
             Event::HeldInstances(held) => {
-                let old = mem::replace(&mut self.held, held);
-                if old != self.held {
+                let old = mem::replace(&mut self.instances.held, held);
+                if old != self.instances.held {
                     self.mark_assignment();
                 }
             }
@@ -270,15 +380,17 @@ impl HealthMonitor {
             Event::BfdSessions(sessions) => self.update_bfd(now, sessions),
             Event::Tick => {
                 self.expire_peers(now);
-                self.needs_evaluation |=
-                    self.policy_deadline.is_some_and(|deadline| now >= deadline);
+                self.evaluation.is_needed |= self
+                    .evaluation
+                    .first_deadline
+                    .is_some_and(|deadline| now >= deadline);
             }
             Event::Stop => return self.shutdown_notifications(),
         }
 
-        let may_evaluate = urgent || self.desired.is_none() || now >= self.next_evaluation;
-        let evaluate = self.needs_evaluation && may_evaluate;
-        self.evaluation_started = evaluate.then_some(now);
+        let may_evaluate = urgent || self.desired.is_none() || now >= self.evaluation.not_before;
+        let evaluate = self.evaluation.is_needed && may_evaluate;
+        self.evaluation.started = evaluate.then_some(now);
         if evaluate {
             self.evaluate(now, &mut actions);
         }
@@ -288,6 +400,7 @@ impl HealthMonitor {
         actions
     }
 
+    /// Returns the final "down" notifications of the services that have `omega`.
     fn shutdown_notifications(&self) -> Vec<Action> {
         self.catalog
             .services()
@@ -304,20 +417,26 @@ impl HealthMonitor {
     /// change, it can take longer than the usual interval. Without the pause, every single result
     /// would then cause another evaluation.
     pub fn finish_event(&mut self, now: LeaseInstant) {
-        if let Some(started) = self.evaluation_started.take() {
+        if let Some(started) = self.evaluation.started.take() {
             let now = now.since(self.started);
-            self.next_evaluation = self.next_evaluation.max(now + now.saturating_sub(started));
+            self.evaluation.not_before = self
+                .evaluation
+                .not_before
+                .max(now + now.saturating_sub(started));
         }
     }
 
     /// When the next [`Event::Tick`] is due. A monitor without services needs no periodic ticks.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let deadlines = [
-            self.schedule.first().map(|(due, _)| *due),
-            (self.catalog.service_count() > 0).then_some(self.next_heartbeat),
-            self.policy_deadline
-                .map(|deadline| deadline.max(self.next_evaluation)),
-            self.needs_evaluation.then_some(self.next_evaluation),
+            self.local.schedule.first().map(|probe| probe.due),
+            (self.catalog.service_count() > 0).then_some(self.heartbeat.due),
+            self.evaluation
+                .first_deadline
+                .map(|deadline| deadline.max(self.evaluation.not_before)),
+            self.evaluation
+                .is_needed
+                .then_some(self.evaluation.not_before),
         ];
 
         Some(self.started + deadlines.into_iter().flatten().min()?)
@@ -332,39 +451,38 @@ impl HealthMonitor {
         let notifications = self.migrate_policies(&old);
 
         // A reload can replace an instance, which then waits for its services again.
-        self.unready = self.anycast.keys().cloned().collect();
-        self.service_deadlines.clear();
-        self.local_failures.clear();
-        self.cross_checks
+        self.instances.unready = self.instances.anycast.keys().cloned().collect();
+        self.evaluation.service_deadlines.clear();
+        self.paths.local_failures.clear();
+        self.paths
+            .cross_checks
             .retain(|id| self.catalog.find_target(id).is_some());
 
         self.desired = None;
-        self.changed = Changed::everything(&self.catalog);
-        self.needs_evaluation = true;
+        self.evaluation.changed = Changed::everything(&self.catalog);
+        self.evaluation.is_needed = true;
         notifications
     }
 
     /// Moves the state of the targets from their indices in `old` to those in the current catalog.
     fn migrate_checks(&mut self, old: &Catalog) {
         let targets = self.catalog.targets();
-        let old_checks = mem::replace(&mut self.checks, vec![None; targets.len()]);
-        self.schedule.clear();
+        let old_checks = mem::replace(&mut self.local.states, vec![None; targets.len()]);
+        self.local.schedule.clear();
 
         for (entry, check) in old.targets().iter().zip(old_checks) {
             let Some(index) = self.catalog.find_target(entry.id) else {
-                self.published_results.set(entry.id, None, None);
+                self.local.published.set(entry.id, None, None);
                 continue;
             };
 
-            if let Some(due) = check.as_ref().and_then(CheckState::next_probe) {
-                self.schedule.insert((due, index));
-            }
-            self.checks[index] = check;
+            self.local.states[index] = check;
+            self.local.schedule_next(index);
         }
 
-        self.tallies = targets
+        self.remote.tallies = targets
             .iter()
-            .map(|entry| self.peers.observations(entry.id).collect())
+            .map(|entry| self.remote.peers.observations(entry.id).collect())
             .collect();
     }
 
@@ -391,37 +509,41 @@ impl HealthMonitor {
         [removed_servers, removed_services].concat()
     }
 
+    /// Has the next evaluation visit `target` and the services that use it.
     fn mark_target(&mut self, target: TargetIndex) {
-        self.changed.targets.insert(target);
-        self.needs_evaluation = true;
+        self.evaluation.changed.targets.insert(target);
+        self.evaluation.is_needed = true;
     }
 
+    /// Has the next evaluation decide again which targets this director probes.
     fn mark_assignment(&mut self) {
-        self.changed.assignment = true;
-        self.needs_evaluation = true;
+        self.evaluation.changed.assignment = true;
+        self.evaluation.is_needed = true;
     }
 
+    /// Applies the results and cross-check messages in the gossip facts of the live `nodes`.
     fn update_peers(&mut self, now: Duration, mut nodes: BTreeMap<NodeId, Arc<Facts>>) {
         nodes.remove(&self.node);
-        for id in self.cross_checks.receive(now, self.node, &nodes) {
+        for id in self.paths.cross_checks.receive(now, self.node, &nodes) {
             if let Some(target) = self.catalog.find_target(id) {
                 self.schedule_cross_check(now, target);
             }
         }
 
-        let directors: Vec<NodeId> = self.peers.nodes().collect();
-        let changes = self.peers.update(now, nodes);
+        let directors: Vec<NodeId> = self.remote.peers.nodes().collect();
+        let changes = self.remote.peers.update(now, nodes);
         self.count_observations(now, changes);
-        if !self.peers.nodes().eq(directors) {
+        if !self.remote.peers.nodes().eq(directors) {
             self.mark_assignment();
         }
     }
 
     fn expire_peers(&mut self, now: Duration) {
-        let changes = self.peers.expire(now);
+        let changes = self.remote.peers.expire(now);
         self.count_observations(now, changes);
     }
 
+    /// Updates the tallies with the peers' changed observations, and marks their targets.
     fn count_observations(&mut self, now: Duration, changes: Vec<ObservationChange>) {
         for change in changes {
             let Some(target) = self.catalog.find_target(change.target) else {
@@ -429,21 +551,19 @@ impl HealthMonitor {
             };
 
             if let Some(observation) = change.old {
-                self.tallies[target].remove(change.node, observation);
+                self.remote.tallies[target].remove(change.node, observation);
             }
             if let Some(observation) = change.new {
-                self.tallies[target].add(change.node, observation);
+                self.remote.tallies[target].add(change.node, observation);
             }
 
             // A director trusts only its own result, so it verifies a peer's report without waiting
             // for the interval.
             let went_down = change.old.is_some_and(|old| old.state == TargetState::Up)
                 && change.new.is_some_and(|new| new.state == TargetState::Down);
-            if went_down && let Some(check) = &mut self.checks[target] {
+            if went_down && let Some(check) = &mut self.local.states[target] {
                 check.suspect_failure(now);
-                if let Some(due) = check.next_probe() {
-                    self.schedule.insert((due, target));
-                }
+                self.local.schedule_next(target);
             }
 
             self.mark_target(target);
@@ -451,20 +571,22 @@ impl HealthMonitor {
     }
 
     fn update_anycast(&mut self, anycast: BTreeMap<InstanceName, BTreeSet<NodeId>>) {
-        let old = mem::replace(&mut self.anycast, anycast);
-        self.needs_evaluation |= old != self.anycast;
-        if old.keys().eq(self.anycast.keys()) {
+        let old = mem::replace(&mut self.instances.anycast, anycast);
+        self.evaluation.is_needed |= old != self.instances.anycast;
+        if old.keys().eq(self.instances.anycast.keys()) {
             return;
         }
 
-        self.unready
-            .retain(|instance| self.anycast.contains_key(instance));
+        self.instances
+            .unready
+            .retain(|instance| self.instances.anycast.contains_key(instance));
         let added = self
+            .instances
             .anycast
             .keys()
             .filter(|instance| !old.contains_key(*instance));
-        self.unready.extend(added.cloned());
-        self.changed = Changed::everything(&self.catalog);
+        self.instances.unready.extend(added.cloned());
+        self.evaluation.changed = Changed::everything(&self.catalog);
     }
 
     fn update_overrides(&mut self, overrides: Overrides) {
@@ -481,21 +603,21 @@ impl HealthMonitor {
             .chain(self.overrides.keys())
             .filter(|name| old.get(*name) != self.overrides.get(*name));
         for service in changed.filter_map(|name| self.catalog.find_service(name)) {
-            self.changed.services.insert(service.index);
-            self.needs_evaluation = true;
+            self.evaluation.changed.services.insert(service.index);
+            self.evaluation.is_needed = true;
         }
     }
 
     /// Derives the actions that follow from the changed inputs.
     fn evaluate(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        self.needs_evaluation = false;
-        self.next_evaluation = now + EVALUATION_INTERVAL;
+        self.evaluation.is_needed = false;
+        self.evaluation.not_before = now + EVALUATION_INTERVAL;
 
         let Changed {
             assignment,
             mut targets,
             mut services,
-        } = mem::take(&mut self.changed);
+        } = mem::take(&mut self.evaluation.changed);
         if assignment {
             targets.extend(self.assign_targets(now));
         }
@@ -507,7 +629,7 @@ impl HealthMonitor {
             self.update_local_failures(target);
         }
 
-        for (service, due) in &self.service_deadlines {
+        for (service, due) in &self.evaluation.service_deadlines {
             if now >= *due {
                 services.insert(*service);
             }
@@ -517,8 +639,8 @@ impl HealthMonitor {
         self.update_degraded_paths(actions);
         self.update_readiness(actions);
 
-        let results = self.published_results.take_changes();
-        let cross_checks = self.cross_checks.take_changes();
+        let results = self.local.published.take_changes();
+        let cross_checks = self.paths.cross_checks.take_changes();
         for (key, fact) in results.into_iter().chain(cross_checks) {
             actions.push(Action::Publish(key, fact));
         }
@@ -531,32 +653,28 @@ impl HealthMonitor {
         // Otherwise the path would appear to have recovered, and the director would take the VIP
         // back.
         let instances = self
+            .instances
             .held
             .iter()
-            .chain(&self.degraded)
-            .chain(self.anycast.keys());
+            .chain(&self.paths.degraded)
+            .chain(self.instances.anycast.keys());
         let held_targets: BTreeSet<_> = instances
             .flat_map(|instance| self.catalog.targets_of(instance))
             .collect();
-        let directors = self.peers.nodes().chain([self.node]).collect();
+        let directors = self.remote.peers.nodes().chain([self.node]).collect();
 
         let mut stopped = Vec::new();
         let mut started_as_holder = 0;
         for (slot, (index, entry)) in (0..WARMUP_SLOTS).cycle().zip(self.catalog.targets_by_id()) {
             let held = held_targets.contains(&index);
-            let is_observer = || {
-                observers(entry.id, &directors, self.catalog.settings().observers)
-                    .contains(&self.node)
-            };
-            let assigned = held
-                || entry.standalone
-                || (!entry.holder_only && (entry.target.runs_on_every_director() || is_observer()));
+            let assigned = held || entry.standalone || self.is_observer(entry, &directors);
 
-            let is_running = self.checks[index].is_some();
+            let is_running = self.local.states[index].is_some();
             if is_running && !assigned {
-                self.checks[index] = None;
+                self.local.states[index] = None;
                 stopped.push(index);
             } else if assigned && !is_running {
+                // Spread the first probes: a holder's in quick batches, others over the warm-up.
                 let delay = match held {
                     true => HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE),
                     false => entry.target.check.warmup * slot / WARMUP_SLOTS,
@@ -564,56 +682,79 @@ impl HealthMonitor {
                 started_as_holder += u32::from(held);
 
                 let first_probe = now + delay;
-                self.checks[index] = Some(CheckState::new(entry.target.check.clone(), first_probe));
-                self.schedule.insert((first_probe, index));
+                self.local.states[index] =
+                    Some(CheckState::new(entry.target.check.clone(), first_probe));
+                self.local.schedule_next(index);
             }
         }
 
         stopped
     }
 
+    /// Whether this director is among those that probe a target without holding its VIP.
+    fn is_observer(&self, entry: &TargetEntry, directors: &BTreeSet<NodeId>) -> bool {
+        if entry.holder_only {
+            return false;
+        }
+        if entry.target.runs_on_every_director() {
+            return true;
+        }
+
+        let count = self.catalog.settings().observers;
+        observers(entry.id, directors, count).contains(&self.node)
+    }
+
+    /// Updates the gossip fact of `target`. Results that concern only this host are not shared.
     fn encode_result(&mut self, target: TargetIndex) {
         let entry = &self.catalog.targets()[target];
         let check = if entry.target.is_local() {
             None
         } else {
-            self.checks[target].as_ref()
+            self.local.states[target].as_ref()
         };
 
         let observation = check.and_then(CheckState::observation);
         let reason = check.and_then(CheckState::down_reason);
-        self.published_results.set(entry.id, observation, reason);
+        self.local.published.set(entry.id, observation, reason);
     }
 
+    /// Records whether `target` fails only on this director, for each instance that uses it.
+    ///
     /// A confirmed failure lasts until the target is up here. Otherwise a restart of the server
     /// would end it, and the VIP would return to a director whose path is still broken.
     fn update_local_failures(&mut self, target: TargetIndex) {
         let id = self.catalog.targets()[target].id;
         if self.local_check(target).and_then(CheckState::state) != Some(TargetState::Down) {
-            self.cross_checks.forget(id);
+            self.paths.cross_checks.forget(id);
         }
 
-        let is_confirmed = self.cross_checks.is_confirmed(id);
+        let is_confirmed = self.paths.cross_checks.is_confirmed(id);
         for service in self.catalog.services_of(target) {
             let Some(instance) = &service.config.vip else {
                 continue;
             };
 
-            let anycast = self.anycast.contains_key(instance);
-            if is_confirmed || self.verdict(target, anycast).fails_only_here {
-                self.local_failures
+            let authority = if self.instances.anycast.contains_key(instance) {
+                Authority::Majority
+            } else {
+                Authority::Local
+            };
+            if is_confirmed || self.verdict(target, authority).fails_only_here {
+                self.paths
+                    .local_failures
                     .entry(instance.clone())
                     .or_default()
                     .insert(target);
-            } else if let Some(failures) = self.local_failures.get_mut(instance) {
+            } else if let Some(failures) = self.paths.local_failures.get_mut(instance) {
                 failures.remove(&target);
                 if failures.is_empty() {
-                    self.local_failures.remove(instance);
+                    self.paths.local_failures.remove(instance);
                 }
             }
         }
     }
 
+    /// Evaluates `services`, and passes those whose IPVS entries have changed to the reconciler.
     fn evaluate_services(
         &mut self,
         now: Duration,
@@ -624,21 +765,12 @@ impl HealthMonitor {
         for index in services {
             let table = self.evaluate_service(now, index, actions);
             let group = self.catalog.service(index).config.group();
-            let current = self
-                .desired
-                .as_ref()
-                .and_then(|desired| desired.get(&group));
-            let has_changed = current.is_none_or(|current| {
-                table
-                    .iter()
-                    .any(|(key, service)| current.get(key) != Some(service))
-            });
-            if has_changed {
+            if !self.is_desired(&group, &table) {
                 updates.entry(group).or_default().extend(table);
             }
         }
 
-        self.policy_deadline = self.service_deadlines.values().copied().min();
+        self.evaluation.first_deadline = self.evaluation.service_deadlines.values().copied().min();
         match &mut self.desired {
             None => {
                 self.desired = Some(updates.clone());
@@ -653,6 +785,17 @@ impl HealthMonitor {
                 actions.push(Action::UpdateServices(updates));
             }
         }
+    }
+
+    /// Whether IPVS has already been given all services of `table` in this form.
+    fn is_desired(&self, group: &ServiceGroup, table: &Table) -> bool {
+        let Some(current) = self.desired.as_ref().and_then(|desired| desired.get(group)) else {
+            return false;
+        };
+
+        table
+            .iter()
+            .all(|(key, service)| current.get(key) == Some(service))
     }
 
     /// Reports the changes of a service and its servers, and returns its IPVS services.
@@ -705,13 +848,13 @@ impl HealthMonitor {
         }
 
         match deadline {
-            Some(deadline) => self.service_deadlines.insert(index, deadline),
-            None => self.service_deadlines.remove(&index),
+            Some(deadline) => self.evaluation.service_deadlines.insert(index, deadline),
+            None => self.evaluation.service_deadlines.remove(&index),
         };
         table
     }
 
-    /// The error of this director, or else that of any other.
+    /// Returns the error of a failed `server`, preferring this director's own to a peer's.
     fn failure_reason(&self, server: ServerEntry<'_>) -> Option<String> {
         let results = self.results_by_director(server);
         let mut local_first = results.get(&self.node).into_iter().chain(results.values());
@@ -720,13 +863,20 @@ impl HealthMonitor {
             .map(str::to_owned)
     }
 
+    /// Requests cross-checks for suspected paths, and reports the paths that became or
+    /// stopped being degraded.
+    ///
     /// A path is suspected if a quarter of an instance's targets fail only here, and degraded once
     /// cross-checks have confirmed that many.
     fn update_degraded_paths(&mut self, actions: &mut Vec<Action>) {
         let mut suspected_targets = BTreeSet::new();
         let mut degraded = BTreeSet::new();
-        for (instance, failing) in &self.local_failures {
-            let threshold = self.catalog.targets_of(instance).len().div_ceil(4);
+        for (instance, failing) in &self.paths.local_failures {
+            let threshold = self
+                .catalog
+                .targets_of(instance)
+                .len()
+                .div_ceil(DEGRADED_PATH_DIVISOR);
             if failing.len() < threshold {
                 continue;
             }
@@ -734,7 +884,7 @@ impl HealthMonitor {
             let mut confirmed = 0;
             for target in failing {
                 let id = self.catalog.targets()[*target].id;
-                if self.cross_checks.is_confirmed(id) {
+                if self.paths.cross_checks.is_confirmed(id) {
                     confirmed += 1;
                 } else if !self.local_check(*target).is_some_and(CheckState::is_rising) {
                     suspected_targets.insert(id);
@@ -744,52 +894,53 @@ impl HealthMonitor {
                 degraded.insert(instance.clone());
             }
         }
-        self.cross_checks.request(&suspected_targets);
+        self.paths.cross_checks.request(&suspected_targets);
 
-        for instance in degraded.symmetric_difference(&self.degraded) {
+        for instance in degraded.symmetric_difference(&self.paths.degraded) {
             actions.push(Action::PathDegraded(
                 instance.clone(),
                 degraded.contains(instance),
             ));
         }
 
-        if degraded != self.degraded {
-            self.degraded = degraded;
+        if degraded != self.paths.degraded {
+            self.paths.degraded = degraded;
             self.mark_assignment();
         }
     }
 
-    /// A director may announce an anycast VIP once it has the results of the directors that already
-    /// do, and its own. Without its own results, it could attract traffic that it cannot forward.
+    /// Sends [`Action::ServicesReady`] for each anycast instance that may now be announced.
+    ///
+    /// That requires the results of the directors that already announce it, and this director's
+    /// own. Without the latter, it could attract traffic that it cannot forward.
     fn update_readiness(&mut self, actions: &mut Vec<Action>) {
-        let has_result = |check: &CheckState| check.state().is_some() || check.was_always_skipped();
         let is_ready = |instance: &InstanceName| {
-            let mut announcers = self.anycast.get(instance).into_iter().flatten();
+            let mut announcers = self.instances.anycast.get(instance).into_iter().flatten();
             let has_peer_results =
-                announcers.all(|node| *node == self.node || self.peers.contains(*node));
-            let mut checks = self
-                .catalog
-                .targets_of(instance)
+                announcers.all(|node| *node == self.node || self.remote.peers.contains(*node));
+
+            let targets = self.catalog.targets_of(instance);
+            targets
                 .iter()
-                .map(|target| self.checks[*target].as_ref());
-            checks.all(|check| has_peer_results && check.is_some_and(has_result))
+                .all(|target| has_peer_results && self.local.is_settled(*target))
         };
 
-        for instance in self.unready.extract_if(.., is_ready) {
+        for instance in self.instances.unready.extract_if(.., is_ready) {
             actions.push(Action::ServicesReady(instance));
         }
     }
 
+    /// Increments the heartbeat when it is due, and publishes it while there are services.
     fn publish_heartbeat(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        if now >= self.next_heartbeat {
-            self.heartbeat += 1;
-            self.next_heartbeat = now + HEARTBEAT_INTERVAL;
+        if now >= self.heartbeat.due {
+            self.heartbeat.count += 1;
+            self.heartbeat.due = now + HEARTBEAT_INTERVAL;
         }
 
         // A node without a heartbeat is not chosen as an observer.
-        let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat);
-        if heartbeat != self.published_heartbeat {
-            self.published_heartbeat = heartbeat;
+        let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat.count);
+        if heartbeat != self.heartbeat.published {
+            self.heartbeat.published = heartbeat;
             let value = heartbeat.map(|count| count.to_string());
             actions.push(Action::Publish(HEARTBEAT_KEY.to_owned(), value));
         }
@@ -797,7 +948,7 @@ impl HealthMonitor {
 
     /// Records a result and schedules the next probe.
     fn record_result(&mut self, now: Duration, target: TargetIndex, report: CheckReport) {
-        let Some(check) = &mut self.checks[target] else {
+        let Some(check) = &mut self.local.states[target] else {
             return;
         };
 
@@ -805,12 +956,11 @@ impl HealthMonitor {
         let was_skipped = matches!(report.result, CheckResult::Skipped(_));
         let started = check.probe_started();
         let changed = check.record(now, report);
-        if let Some(due) = check.next_probe() {
-            self.schedule.insert((due, target));
-        }
+        let is_rising = check.is_rising();
+        self.local.schedule_next(target);
 
         // A target that stops rising needs a new cross-check.
-        if changed || was_rising != check.is_rising() {
+        if changed || was_rising != is_rising {
             self.mark_target(target);
         }
         if !was_skipped && let Some(started) = started {
@@ -820,25 +970,25 @@ impl HealthMonitor {
 
     /// Passes the result of the probe that began at `started` to the cross-checks.
     fn advance_cross_checks(&mut self, now: Duration, target: TargetIndex, started: Duration) {
-        let Some(check) = &self.checks[target] else {
+        let Some(check) = &self.local.states[target] else {
             return;
         };
         let id = self.catalog.targets()[target].id;
         let measured_at = started.saturating_sub(self.result_age(target));
 
         if check.is_rising() {
-            self.cross_checks.cancel(id);
+            self.paths.cross_checks.cancel(id);
         }
         let has_advanced = if check.has_latest_failed() {
-            self.cross_checks.record_failure(id, measured_at)
+            self.paths.cross_checks.record_failure(id, measured_at)
         } else {
-            self.cross_checks.record_success(id, measured_at)
+            self.paths.cross_checks.record_success(id, measured_at)
         };
         if has_advanced {
             self.mark_target(target);
         }
 
-        if self.cross_checks.has_message_after(id, measured_at) {
+        if self.paths.cross_checks.has_message_after(id, measured_at) {
             self.schedule_cross_check(now, target);
         }
     }
@@ -846,16 +996,15 @@ impl HealthMonitor {
     /// Schedules the earliest probe whose result is not older than `now`.
     fn schedule_cross_check(&mut self, now: Duration, target: TargetIndex) {
         let due = now + self.result_age(target);
-        if let Some(check) = &mut self.checks[target] {
+        if let Some(check) = &mut self.local.states[target] {
             check.probe_by(due);
-            if let Some(due) = check.next_probe() {
-                self.schedule.insert((due, target));
-            }
+            self.local.schedule_next(target);
         }
     }
 
-    /// How old a result can be when its probe starts. A BFD check only reads the state of a
-    /// session.
+    /// How old a result of `target` can already be when its probe starts.
+    ///
+    /// This is zero except for a BFD check, which only reads the last known state of a session.
     fn result_age(&self, target: TargetIndex) -> Duration {
         let check = &self.catalog.targets()[target].target.check;
         if matches!(check.probe, Probe::Bfd(_)) {
@@ -869,16 +1018,16 @@ impl HealthMonitor {
     fn update_bfd(&mut self, now: Duration, sessions: BTreeMap<String, CheckResult>) {
         for target in self.catalog.bfd_targets().to_vec() {
             if let Probe::Bfd(name) = &self.catalog.targets()[target].target.check.probe
-                && let Some(check) = &mut self.checks[target]
+                && let Some(check) = &mut self.local.states[target]
                 && let Some(result) = sessions.get(name)
-                && self.bfd_sessions.get(name) != Some(result)
+                && self.local.bfd_sessions.get(name) != Some(result)
             {
                 check.start_probe(now);
                 self.record_bfd_result(now, target, result.clone());
             }
         }
 
-        self.bfd_sessions = sessions;
+        self.local.bfd_sessions = sessions;
     }
 
     fn record_bfd_result(&mut self, now: Duration, target: TargetIndex, result: CheckResult) {
@@ -889,12 +1038,13 @@ impl HealthMonitor {
         self.record_result(now, target, report);
     }
 
+    /// Starts the probes that are due. A BFD check needs no I/O, and completes at once.
     fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        while let Some(&(due, index)) = self.schedule.first()
+        while let Some(&ScheduledProbe { due, target }) = self.local.schedule.first()
             && due <= now
         {
-            self.schedule.pop_first();
-            let Some(check) = &mut self.checks[index] else {
+            self.local.schedule.pop_first();
+            let Some(check) = &mut self.local.states[target] else {
                 continue;
             };
             if check.next_probe() != Some(due) {
@@ -902,13 +1052,13 @@ impl HealthMonitor {
             }
 
             check.start_probe(now);
-            let entry = &self.catalog.targets()[index];
+            let entry = &self.catalog.targets()[target];
             if let Probe::Bfd(name) = &entry.target.check.probe {
-                let result = match self.bfd_sessions.get(name) {
+                let result = match self.local.bfd_sessions.get(name) {
                     Some(result) => result.clone(),
                     None => CheckResult::Skipped("the BFD session is starting".to_owned()),
                 };
-                self.record_bfd_result(now, index, result);
+                self.record_bfd_result(now, target, result);
             } else {
                 actions.push(Action::RunCheck(entry.id, entry.target.clone()));
             }
@@ -918,16 +1068,16 @@ impl HealthMonitor {
     /// Combines the results for all targets of a server.
     fn server_input(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerInput {
         let configured = server.config.weight;
-        let anycast = service.config.anycast;
+        let authority = Authority::of(service.config);
         let weights: Vec<_> = server
             .targets
             .iter()
-            .map(|target| self.target_weight(*target, configured, anycast))
+            .map(|target| self.target_weight(*target, configured, authority))
             .collect();
 
         let overrides = self.overrides.get(service.name);
         ServerInput {
-            state: self.combined_state(server, anycast),
+            state: self.combined_state(server, authority),
             weight: combine_weights(configured, &weights),
             admin_override: overrides
                 .and_then(|overrides| overrides.get(&server.config.address))
@@ -935,10 +1085,11 @@ impl HealthMonitor {
         }
     }
 
-    fn combined_state(&self, server: ServerEntry<'_>, anycast: bool) -> Option<TargetState> {
+    /// Combines the verdicts on all checks of `server`. `None` means that the state is unknown.
+    fn combined_state(&self, server: ServerEntry<'_>, authority: Authority) -> Option<TargetState> {
         // A script that no director can run must not keep the server's state unknown.
         combine_states(server.targets.iter().filter_map(|target| {
-            match self.verdict(*target, anycast).state {
+            match self.verdict(*target, authority).state {
                 None if self.is_unrunnable_script(*target) => None,
                 state => Some(state),
             }
@@ -952,28 +1103,37 @@ impl HealthMonitor {
     }
 
     fn local_check(&self, target: TargetIndex) -> Option<&CheckState> {
-        self.checks[target].as_ref()
+        self.local.states[target].as_ref()
     }
 
     /// The observations of all directors, including this one.
     fn cluster_tally(&self, target: TargetIndex) -> Tally {
-        let mut tally = self.tallies[target].clone();
+        let mut tally = self.remote.tallies[target].clone();
         if let Some(observation) = self.local_check(target).and_then(CheckState::observation) {
             tally.add(self.node, observation);
         }
         tally
     }
 
-    fn verdict(&self, target: TargetIndex, anycast: bool) -> Verdict {
+    /// Decides the state of `target` from the local result and those of the peers.
+    fn verdict(&self, target: TargetIndex, authority: Authority) -> Verdict {
         let local = self.local_check(target).and_then(CheckState::state);
-        match anycast {
-            true => self.cluster_tally(target).majority_verdict(local),
-            false => self.tallies[target].verdict(local, self.catalog.settings().min_agreement),
+        match authority {
+            Authority::Majority => self.cluster_tally(target).majority_verdict(local),
+            Authority::Local => {
+                self.remote.tallies[target].verdict(local, self.catalog.settings().min_agreement)
+            }
         }
     }
 
-    fn target_weight(&self, target: TargetIndex, configured: u32, anycast: bool) -> ObservedWeight {
-        if anycast {
+    /// Decides how the results for `target` adjust the `configured` weight of its server.
+    fn target_weight(
+        &self,
+        target: TargetIndex,
+        configured: u32,
+        authority: Authority,
+    ) -> ObservedWeight {
+        if authority == Authority::Majority {
             return self.cluster_tally(target).majority_weight(configured);
         }
 
@@ -983,25 +1143,22 @@ impl HealthMonitor {
             return check.weight();
         }
 
-        self.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
+        self.remote.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
     }
 
     /// Returns the state of all services, with their counters taken from `stats`.
-    ///
-    /// Without `servers`, the real servers are only counted, which is much cheaper.
     pub fn status(
         &self,
         names: &NodeNames,
         stats: &TableStats,
-        servers: bool,
+        detail: ServerDetail,
     ) -> Vec<ServiceStatus> {
         let service_status = |service| {
-            let listed = if servers {
-                ServiceEntry::servers(service)
+            let listed = match detail {
+                ServerDetail::Counts => Vec::new(),
+                ServerDetail::Full => ServiceEntry::servers(service)
                     .map(|server| self.server_status(service, server, names))
-                    .collect()
-            } else {
-                Vec::new()
+                    .collect(),
             };
             self.service_status(service, listed, stats)
         };
@@ -1028,7 +1185,10 @@ impl HealthMonitor {
                     .targets
                     .iter()
                     .any(|target| self.is_reported_down(*target));
-                let rank = (state != ServerState::Down, !is_reported_down);
+                let rank = Reverse(Urgency {
+                    is_down: state == ServerState::Down,
+                    is_reported_down,
+                });
                 matches.push((rank, server));
             }
         }
@@ -1121,23 +1281,21 @@ impl HealthMonitor {
         }
     }
 
+    /// The state to display. A server without a result is down if its service treats it as down.
     fn server_state(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerState {
-        let assumed = || {
-            self.policies[service.index]
-                .is_down(server.index)
-                .then_some(TargetState::Down)
-        };
-        self.combined_state(server, service.config.anycast)
-            .or_else(assumed)
-            .into()
+        let state = self.combined_state(server, Authority::of(service.config));
+        if state.is_none() && self.policies[service.index].is_down(server.index) {
+            return ServerState::Down;
+        }
+        state.into()
     }
 
     /// Whether any director reports the target as down.
     fn is_reported_down(&self, target: TargetIndex) -> bool {
-        let (down, _) = self.cluster_tally(target).counts();
-        down > 0
+        self.cluster_tally(target).down() > 0
     }
 
+    /// The weight in the desired IPVS table, or `None` if the server is not in the table.
     fn effective_weight(&self, service: &ServiceConfig, address: SocketAddr) -> Option<u32> {
         let desired = self
             .desired
@@ -1147,6 +1305,7 @@ impl HealthMonitor {
         Some(desired.servers.get(&address.into())?.weight)
     }
 
+    /// Groups the results for the targets of `server` by the director that measured them.
     fn results_by_director<'a>(
         &'a self,
         server: ServerEntry<'_>,
@@ -1161,9 +1320,9 @@ impl HealthMonitor {
 
         for &target in server.targets {
             let id = self.catalog.targets()[target].id;
-            for (node, Observation { state, weight }) in self.peers.observations(id) {
+            for (node, Observation { state, weight }) in self.remote.peers.observations(id) {
                 let reason = if state == TargetState::Down {
-                    self.peers.failure_reason(node, id)
+                    self.remote.peers.failure_reason(node, id)
                 } else {
                     None
                 };
@@ -1179,21 +1338,23 @@ impl HealthMonitor {
         directors
     }
 
-    /// Each check has its own majority. This describes the check that is closest to taking the
-    /// server down.
+    /// Explains the state of an anycast `server` to the operator.
+    ///
+    /// Each check has its own majority. The text describes the check that is closest to taking
+    /// the server down.
     fn explain_majority(&self, server: ServerEntry<'_>) -> String {
-        if self.combined_state(server, true).is_none() {
+        if self.combined_state(server, Authority::Majority).is_none() {
             return self.explain_state(server, &BTreeMap::new());
         }
 
         let checks = server.targets.iter().map(|target| {
-            let verdict = self.verdict(*target, true);
-            let (down, total) = self.cluster_tally(*target).counts();
+            let verdict = self.verdict(*target, Authority::Majority);
+            let tally = self.cluster_tally(*target);
             MajorityResult {
                 is_down: verdict.state == Some(TargetState::Down),
                 fails_only_here: verdict.fails_only_here,
-                down,
-                total,
+                down: tally.down(),
+                total: tally.total(),
             }
         });
         let MajorityResult {
@@ -1204,15 +1365,16 @@ impl HealthMonitor {
         } = checks.max().unwrap_or_default();
 
         let up = total - down;
-        match (is_down, fails_only_here) {
-            (true, _) => format!("down on {down} of {total} directors; the majority decides"),
-            (false, true) => {
-                format!("down here, but up on {up} of {total} directors: check the network path")
-            }
-            (false, false) => format!("up on {up} of {total} directors; the majority decides"),
+        if is_down {
+            format!("down on {down} of {total} directors; the majority decides")
+        } else if fails_only_here {
+            format!("down here, but up on {up} of {total} directors: check the network path")
+        } else {
+            format!("up on {up} of {total} directors; the majority decides")
         }
     }
 
+    /// Explains the state of `server` by comparing this director's result with those of its peers.
     fn explain_state(
         &self,
         server: ServerEntry<'_>,
@@ -1234,7 +1396,8 @@ impl HealthMonitor {
         let local = results
             .get(&self.node)
             .map_or(ServerState::Unknown, DirectorResults::state);
-        let fails_only_here = |target: &TargetIndex| self.verdict(*target, false).fails_only_here;
+        let fails_only_here =
+            |target: &TargetIndex| self.verdict(*target, Authority::Local).fails_only_here;
         match local {
             ServerState::Down if server.targets.iter().any(fails_only_here) => {
                 format!(

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 /// The gossip key of a counter that each director increments while its checks run.
 pub(super) const HEARTBEAT_KEY: &str = "health";
+/// How often a director increments the counter under [`HEARTBEAT_KEY`].
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// A director's observations expire after three missed heartbeats.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(16);
@@ -19,9 +20,11 @@ pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
 #[derive(Debug, Default)]
 struct Peer {
+    /// The latest gossip facts of the peer.
     facts: Arc<Facts>,
+    /// When its results become invalid, unless its heartbeat changes first.
     expires: Duration,
-    /// Empty after `expires`.
+    /// The observations decoded from `facts`. Empty after `expires`.
     results: Decoder,
 }
 
@@ -34,6 +37,8 @@ pub(super) struct ObservationChange {
 }
 
 impl Peer {
+    /// Replaces the observations with those in `facts`, and returns the differences. Empty `facts`
+    /// withdraw all observations.
     fn decode(
         &mut self,
         node: NodeId,
@@ -103,6 +108,7 @@ impl Peers {
         self.0.contains_key(&node)
     }
 
+    /// Each peer's observation of the target `id`, if it has one.
     pub(super) fn observations(&self, id: TargetId) -> impl Iterator<Item = (NodeId, Observation)> {
         self.0
             .iter()

@@ -14,10 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const SHUTDOWN_REASON: &str = "Shutting down";
+/// The number of steps in which slow start raises a server's weight.
 const SLOW_START_STEPS: u32 = 20;
-/// How long a failed server of a UDP service leaves the table in spite of `inhibit_on_failure` or a
-/// drain. The kernel expires flows in the background, and only those of servers that are not in the
-/// table.
+/// How long a failed server of a UDP service is removed from the table, even if
+/// `inhibit_on_failure` or a drain would keep it at weight 0.
+///
+/// The kernel expires flows in the background, and only those of servers outside the table.
 const FLOW_EXPIRY_TIME: Duration = Duration::from_secs(1);
 
 /// The current health and override of a real server.
@@ -34,16 +36,18 @@ pub(super) struct ServerInput {
 /// monitor.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServicePolicy {
-    /// `None` before the first evaluation.
+    /// Whether the service has enough healthy servers. `None` before the first evaluation.
     quorum: Option<bool>,
     /// In the order of the service's servers. An entry is missing or `None` before the server's
     /// first evaluation.
     servers: Vec<Option<ServerHistory>>,
 }
 
+/// The state that one real server keeps between evaluations.
 #[derive(Clone, Copy, Debug, Default)]
 struct ServerHistory {
     up: bool,
+    /// Whether `up` has ever come from a check, and is not just the initial assumption.
     has_result: bool,
     /// When the server recovered or stopped draining. Slow start begins then.
     restored_at: Option<Duration>,
@@ -52,10 +56,30 @@ struct ServerHistory {
     failed_since: Option<Duration>,
 }
 
+impl ServerHistory {
+    /// Records the start or the end of a drain. Its end begins a slow start.
+    fn update_drain(&mut self, now: Duration, input: &ServerInput) {
+        if input.admin_override == Some(RealServerOverride::Drain) {
+            self.draining_since.get_or_insert(now);
+        } else if self.draining_since.is_some() {
+            self.draining_since = None;
+            self.restored_at = Some(now);
+        }
+    }
+}
+
+/// The changes of a service's servers in one evaluation. See [`Evaluation`] for the fields.
+struct ServerUpdates {
+    changes: Vec<ServiceChange>,
+    changed_servers: BTreeSet<usize>,
+}
+
+/// The result of [`ServicePolicy::evaluate`].
 #[derive(Debug)]
 pub(super) struct Evaluation {
     /// One IPVS service for each listen address or mark.
     pub(super) table: ipvs::Table,
+    /// The notifications to send.
     pub(super) changes: Vec<ServiceChange>,
     /// The positions of the servers that failed or recovered.
     pub(super) changed_servers: BTreeSet<usize>,
@@ -95,6 +119,7 @@ impl Pool {
         history: &ServerHistory,
         use_sorry_server: bool,
     ) {
+        // Remove a failed server briefly, so that the kernel expires its UDP flows.
         let would_stay = server.inhibit_on_failure || history.draining_since.is_some();
         if self.eviction.expires_flows
             && would_stay
@@ -154,6 +179,8 @@ impl Pool {
         self.servers.insert(server.address.into(), entry);
     }
 
+    /// Adds the server that takes the traffic while the service has no quorum, if
+    /// one is configured.
     fn add_sorry_server(&mut self, service: &ServiceConfig, is_in_use: bool) {
         let Some((address, forwarding)) = service.sorry_server else {
             return;
@@ -195,19 +222,19 @@ impl ServicePolicy {
 
     /// Follows a reload from `old` to `new`. The servers that remain keep their state.
     pub(super) fn reconfigure(&mut self, old: &ServiceConfig, new: &ServiceConfig) {
-        let histories: BTreeMap<SocketAddr, _> = old
-            .servers
-            .iter()
-            .map(|server| server.address)
-            .zip(&self.servers)
-            .collect();
+        let mut histories = BTreeMap::new();
+        for (server, history) in old.servers.iter().zip(&self.servers) {
+            histories.insert(server.address, *history);
+        }
+
         self.servers = new
             .servers
             .iter()
-            .map(|server| **histories.get(&server.address)?)
+            .map(|server| histories.get(&server.address).copied().flatten())
             .collect();
     }
 
+    /// Whether the service has enough healthy servers. True before the first evaluation.
     pub(super) fn has_quorum(&self) -> bool {
         self.quorum.unwrap_or(true)
     }
@@ -225,7 +252,10 @@ impl ServicePolicy {
         service: &ServiceConfig,
         inputs: &[ServerInput],
     ) -> Evaluation {
-        let (mut changes, changed_servers) = self.update_servers(now, name, service, inputs);
+        let ServerUpdates {
+            mut changes,
+            changed_servers,
+        } = self.update_servers(now, name, service, inputs);
 
         let available = inputs
             .iter()
@@ -260,6 +290,10 @@ impl ServicePolicy {
         }
     }
 
+    /// Compares the total `weight` of the available servers with the quorum and its hysteresis.
+    /// Returns a notification if the result has changed.
+    ///
+    /// With `fail_open`, the service has its quorum regardless of the weight.
     fn update_quorum(
         &mut self,
         name: &str,
@@ -276,14 +310,13 @@ impl ServicePolicy {
         let up = fail_open || weight >= required;
         let previous = self.quorum.replace(up);
 
-        // Like keepalived, report the initial quorum: scripts that announce the service wait for
-        // it.
-        let summary = match (previous, up) {
-            (None, true) => "Starting with quorum up",
-            (None, false) if service.sorry_server.is_some() => "Starting with quorum down",
-            (Some(false), true) => "Gained quorum",
-            (Some(true), false) => "Lost quorum",
-            _ => return None,
+        // Like keepalived, report the initial quorum. Scripts that announce the service need it.
+        let summary = match previous {
+            None if up => "Starting with quorum up",
+            None if service.sorry_server.is_some() => "Starting with quorum down",
+            Some(false) if up => "Gained quorum",
+            Some(true) if !up => "Lost quorum",
+            None | Some(_) => return None,
         };
 
         // keepalived prints `+` and `<=` in both directions.
@@ -338,7 +371,7 @@ impl ServicePolicy {
         name: &str,
         service: &ServiceConfig,
         inputs: &[ServerInput],
-    ) -> (Vec<ServiceChange>, BTreeSet<usize>) {
+    ) -> ServerUpdates {
         self.servers.resize(service.servers.len(), None);
 
         let mut changes = Vec::new();
@@ -381,21 +414,17 @@ impl ServicePolicy {
                 changes.push(server_change(name, service, server, up, text));
             }
 
-            let is_draining = input.admin_override == Some(RealServerOverride::Drain);
-            match (is_draining, history.draining_since) {
-                (true, None) => history.draining_since = Some(now),
-                (false, Some(_)) => {
-                    history.draining_since = None;
-                    history.restored_at = Some(now);
-                }
-                (true, Some(_)) | (false, None) => {}
-            }
+            history.update_drain(now, input);
         }
 
-        (changes, changed_servers)
+        ServerUpdates {
+            changes,
+            changed_servers,
+        }
     }
 }
 
+/// Builds the notification that a service has gained or lost its quorum. `text` is for the mail.
 fn quorum_change(
     name: &str,
     service: &ServiceConfig,
@@ -418,6 +447,7 @@ fn quorum_change(
     }
 }
 
+/// Builds the notification that a real server is up or down. `text` is for the mail.
 fn server_change(
     name: &str,
     service: &ServiceConfig,
@@ -446,6 +476,7 @@ fn server_change(
     }
 }
 
+/// Whether the administrator has taken the server out of service.
 fn is_withdrawn(input: &ServerInput) -> bool {
     matches!(
         input.admin_override,
@@ -453,6 +484,7 @@ fn is_withdrawn(input: &ServerInput) -> bool {
     )
 }
 
+/// The weight of a server that is up and past its slow start, including any override.
 fn full_weight(input: &ServerInput) -> u32 {
     match input.admin_override {
         Some(RealServerOverride::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
@@ -466,8 +498,10 @@ fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 
     u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
 }
 
-/// The failed servers of an anycast service stay in the lookup table, and could leave no entries
-/// for a small weight.
+/// The weight of the sorry server: 1, or the greatest server weight of an anycast service.
+///
+/// The failed servers of an anycast service stay in the Maglev lookup table, and could leave no
+/// entries for a server with a small weight.
 fn sorry_server_weight(service: &ServiceConfig) -> u32 {
     let weights = service.servers.iter().map(|server| server.weight);
     if service.anycast {
@@ -477,8 +511,9 @@ fn sorry_server_weight(service: &ServiceConfig) -> u32 {
     }
 }
 
-/// Orders the servers by address. A server with weight 0 keeps the lookup table entries of its
-/// configured weight.
+/// Returns each server's share of the Maglev lookup table, ordered by address.
+///
+/// A server with weight 0 keeps the entries of its configured weight.
 fn maglev_layout(
     service: &ServiceConfig,
     pool: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>,
@@ -497,11 +532,15 @@ fn maglev_layout(
                 .unwrap_or_else(|| sorry_server_weight(service)),
             weight => weight,
         };
-        (*endpoint, weight)
+        ipvs::MaglevEntry {
+            endpoint: *endpoint,
+            last_weight: weight,
+        }
     });
     ipvs::MaglevLayout(entries.collect())
 }
 
+/// Builds one IPVS service for each listen address or mark. All share the same `servers`.
 fn table(
     service: &ServiceConfig,
     servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::RealServer>>,

@@ -85,6 +85,7 @@ pub struct ServerQuery {
 }
 
 impl ServerQuery {
+    /// Whether a server passes the `state` and `search` filters. The caller applies the paging.
     pub(super) fn matches(&self, address: SocketAddr, state: ServerState) -> bool {
         self.state.is_none_or(|wanted| wanted == state)
             && (self.search.is_empty() || address.to_string().contains(&self.search))
@@ -168,7 +169,10 @@ impl From<Option<TargetState>> for ServerState {
 }
 
 impl ServiceStatus {
-    /// Sums the counters of the service and its `servers` over all listen addresses and marks.
+    /// Builds the status of `service`.
+    ///
+    /// The counters of the service and of its `servers` are taken from `stats`, and summed over all
+    /// listen addresses and firewall marks.
     pub(super) fn new(
         name: &str,
         service: &ServiceConfig,
@@ -182,9 +186,9 @@ impl ServiceStatus {
         for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
             *total.get_or_insert_default() += stats.traffic;
             for server in &mut servers {
-                if let Some((connections, traffic)) = stats.server(server.address.into()) {
-                    *server.connections.get_or_insert_default() += connections;
-                    *server.traffic.get_or_insert_default() += traffic;
+                if let Some(counters) = stats.server(server.address.into()) {
+                    *server.connections.get_or_insert_default() += counters.connections;
+                    *server.traffic.get_or_insert_default() += counters.traffic;
                 }
             }
         }
@@ -193,6 +197,7 @@ impl ServiceStatus {
             ServiceKey::Address(_, endpoint) => endpoint.to_string(),
             ServiceKey::Mark(mark, _) => format!("fwmark {mark}"),
         });
+
         Self {
             name: name.to_owned(),
             vip: service.vip.clone(),
@@ -208,6 +213,7 @@ impl ServiceStatus {
     }
 }
 
+/// Returns the text for [`ServerStatus::admin_override`].
 pub(super) fn describe_override(admin_override: RealServerOverride) -> String {
     match admin_override {
         RealServerOverride::Weight(weight) => format!("weight set to {weight}"),

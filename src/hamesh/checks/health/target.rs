@@ -17,6 +17,7 @@ pub struct Target {
 }
 
 impl Target {
+    /// Applies `check` to the real server at `server`.
     pub(crate) fn new(server: SocketAddr, check: Arc<Check>) -> Self {
         let ip = check.connect.address.unwrap_or(server.ip());
         let port = check.connect.port.unwrap_or(server.port());
@@ -26,9 +27,9 @@ impl Target {
         }
     }
 
-    /// The identifier in gossip. It excludes the source address and port, which differ between
-    /// directors.
+    /// Returns the identifier under which the directors gossip their results for this target.
     ///
+    /// The identifier excludes the source address and port, which differ between directors.
     /// `source_index` numbers the targets that differ only in their source, in configuration order.
     pub(super) fn id(&self, source_index: usize) -> TargetId {
         TargetId::from_description(&encode_target(self.address, &self.check, source_index))
@@ -48,7 +49,7 @@ impl Target {
 /// The result and duration of one probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckReport {
-    /// The result.
+    /// Whether the probe succeeded, failed or was skipped.
     pub result: CheckResult,
     /// The response time.
     pub elapsed: Duration,

@@ -1,11 +1,10 @@
 //! Combines check results across directors, and across the checks of one server.
 //!
 //! A director's own result always wins, because its own path to the server is the one that carries
-//! the traffic. The results of its peers apply while it has none, for example just after a
-//! failover.
+//! the traffic. It uses the results of its peers only while it has none, as after a failover.
 //!
-//! Anycast services are the exception. Their directors must all select the same servers, so the
-//! majority decides.
+//! Anycast services are the exception. Their directors must all select the same servers, so
+//! the majority decides.
 
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use hamesh_model::ipvs::MAX_WEIGHT;
@@ -14,12 +13,15 @@ use std::collections::BTreeMap;
 
 /// A summary of several directors' observations of one target.
 ///
-/// Where a method takes `min_agreement` and fewer peers report, all of them must agree.
+/// `min_agreement`, a parameter of some methods, is the number of directors that must agree on a
+/// result. If fewer directors report at all, they must be unanimous.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
+    /// The number of directors that report a result.
     total: usize,
+    /// The number of directors that report the target down.
     down: usize,
-    /// Only the weights that differ from the configured one.
+    /// The reported weights that differ from the configured one, by director.
     weights: BTreeMap<NodeId, ObservedWeight>,
 }
 
@@ -34,6 +36,7 @@ pub(super) struct Verdict {
 }
 
 impl Tally {
+    /// Counts the observation of `node`, which must not be in the tally yet.
     pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
         self.total += 1;
         self.down += usize::from(observation.state == TargetState::Down);
@@ -49,7 +52,10 @@ impl Tally {
         self.weights.remove(&node);
     }
 
-    /// Without a `local` result, the target is down if `min_agreement` peers report it down.
+    /// Combines the `local` result with those of the peers in this tally.
+    ///
+    /// The local result wins. Without one, the target is down if `min_agreement` peers
+    /// report it down.
     pub(super) fn verdict(&self, local: Option<TargetState>, min_agreement: usize) -> Verdict {
         let peers = match self.total {
             0 => None,
@@ -64,11 +70,10 @@ impl Tally {
         }
     }
 
-    /// The target is down if more than half of the directors report it down. The tally must include
-    /// `local`.
+    /// Decides by majority: the target is down if more than half of the directors report it down.
     ///
-    /// A fixed number of reports would let the directors of one disconnected rack remove the
-    /// servers everywhere.
+    /// The tally must include the `local` result. A majority is required because a fixed number of
+    /// reports would let the directors of one disconnected rack remove the servers everywhere.
     pub(super) fn majority_verdict(&self, local: Option<TargetState>) -> Verdict {
         let state = match self.total {
             0 => None,
@@ -88,9 +93,14 @@ impl Tally {
         self.agreed_weight(configured, (self.total - self.down) / 2 + 1)
     }
 
-    /// The number of directors that report the target down, and the number that report it at all.
-    pub(super) fn counts(&self) -> (usize, usize) {
-        (self.down, self.total)
+    /// The number of directors that report the target down.
+    pub(super) fn down(&self) -> usize {
+        self.down
+    }
+
+    /// The number of directors that report a result.
+    pub(super) fn total(&self) -> usize {
+        self.total
     }
 
     /// Returns the n-th lowest reported weight, where n is `min_agreement`.
@@ -119,7 +129,9 @@ impl FromIterator<(NodeId, Observation)> for Tally {
     }
 }
 
-/// A server is down if any check is down, and up if it has checks and all are up.
+/// Combines the states of a server's checks, where `None` means that there is no result.
+///
+/// The server is down if any check is down, and up if it has checks and all are up.
 pub(super) fn combine_states(
     states: impl Iterator<Item = Option<TargetState>>,
 ) -> Option<TargetState> {
@@ -131,8 +143,10 @@ pub(super) fn combine_states(
     states.min_by_key(rank).flatten()
 }
 
-/// Adds the adjustments of all checks to the configured weight, as keepalived does, then applies
-/// the lowest slow-response percentage. The percentage never reduces a weight to 0.
+/// Returns the weight of a server, given the weights that its checks have observed.
+///
+/// The adjustments of all checks are added to the configured weight, as in keepalived. The sum is
+/// then scaled by the lowest slow-response percentage, which never reduces a weight to 0.
 pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u32 {
     let deltas = weights.iter().map(|weight| match weight.adjustment {
         WeightAdjustment::Relative(delta) => delta,
@@ -140,7 +154,7 @@ pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u3
         WeightAdjustment::Configured => 0,
     });
 
-    // Peers can send arbitrary values.
+    // The sum saturates, because peers can send arbitrary values.
     let sum = deltas.fold(i64::from(configured), i64::saturating_add);
     let weight = u32::try_from(sum.max(0))
         .unwrap_or(u32::MAX)

@@ -1,5 +1,6 @@
-//! Delays up and down transitions, so that short flaps are ignored (keepalived's
-//! `interface_up_down_delays`).
+//! Delays up and down transitions, so that short flaps are ignored.
+//!
+//! This implements keepalived's `interface_up_down_delays`.
 
 use hamesh_config::UpDownDelays;
 use hamesh_fencing::clock::LeaseInstant;
@@ -39,8 +40,9 @@ impl Debounce {
         self
     }
 
-    /// Records the observed state and returns the debounced one. The first observation takes effect
-    /// immediately.
+    /// Records the observed state of an object, and returns the debounced one.
+    ///
+    /// The first observation takes effect immediately.
     pub fn update(&mut self, now: LeaseInstant, name: &str, up: bool) -> bool {
         let Some(delays) = self.delays.get(name) else {
             return up;
@@ -72,7 +74,7 @@ impl Debounce {
         self.objects.remove(name);
     }
 
-    /// When a delay ends. The caller must then call [`Self::update`] again.
+    /// The earliest time at which a delay ends. The caller must then call [`Self::update`] again.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         self.objects
             .values()

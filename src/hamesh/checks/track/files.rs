@@ -23,15 +23,19 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
+/// The time between two reads of a file that is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Watched files are also read at this interval, because inotify does not report a mount or a
-/// renamed ancestor.
+/// The maximum time between two reads of a watched file. inotify does not report a mount or a
+/// renamed ancestor directory.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Merges the events of one update, and limits the read rate for a file that changes constantly.
+/// The delay before inotify events are read. It merges the events of one update, and limits the
+/// read rate for a file that changes constantly.
 const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(20);
+/// The number of bytes to read from the start of a file.
 const MAX_READ_BYTES: u64 = 64;
-/// nix does not define this for musl.
+/// The type of XFS, which nix does not define for musl.
 const XFS_SUPER_MAGIC: FsType = FsType(0x5846_5342);
+/// The file systems on which inotify is known to report every change.
 const LOCAL_FILE_SYSTEMS: [FsType; 5] = [
     TMPFS_MAGIC,
     EXT4_SUPER_MAGIC,
@@ -40,6 +44,7 @@ const LOCAL_FILE_SYSTEMS: [FsType; 5] = [
     OVERLAYFS_SUPER_MAGIC,
 ];
 
+/// The reason why a tracked file has no usable value.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FileError {
     #[error("cannot read the file, using 0: {0}")]
@@ -48,8 +53,12 @@ pub(super) enum FileError {
     NotANumber(String),
 }
 
-/// A path and the result of [`read_value`].
-type Reading = (PathBuf, Result<Option<i64>, FileError>);
+/// The result of reading one file.
+pub(super) struct Reading {
+    pub path: PathBuf,
+    /// The number in the file, or `None` if the file is empty.
+    pub value: Result<Option<i64>, FileError>,
+}
 
 /// Watches a set of files until it is dropped.
 pub(super) struct FileWatcher {
@@ -58,6 +67,8 @@ pub(super) struct FileWatcher {
 }
 
 impl FileWatcher {
+    /// Starts watching `paths`.
+    ///
     /// Each file has its own task, so that a hung file system does not delay the others.
     pub fn start(paths: Vec<PathBuf>) -> Self {
         let (sender, readings) = mpsc::channel(1);
@@ -137,6 +148,7 @@ async fn forward_events(
     }
 }
 
+/// Sends a reading of `path` at once, then whenever `changed` is signalled or an interval ends.
 async fn follow_file(
     path: PathBuf,
     inotify: Option<Arc<AsyncFd<OwnedFd>>>,
@@ -146,8 +158,8 @@ async fn follow_file(
     loop {
         let file = path.clone();
         let inotify = inotify.clone();
-        // The file may have been replaced. Renew the watches before reading, so that no change is
-        // missed.
+        // Renew the watches, because the file may have been replaced. This precedes the read, so
+        // that no change is missed.
         let read = spawn_blocking(move || {
             let watched =
                 inotify.is_some_and(|inotify| add_watches(inotify.get_ref(), &file).is_ok());
@@ -157,14 +169,19 @@ async fn follow_file(
             return;
         };
 
-        // The tracker needs further readings to time out an empty file, and an error may be
-        // transient.
+        // An empty file is polled, because the tracker needs further readings to time it out. So is
+        // a file with an error, which may be transient.
         let interval = if watched && matches!(value, Ok(Some(_))) {
             RECHECK_INTERVAL
         } else {
             POLL_INTERVAL
         };
-        if readings.send((path.clone(), value)).await.is_err() {
+
+        let reading = Reading {
+            path: path.clone(),
+            value,
+        };
+        if readings.send(reading).await.is_err() {
             return;
         }
 
@@ -190,7 +207,7 @@ fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Fails with [`ErrorKind::Unsupported`] where inotify would miss changes.
+/// Adds one watch. Fails with [`ErrorKind::Unsupported`] where inotify would miss changes.
 fn add_watch(inotify: &OwnedFd, path: &Path, flags: WatchFlags) -> io::Result<()> {
     if path.ancestors().any(Path::is_symlink) {
         return Err(ErrorKind::Unsupported.into());
@@ -205,8 +222,7 @@ fn add_watch(inotify: &OwnedFd, path: &Path, flags: WatchFlags) -> io::Result<()
     Ok(())
 }
 
-/// Returns the integer at the start of the file: 0 if the file is missing, and `None` if it is
-/// empty.
+/// Reads the integer at the start of the file. A missing file yields 0, and an empty one `None`.
 fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
     let file = match privsep::open_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(0)),
@@ -233,7 +249,8 @@ mod tests {
 
     /// Fails if the value is found only by the periodic recheck.
     async fn expect_value(watcher: &mut FileWatcher, expected: i64) {
-        let found = async { while watcher.next().await.unwrap().1.unwrap() != Some(expected) {} };
+        let found =
+            async { while watcher.next().await.unwrap().value.unwrap() != Some(expected) {} };
         assert!(
             timeout(RECHECK_INTERVAL * 3 / 4, found).await.is_ok(),
             "no reading of {expected}"

@@ -2,6 +2,9 @@
 //!
 //! A tracked object changes the priority of a VRRP instance or puts it into FAULT, by keepalived's
 //! rules for weights.
+//!
+//! `tracker` computes these effects without I/O. `task` is the thread that runs the scripts and
+//! probes for it, and `files` watches the tracked files.
 
 pub mod debounce;
 mod files;

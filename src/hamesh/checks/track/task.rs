@@ -1,6 +1,6 @@
 //! The tracking thread, which supplies the [`Tracker`] with results and performs its actions.
 
-use super::files::FileWatcher;
+use super::files::{FileWatcher, Reading};
 use super::tracker::{Action, Event, TrackStatus, Tracker};
 use crate::checks::bfd::SessionStatus;
 use crate::checks::health::CheckResult;
@@ -75,13 +75,14 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
     Ok(handle)
 }
 
+/// The state of the tracking thread.
 struct TrackTask {
     inputs: TrackInputs,
     tracker: TrackHandle,
     /// Script runs, probes and process counts in progress.
     checks: JoinSet<Event>,
-    /// The latest run of each script and check. A reload can replace a run; the old result is then
-    /// ignored.
+    /// The latest run of each script and check. If a reload has replaced a run, the result of the
+    /// old one is ignored.
     runs: BTreeMap<TrackTarget, AbortHandle>,
 }
 
@@ -98,7 +99,9 @@ impl TrackTask {
                 .map(|deadline| lease_now().wait_time(deadline));
             tokio::select! {
                 Some(result) = self.checks.join_next_with_id() => self.finish_check(result),
-                Some((path, result)) = files.next() => self.handle(Event::FileRead(path, result)),
+                Some(Reading { path, value }) = files.next() => {
+                    self.handle(Event::FileRead(path, value));
+                }
                 Ok(()) = self.inputs.interfaces.changed() => self.update_interfaces(),
                 Ok(()) = self.inputs.bfd.changed() => self.update_bfd_sessions(),
                 changed = self.inputs.config.changed() => {
@@ -116,6 +119,7 @@ impl TrackTask {
         }
     }
 
+    /// Passes the result of a task in `checks` to the tracker, unless the result is obsolete.
     fn finish_check(&mut self, result: Result<(Id, Event), JoinError>) {
         match result {
             // A later run has replaced this one.
@@ -155,20 +159,20 @@ impl TrackTask {
         self.perform(actions);
     }
 
-    /// Requests the current state of all interfaces, BFD sessions and files, because some may be
-    /// newly tracked.
+    /// Returns a watcher for the tracked files, and schedules an update of all interfaces and BFD
+    /// sessions. After a reload, some of them may be newly tracked.
     fn watch_targets(&mut self) -> FileWatcher {
         self.inputs.interfaces.mark_changed();
         self.inputs.bfd.mark_changed();
 
-        let path = |target: &TrackTarget| {
+        let mut paths = Vec::new();
+        for target in self.tracker.lock().targets() {
             if let TrackTarget::File(path) = target {
-                Some(path.clone())
-            } else {
-                None
+                paths.push(path.clone());
             }
-        };
-        FileWatcher::start(self.tracker.lock().targets().filter_map(path).collect())
+        }
+
+        FileWatcher::start(paths)
     }
 
     fn handle(&mut self, event: Event) {
@@ -176,6 +180,7 @@ impl TrackTask {
         self.perform(actions);
     }
 
+    /// Spawns a run of the script or check `target`, and aborts its previous run.
     fn start_run(
         &mut self,
         target: TrackTarget,
@@ -191,6 +196,7 @@ impl TrackTask {
         }
     }
 
+    /// Performs the tracker's actions, unless [`TrackHandle::stop`] was called.
     fn perform(&mut self, actions: Vec<Action>) {
         if self.tracker.is_stopped.load(Ordering::Relaxed) {
             return;
@@ -238,6 +244,7 @@ async fn run_script(script: TrackScript) -> Result<(), String> {
     privsep::run_script(job).await.into_result()
 }
 
+/// Runs the probe of a tracked check. The error is the reason for its failure.
 async fn run_check(tracked: Box<TrackCheck>) -> Result<(), String> {
     match probe::run(tracked.address, &tracked.check).await.result {
         CheckResult::Up(_) => Ok(()),

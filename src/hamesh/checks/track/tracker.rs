@@ -1,5 +1,8 @@
-//! Combines the states of tracked objects into a priority or FAULT for each VRRP instance, without
-//! I/O.
+//! Combines the states of tracked objects into a priority or FAULT for each VRRP instance.
+//!
+//! The [`Tracker`] performs no I/O. It receives results as [`Event`]s, and returns [`Action`]s that
+//! start the next runs and report changed effects. Several instances can track the same object,
+//! which is called a target and has one state.
 
 use super::debounce::Debounce;
 use super::files::FileError;
@@ -15,31 +18,46 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// The time between two counts of the tracked processes.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// An empty file keeps its previous value for this long, because a writer truncates it first.
 const EMPTY_FILE_GRACE: Duration = Duration::from_secs(5);
-/// The limit on a file's contribution to the priority. As in keepalived, a larger reduction causes
-/// FAULT.
+/// The limit on a file's contribution to the priority.
+///
+/// As in keepalived, a larger reduction causes FAULT.
 const MAX_PRIORITY_DELTA: i64 = 253;
+/// The lowest priority that tracking can produce. VRRP reserves 0 for a MASTER that stops.
+const MIN_PRIORITY: u8 = 1;
+/// The highest priority that tracking can produce. VRRP reserves 255 for the address owner.
+const MAX_PRIORITY: u8 = OWNER_PRIORITY - 1;
 
+/// The value of an object that is up. Objects have numeric values, because a file has a number.
+const UP: i64 = 1;
+/// The value of an object that is down.
+const DOWN: i64 = 0;
+
+/// An input of the [`Tracker`].
 #[derive(Debug)]
 pub(super) enum Event {
     /// A script or check has finished. The error is the reason for its failure.
     RunFinished(TrackTarget, Result<(), String>),
-    /// The value is `None` if the file is empty.
+    /// A file was read. The value is `None` if the file is empty.
     FileRead(PathBuf, Result<Option<i64>, FileError>),
     /// Whether the interface is up and has carrier.
     Interface(String, bool),
+    /// The state of a BFD session, and the reason if it is down.
     Bfd {
         name: String,
         up: bool,
         reason: Option<String>,
     },
+    /// The number of running processes that match.
     ProcessesCounted(TrackProcess, Result<u32, ProbeError>),
     /// [`Tracker::next_deadline`] was reached.
     Tick,
 }
 
+/// A request of the [`Tracker`] to its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Run the script, then send [`Event::RunFinished`].
@@ -94,23 +112,30 @@ pub(super) struct Tracker {
     targets: BTreeMap<TrackTarget, TargetState>,
     schedules: BTreeMap<TrackTarget, Schedule>,
     process_debounce: Debounce,
+    /// When the processes are counted next. `None` if no process is tracked.
     next_process_poll: Option<Duration>,
 }
 
+/// An instance that tracks at least one object.
 #[derive(Debug)]
 struct TrackingInstance {
+    /// The configured priority, before any weights are added.
     base_priority: u8,
     tracks: Vec<Track>,
+    /// The effect in the last [`Action::Report`].
     reported: Option<TrackEffect>,
 }
 
+/// The latest result for a tracked object.
 #[derive(Debug, Default)]
 struct TargetState {
-    /// The value of a file; otherwise 1 for up and 0 for down. `None` before the first result.
+    /// The value of a file; otherwise [`UP`] or [`DOWN`]. `None` before the first result.
     value: Option<i64>,
     /// The value comes from `init_fail`, and the script has not finished a run yet.
     assumed: bool,
+    /// The reason for the most recent failure.
     reason: Option<String>,
+    /// When a file with a non-zero value was first read as empty.
     empty_since: Option<LeaseInstant>,
 }
 
@@ -196,7 +221,7 @@ impl Tracker {
                         continue;
                     };
                     if config.init_fail {
-                        state.value = Some(0);
+                        state.value = Some(DOWN);
                         state.assumed = true;
                         state.reason = Some("no successful run yet".to_owned());
                     }
@@ -285,6 +310,7 @@ impl Tracker {
         }
     }
 
+    /// Returns a report for each instance whose effect is known and differs from the last report.
     fn report_changed_effects(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         for (name, instance) in &mut self.instances {
@@ -312,6 +338,7 @@ impl Tracker {
             .map(|offset| self.started + offset)
     }
 
+    /// The status of each object that `instance` tracks.
     pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
         let Some(instance) = self.instances.get(instance) else {
             return Vec::new();
@@ -324,6 +351,7 @@ impl Tracker {
             .collect()
     }
 
+    /// Replaces the state of `target`, if it is tracked.
     fn record(&mut self, target: &TrackTarget, value: i64, reason: Option<String>) {
         if let Some(state) = self.targets.get_mut(target) {
             *state = TargetState {
@@ -376,6 +404,8 @@ impl Tracker {
         self.record(&TrackTarget::Process(process), up.into(), reason);
     }
 
+    /// Records the result of a script or check.
+    ///
     /// The first result sets the state. Later changes need `rise` or `fall` consecutive results.
     fn record_run(&mut self, target: TrackTarget, result: Result<(), String>) {
         let Some(schedule) = self.schedules.get_mut(&target) else {
@@ -387,9 +417,9 @@ impl Tracker {
         state.assumed = false;
 
         let (value, threshold) = if result.is_ok() {
-            (1, schedule.rise)
+            (UP, schedule.rise)
         } else {
-            (0, schedule.fall)
+            (DOWN, schedule.fall)
         };
         schedule.streak += 1;
         if state.value.is_none_or(|current| current == value) || schedule.streak >= threshold {
@@ -398,11 +428,13 @@ impl Tracker {
         }
 
         // While the object is rising, keep the reason for its last failure.
-        if result.is_err() || state.value == Some(1) {
+        if result.is_err() || state.value == Some(UP) {
             state.reason = result.err();
         }
     }
 
+    /// Adds an action for each script, check and process count that is due at the offset `elapsed`.
+    ///
     /// Runs of one script or check never overlap, and missed runs are skipped.
     fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
         for schedule in self.schedules.values_mut() {
@@ -425,8 +457,10 @@ impl Tracker {
 }
 
 impl TrackingInstance {
-    /// Returns `None` while a required first result is missing, unless another object has already
-    /// caused FAULT.
+    /// Computes the combined effect of the tracked objects on this instance.
+    ///
+    /// Returns `None` while a required first result is missing, unless another object has
+    /// already caused FAULT.
     #[expect(
         clippy::mutable_key_type,
         reason = "the cache inside a regular expression does not affect the order"
@@ -451,7 +485,7 @@ impl TrackingInstance {
                     provisional = true;
                 }
                 (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
-                    priority += priority_delta(track, 0).unwrap_or(0);
+                    priority += priority_delta(track, DOWN).unwrap_or(0);
                     provisional = true;
                 }
                 (None, _) => incomplete = true,
@@ -467,7 +501,10 @@ impl TrackingInstance {
 
         let priority = match self.base_priority {
             OWNER_PRIORITY => OWNER_PRIORITY,
-            _ => u8::try_from(priority.clamp(1, 254)).unwrap_or(1),
+            _ => {
+                let clamped = priority.clamp(MIN_PRIORITY.into(), MAX_PRIORITY.into());
+                u8::try_from(clamped).unwrap_or(MIN_PRIORITY)
+            }
         };
         if provisional {
             Some(TrackEffect::Provisional(priority))
@@ -502,7 +539,7 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
         state: match (&track.target, state.value) {
             (_, None) => TrackState::Unknown,
             (TrackTarget::File(_), Some(value)) => TrackState::Value(value),
-            (_, Some(0)) => TrackState::Down,
+            (_, Some(DOWN)) => TrackState::Down,
             (_, Some(_)) => TrackState::Up,
         },
         priority_delta: delta.unwrap_or(0),
@@ -521,10 +558,12 @@ fn has_other_state_bonus(track: &Track, state: &TargetState) -> bool {
         return false;
     };
 
-    let opposite = 1 - value;
+    let opposite = if value == UP { DOWN } else { UP };
     priority_delta(track, opposite).is_some_and(|delta| delta > 0)
 }
 
+/// The name of `process` in the debouncer. It covers all settings, so a reload that changes one of
+/// them starts with a fresh state.
 fn debounce_key(process: &TrackProcess) -> String {
     format!("{process:?}")
 }
@@ -535,14 +574,26 @@ pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
     let weight = sign * i64::from(track.weight);
     let up = value != 0;
 
-    match (&track.target, track.weight) {
-        (TrackTarget::File(_), 0) => ((value == 0) != track.reverse).then_some(0),
-        (TrackTarget::File(_), _) => {
-            let delta = value.saturating_mul(weight);
-            (delta >= -MAX_PRIORITY_DELTA).then_some(delta.min(MAX_PRIORITY_DELTA))
-        }
-        (_, 0) => (up != track.reverse).then_some(0),
-        (_, 1..) => Some(if up { weight } else { 0 }),
-        (_, ..0) => Some(if up { 0 } else { weight }),
+    // An object without a weight causes FAULT when it fails. A file fails unless it contains 0.
+    let is_file = matches!(track.target, TrackTarget::File(_));
+    if track.weight == 0 {
+        let is_healthy = if is_file { value == 0 } else { up };
+        return if is_healthy == track.reverse {
+            None
+        } else {
+            Some(0)
+        };
     }
+
+    if is_file {
+        let delta = value.saturating_mul(weight);
+        if delta < -MAX_PRIORITY_DELTA {
+            return None;
+        }
+        return Some(delta.min(MAX_PRIORITY_DELTA));
+    }
+
+    // A positive weight applies while the object is up, and a negative one while it is down.
+    let applies = if track.weight > 0 { up } else { !up };
+    Some(if applies { weight } else { 0 })
 }

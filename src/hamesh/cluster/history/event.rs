@@ -7,13 +7,13 @@ use hamesh_state::command::{GroupName, split_anycast_group};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Longer subjects and messages are cut, in characters.
+/// The maximum length of a subject or message, in characters. Longer texts are cut.
 const MAX_TEXT_LENGTH: usize = 1000;
-/// The code of a holder that stopped serving while the replicated state could not change.
+/// The event code for a holder that stopped serving while the replicated state could not change.
 pub(super) const INTERRUPTED: &str = "vip_interrupted";
 /// Like [`INTERRUPTED`], for one of several directors that announce an anycast VIP.
 pub(super) const ANNOUNCEMENT_INTERRUPTED: &str = "announcement_interrupted";
-/// The code of a holder that serves again under the same token.
+/// The event code for a holder that serves again under the same fencing token.
 pub(super) const RESUMED: &str = "vip_resumed";
 
 /// A change in the cluster. It reads as one line: time, subject and message.
@@ -42,15 +42,20 @@ pub struct Event {
     pub transfer: Option<Transfer>,
 }
 
-/// Orders the transfers of one lease. All nodes compute the same value for the same transfer.
+/// The fencing token and the phase of a transfer, which order the transfers of one lease.
+///
+/// All nodes compute the same position for the same transfer.
 pub(super) type TransferPosition = (u64, TransferPhase);
 
 /// The transfers under one fencing token, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TransferPhase {
+    /// The lease was granted to a new holder.
     Granted,
-    /// Only the holder records an interruption and its end, so its clock orders them.
+    /// The holder stopped or resumed serving at this time. Only the holder records these events, so
+    /// the times come from one clock.
     Held(DateTime<Utc>),
+    /// The lease ended without a new holder.
     Ended,
 }
 
@@ -63,6 +68,7 @@ impl Event {
             .unwrap_or(&self.subject)
     }
 
+    /// The position among the transfers of the same lease, or `None` if this is not a transfer.
     pub(super) fn transfer_position(&self) -> Option<TransferPosition> {
         let transfer = self.transfer.as_ref()?;
         let phase = match (self.code.as_str(), &transfer.to) {
@@ -193,8 +199,7 @@ pub enum TransferCause {
 pub struct NewEvent(pub(super) Event);
 
 impl NewEvent {
-    /// Describes something that happens now. Control characters become spaces, and long texts are
-    /// cut.
+    /// Describes something that happens now. The texts are cut and stripped of control characters.
     pub fn new(
         kind: EventKind,
         code: &str,
@@ -216,6 +221,8 @@ impl NewEvent {
         })
     }
 
+    /// Describes a change of the holder of `group`.
+    ///
     /// The subject is the group, or for an anycast VIP the director, as in `lb2 announces web`.
     pub(super) fn transfer(
         code: &str,
@@ -224,14 +231,6 @@ impl NewEvent {
         mode: VipMode,
         transfer: Transfer,
     ) -> Self {
-        let Transfer {
-            from,
-            to,
-            token,
-            reason,
-            ..
-        } = &transfer;
-
         let anycast = if mode == VipMode::Anycast {
             split_anycast_group(group)
         } else {
@@ -239,36 +238,12 @@ impl NewEvent {
         };
         let (vip, subject) = anycast.unwrap_or((group, group));
 
-        let change = match (mode, from.as_deref(), to.as_deref()) {
-            (VipMode::Vrrp, Some(from), Some(to)) if from == to => {
-                format!("stays with {to}: {reason}")
-            }
-            (VipMode::Vrrp, from, to) => format!(
-                "{} -> {}: {reason}",
-                from.unwrap_or("none"),
-                to.unwrap_or("none")
-            ),
-            (VipMode::Routed, Some(from), Some(to)) if from == to => {
-                format!("route stays with {to}: {reason}")
-            }
-            (VipMode::Routed, Some(from), Some(to)) => {
-                format!("route moved from {from} to {to}: {reason}")
-            }
-            (VipMode::Routed, None, Some(to)) => format!("route announced by {to}: {reason}"),
-            (VipMode::Routed, from, None) => {
-                format!("route withdrawn by {}: {reason}", from.unwrap_or("none"))
-            }
-            (VipMode::Anycast, Some(_), Some(_)) => format!("announces {vip} again: {reason}"),
-            (VipMode::Anycast, None, Some(_)) => format!("announces {vip}"),
-            (VipMode::Anycast, _, None) => format!("withdrew {vip}: {reason}"),
-        };
-        let suffix = if to.is_some() {
-            format!(" (token {token})")
-        } else {
-            String::new()
-        };
+        let mut message = describe_change(&transfer, mode, vip);
+        if transfer.to.is_some() {
+            message = format!("{message} (token {})", transfer.token);
+        }
 
-        let Self(event) = Self::new(EventKind::Vip, code, severity, subject, change + &suffix);
+        let Self(event) = Self::new(EventKind::Vip, code, severity, subject, message);
         Self(Event {
             transfer: Some(Transfer {
                 lease: anycast.map(|_| group.to_owned()),
@@ -295,7 +270,38 @@ impl NewEvent {
     }
 }
 
+/// Describes `transfer` in the terms of the VIP's mode: holders, routes or announcements.
+fn describe_change(transfer: &Transfer, mode: VipMode, vip: &str) -> String {
+    let Transfer {
+        from, to, reason, ..
+    } = transfer;
+
+    match (mode, from.as_deref(), to.as_deref()) {
+        (VipMode::Vrrp, Some(from), Some(to)) if from == to => format!("stays with {to}: {reason}"),
+        (VipMode::Vrrp, from, to) => format!(
+            "{} -> {}: {reason}",
+            from.unwrap_or("none"),
+            to.unwrap_or("none")
+        ),
+        (VipMode::Routed, Some(from), Some(to)) if from == to => {
+            format!("route stays with {to}: {reason}")
+        }
+        (VipMode::Routed, Some(from), Some(to)) => {
+            format!("route moved from {from} to {to}: {reason}")
+        }
+        (VipMode::Routed, None, Some(to)) => format!("route announced by {to}: {reason}"),
+        (VipMode::Routed, from, None) => {
+            format!("route withdrawn by {}: {reason}", from.unwrap_or("none"))
+        }
+        (VipMode::Anycast, Some(_), Some(_)) => format!("announces {vip} again: {reason}"),
+        (VipMode::Anycast, None, Some(_)) => format!("announces {vip}"),
+        (VipMode::Anycast, _, None) => format!("withdrew {vip}: {reason}"),
+    }
+}
+
 /// Makes text from a script or another node safe to print on a terminal.
+///
+/// Control characters become spaces, and a text longer than [`MAX_TEXT_LENGTH`] ends in `…`.
 pub(super) fn single_line(text: &str) -> String {
     let mut characters = text.trim().chars().map(|character| {
         if character.is_control() {

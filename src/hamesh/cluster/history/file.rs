@@ -1,4 +1,7 @@
 //! Stores the history as one JSON record per line.
+//!
+//! New events are appended. Evicted events stay in the file until it has grown enough to be
+//! rewritten from the log in memory.
 
 use super::handle::History;
 use super::log::{EventLog, Record};
@@ -8,21 +11,24 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "events.jsonl";
-/// The file is rewritten when it has this many lines more than twice the number of retained events.
+/// The file is rewritten when its lines exceed twice the retained events by this number.
 const COMPACTION_SLACK: usize = 1000;
 
 /// The file in the data directory. All methods block.
 pub(super) struct HistoryFile {
     path: PathBuf,
-    /// `None` if the file may be missing or damaged, so that the next write has to replace it.
+    /// The open file. `None` if it may be missing or damaged, so that the next write replaces it.
     appendable: Option<File>,
+    /// The number of records in the file, including those that the log has evicted.
     lines: usize,
+    /// The sequence number of the newest event in the file.
     last_sequence: u64,
 }
 
 impl HistoryFile {
-    /// Reads the history. Lines that a crash has damaged are skipped, and an unreadable file counts
-    /// as empty.
+    /// Reads the history from `directory`.
+    ///
+    /// Lines that a crash has damaged are skipped, and an unreadable file counts as empty.
     pub(super) fn load(directory: &Path) -> (Self, EventLog) {
         let path = directory.join(FILE_NAME);
         let mut file = Self {
@@ -47,6 +53,7 @@ impl HistoryFile {
         (file, log)
     }
 
+    /// Parses the file, and keeps it open for appending if every line is intact.
     fn read(&mut self) -> io::Result<EventLog> {
         let file = OpenOptions::new()
             .read(true)
@@ -71,8 +78,9 @@ impl HistoryFile {
         Ok(EventLog::restore(records))
     }
 
-    /// Writes the events that arrived since the last call. They survive a power loss only after
-    /// [`Self::sync`].
+    /// Writes the events that arrived since the last call.
+    ///
+    /// They survive a power loss only after [`Self::sync`].
     pub(super) fn save(&mut self, history: &History) -> io::Result<()> {
         let retained = history.read_log(EventLog::len);
         if self.lines > 2 * retained + COMPACTION_SLACK {
@@ -80,25 +88,21 @@ impl HistoryFile {
         }
 
         // A failed write leaves `None`, so that the next call replaces the file.
-        let appendable = self.appendable.take();
-        let after = if appendable.is_some() {
-            self.last_sequence
-        } else {
-            0
-        };
-        let records: Vec<_> = history.read_log(|log| log.after(after).cloned().collect());
-
-        self.appendable = Some(match appendable {
+        let records;
+        let file = match self.appendable.take() {
             Some(file) => {
+                records = records_after(history, self.last_sequence);
                 write_records(&file, &records)?;
                 self.lines += records.len();
                 file
             }
             None => {
+                records = records_after(history, 0);
                 self.lines = records.len();
                 self.replace(&records)?
             }
-        });
+        };
+        self.appendable = Some(file);
 
         if let Some(last) = records.last() {
             self.last_sequence = last.event.sequence;
@@ -106,10 +110,12 @@ impl HistoryFile {
         Ok(())
     }
 
+    /// Flushes the appended events to disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.appendable.as_ref().map_or(Ok(()), File::sync_data)
     }
 
+    /// Atomically replaces the file with `records`, and returns the new file for appending.
     fn replace(&self, records: &[Record]) -> io::Result<File> {
         let temporary = self.path.with_extension("tmp");
         let write = || {
@@ -125,9 +131,14 @@ impl HistoryFile {
             Ok(file)
         };
 
-        // On a full disk, Raft needs the space more.
+        // Remove a partial file: if the disk is full, the Raft log needs the space.
         write().inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
+}
+
+/// Copies the records with a sequence number above `sequence`, so that no write holds the lock.
+fn records_after(history: &History, sequence: u64) -> Vec<Record> {
+    history.read_log(|log| log.after(sequence).cloned().collect())
 }
 
 fn write_records(file: &File, records: &[Record]) -> io::Result<()> {

@@ -1,4 +1,7 @@
 //! The state that the history thread shares with the threads that record and read events.
+//!
+//! It consists of the event log and the latest [`ProblemReport`] of each node. A few replaced
+//! reports are kept too, because the cause of a failover is looked up shortly after it happened.
 
 use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, single_line};
 use super::log::{EventLog, Record, Version, VersionVector};
@@ -11,24 +14,28 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
+// The codes of the events that begin and end a process.
 const STARTED: &str = "node_started";
 const STOPPING: &str = "node_stopping";
 const RESTARTING: &str = "node_restarting";
-/// The number of replaced reports to keep for each node. A transfer is recorded within about two
-/// seconds.
+
+/// The number of replaced reports to keep for each node. They are needed only until a transfer is
+/// recorded, which takes about two seconds.
 const MAX_REPLACED_REPORTS: usize = 8;
 
 /// The current problems of a node, as it sends them to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProblemReport {
-    /// Concurrent exchanges can deliver reports out of order.
+    /// Orders the reports of one node, which concurrent exchanges can deliver out of order.
     pub(super) version: Version,
+    /// Whether the node has begun to shut down.
     pub(super) stopping: bool,
     pub(super) problems: Vec<Problem>,
 }
 
-/// Records and reads events. No method performs I/O. Do not use it on the lease thread, which
-/// shares no lock with readers.
+/// A cloneable handle that records and reads events. No method performs I/O.
+///
+/// Do not use it on the lease thread, which must not wait for a lock that a reader holds.
 #[derive(Clone)]
 pub struct History(Arc<Shared>);
 
@@ -36,6 +43,7 @@ struct Shared {
     node: NodeId,
     name: String,
     state: Mutex<State>,
+    /// Publishes the sequence number of the newest event.
     last_sequence: watch::Sender<u64>,
     /// Signals a change that the peers need: an event recorded here, or a new report.
     local_changes: watch::Sender<()>,
@@ -45,7 +53,7 @@ struct State {
     log: EventLog,
     /// The version of this node's latest event or report.
     version: Version,
-    /// Includes this node.
+    /// The current report of each node, including this one.
     reports: BTreeMap<NodeId, Arc<ProblemReport>>,
     /// The previous reports of each node, newest first.
     replaced_reports: BTreeMap<NodeId, VecDeque<ReplacedReport>>,
@@ -172,26 +180,34 @@ impl History {
         self.report_of(node).problems.clone()
     }
 
-    /// Records the start of this process, and whether the previous one ended without a stop.
-    /// Returns true if it did.
+    /// Records the start of this process. Returns whether the previous process crashed, that is,
+    /// ended without recording a stop or a restart.
     pub(super) fn record_start(&self) -> bool {
-        let previous = self.read_log(|log| {
-            let own = log
-                .after(0)
-                .rev()
-                .filter(|record| record.origin == self.0.node);
-            own.map(|record| record.event.code.clone())
-                .find(|code| [STARTED, STOPPING, RESTARTING].contains(&&**code))
-        });
+        let has_crashed = self.last_lifecycle_code().as_deref() == Some(STARTED);
 
-        let (severity, remark) = match previous.as_deref() {
-            Some(STARTED) => (Severity::Warning, " after a crash or power loss"),
-            Some(_) | None => (Severity::Info, ""),
+        let (severity, remark) = if has_crashed {
+            (Severity::Warning, " after a crash or power loss")
+        } else {
+            (Severity::Info, "")
         };
         let message = format!("started{remark} (version {})", env!("CARGO_PKG_VERSION"));
         self.record_own(STARTED, severity, message);
 
-        severity == Severity::Warning
+        has_crashed
+    }
+
+    /// The code of the latest start, stop or restart that this node has recorded.
+    fn last_lifecycle_code(&self) -> Option<String> {
+        self.read_log(|log| {
+            for record in log.after(0).rev() {
+                let code = record.event.code.as_str();
+                if record.origin == self.0.node && matches!(code, STARTED | STOPPING | RESTARTING) {
+                    return Some(code.to_owned());
+                }
+            }
+
+            None
+        })
     }
 
     /// Records that the daemon is about to hand over its VIPs and exit, with the fatal error if
@@ -218,6 +234,7 @@ impl History {
         );
     }
 
+    /// Records an event whose subject is this node.
     fn record_own(&self, code: &str, severity: Severity, message: String) {
         self.record(NewEvent::new(
             EventKind::Node,
@@ -236,6 +253,7 @@ impl History {
         self.0.local_changes.subscribe()
     }
 
+    /// Calls `read` with the log, while holding the lock.
     pub(super) fn read_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
         read(&lock(&self.0.state).log)
     }
@@ -251,8 +269,8 @@ impl History {
         }
 
         self.change_log(|state| {
-            // Only this process creates its own records. Accepting a forged one would suppress all
-            // that follow.
+            // Drop records that claim to come from this process, which already has all of its own.
+            // A forged one with a high version would make later real events look like duplicates.
             let own_start = Version {
                 number: 0,
                 ..state.version
@@ -265,6 +283,7 @@ impl History {
         });
     }
 
+    /// The current report of `node`, or an empty one if it has sent none.
     pub(super) fn report_of(&self, node: NodeId) -> Arc<ProblemReport> {
         lock(&self.0.state)
             .reports
@@ -280,21 +299,24 @@ impl History {
         time: DateTime<Utc>,
     ) -> Vec<Arc<ProblemReport>> {
         let state = lock(&self.0.state);
-        let replaced = state.replaced_reports.get(&node).into_iter().flatten();
-        let recent = replaced
-            .filter(|replaced| replaced.replaced_at >= time)
-            .map(|replaced| &replaced.report);
+        let mut reports = Vec::new();
+        if let Some(current) = state.reports.get(&node) {
+            reports.push(current.clone());
+        }
 
-        state
-            .reports
-            .get(&node)
-            .into_iter()
-            .chain(recent)
-            .cloned()
-            .collect()
+        for replaced in state.replaced_reports.get(&node).into_iter().flatten() {
+            if replaced.replaced_at >= time {
+                reports.push(replaced.report.clone());
+            }
+        }
+
+        reports
     }
 
-    /// The report for the peers. Its version replaces any report of an earlier process.
+    /// Returns this node's report for its peers.
+    ///
+    /// If there is none yet, an empty one is created. It has the version of this process, so that
+    /// the peers drop the report of an earlier process.
     pub(super) fn own_report(&self) -> Arc<ProblemReport> {
         let State {
             version, reports, ..
@@ -308,6 +330,7 @@ impl History {
         reports.entry(self.0.node).or_insert_with(initial).clone()
     }
 
+    /// Stores a report from the peer `node`, called `name`, unless a newer one is known.
     pub(super) fn accept_report(&self, node: NodeId, name: &str, mut report: ProblemReport) {
         report.problems = report
             .problems
@@ -322,6 +345,8 @@ impl History {
         }
     }
 
+    /// Applies `update` to this node's report. A change gets a new version, and is sent
+    /// to the peers.
     fn update_report(&self, update: impl FnOnce(&mut ProblemReport)) {
         let mut state = lock(&self.0.state);
         let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
@@ -335,6 +360,7 @@ impl History {
         }
     }
 
+    /// Applies `change` under the lock, and notifies the subscribers if it has added an event.
     fn change_log(&self, change: impl FnOnce(&mut State)) {
         let mut state = lock(&self.0.state);
         change(&mut state);

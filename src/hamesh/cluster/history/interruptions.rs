@@ -1,7 +1,8 @@
 //! Finds the times at which this node holds a lease but does not serve, without I/O.
 //!
-//! Without a quorum nobody can commit the end of a lease, so the replicated state shows no change
-//! of holder.
+//! Without a quorum, the end of a lease cannot be committed, so the replicated state shows no
+//! change of holder. The holder therefore samples its own leases, and records an event when it
+//! stops or resumes serving one.
 
 use super::event::{
     ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause,
@@ -13,12 +14,14 @@ use hamesh_state::command::GroupName;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A planned move closes the gate shortly before the state changes. That is no interruption.
+/// The time for which a lease must be unserved to count as interrupted.
+///
+/// A planned move closes the gate shortly before the state changes, and must not be reported.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 
 /// The leases that the replicated state assigns to this node, at one instant.
 pub struct LeaseSample {
-    /// By group.
+    /// The leases, by group.
     pub groups: BTreeMap<GroupName, HeldGroup>,
     /// The time until the leases run out. Zero if they are not valid.
     pub remaining: Duration,
@@ -42,29 +45,44 @@ pub struct HeldGroup {
 
 /// Turns successive samples into events.
 pub struct InterruptionTracker {
+    /// The name of this node.
     node: String,
+    /// Whether the previous process ended without a stop.
     follows_crash: bool,
-    /// `None` before the first sample.
-    groups: Option<BTreeMap<(GroupName, u64), Service>>,
+    /// The leases in the previous sample. `None` before the first sample.
+    groups: Option<BTreeMap<LeaseId, Service>>,
 }
 
+/// Identifies one grant of a group's lease.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LeaseId {
+    group: GroupName,
+    token: u64,
+}
+
+/// Whether this node serves the VIPs of a lease.
 #[derive(Clone, Copy)]
 enum Service {
-    /// The lease is being claimed.
+    /// The lease was granted, and its VIPs have not been served yet.
     New,
-    /// The lease runs until this time at least.
+    /// The VIPs are served, and the lease runs at least until this time.
     Served(DateTime<Utc>),
-    /// The gate may have been closed since this time. It counts as an interruption from
-    /// `confirmed_at`.
+    /// The VIPs are not served, but no interruption has been reported yet.
     Uncertain {
+        /// The time at which the gate may have closed.
         since: DateTime<Utc>,
+        /// The time from which this counts as an interruption.
         confirmed_at: LeaseInstant,
+        /// Whether the lease was granted to a previous process.
         is_inherited: bool,
     },
+    /// An interruption has been reported.
     Interrupted,
 }
 
 impl InterruptionTracker {
+    /// Creates a tracker for the node called `node`.
+    ///
     /// `follows_crash` is true if the previous process ended without a stop.
     pub fn new(node: &str, follows_crash: bool) -> Self {
         Self {
@@ -74,7 +92,9 @@ impl InterruptionTracker {
         }
     }
 
-    /// `time` is `now` on the wall clock.
+    /// Compares `sample` with the previous one, and returns the resulting events.
+    ///
+    /// `now` and `time` are the instant of the sample, on the lease clock and on the wall clock.
     pub fn update(
         &mut self,
         now: LeaseInstant,
@@ -86,7 +106,10 @@ impl InterruptionTracker {
         let mut events = Vec::new();
 
         for (group, held) in sample.groups {
-            let key = (group, held.token);
+            let key = LeaseId {
+                group,
+                token: held.token,
+            };
             let service = match &previous {
                 Some(previous) => previous.get(&key).copied().unwrap_or(Service::New),
                 // The gate of the previous process can stay open for one more lease duration.
@@ -99,50 +122,50 @@ impl InterruptionTracker {
 
             let lease = OwnLease {
                 node: &self.node,
-                group: &key.0,
+                group: &key.group,
                 held: &held,
                 is_valid: !sample.remaining.is_zero(),
             };
-            let served =
-                Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
-            let next = match (service, held.is_served) {
-                (Service::Interrupted, true) => {
-                    events.push(lease.describe_resumption().at(time));
-                    served
+
+            let next = if held.is_served {
+                if let Some(event) = self.describe_return(&lease, service) {
+                    events.push(event.at(time));
                 }
-                (
-                    Service::Uncertain {
-                        is_inherited: true, ..
+                Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default())
+            } else {
+                match service {
+                    Service::Served(until) => Service::Uncertain {
+                        since: until.min(time),
+                        confirmed_at: now + CONFIRMATION_TIME,
+                        is_inherited: false,
                     },
-                    true,
-                ) if self.follows_crash => {
-                    events.push(lease.describe_crash_recovery().at(time));
-                    served
-                }
-                (_, true) => served,
-                (Service::Served(until), false) => Service::Uncertain {
-                    since: until.min(time),
-                    confirmed_at: now + CONFIRMATION_TIME,
-                    is_inherited: false,
-                },
-                (
                     Service::Uncertain {
                         since,
                         confirmed_at,
                         is_inherited,
-                    },
-                    false,
-                ) if now.reached(confirmed_at) => {
-                    events.push(lease.describe_interruption(is_inherited).at(since));
-                    Service::Interrupted
+                    } if now.reached(confirmed_at) => {
+                        events.push(lease.describe_interruption(is_inherited).at(since));
+                        Service::Interrupted
+                    }
+                    Service::New | Service::Uncertain { .. } | Service::Interrupted => service,
                 }
-                (unchanged, false) => unchanged,
             };
             groups.insert(key, next);
         }
 
         self.groups = Some(groups);
         events
+    }
+
+    /// Returns the event for a served `lease`, if its `previous` state may have been an outage.
+    fn describe_return(&self, lease: &OwnLease<'_>, previous: Service) -> Option<NewEvent> {
+        match previous {
+            Service::Interrupted => Some(lease.describe_resumption()),
+            Service::Uncertain { is_inherited, .. } if is_inherited && self.follows_crash => {
+                Some(lease.describe_crash_recovery())
+            }
+            Service::New | Service::Served(_) | Service::Uncertain { .. } => None,
+        }
     }
 }
 
@@ -151,6 +174,7 @@ struct OwnLease<'a> {
     node: &'a str,
     group: &'a str,
     held: &'a HeldGroup,
+    /// Whether the lease has time remaining.
     is_valid: bool,
 }
 

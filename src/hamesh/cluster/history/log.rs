@@ -1,4 +1,8 @@
 //! One node's copy of the history, in memory.
+//!
+//! An event has two numbers. Its [`Version`] is assigned by the node that recorded it, and
+//! identifies it throughout the cluster. Its sequence number is assigned by each log, in the
+//! order of arrival.
 
 use super::event::{Event, EventFilter, EventKind, TransferPhase, TransferPosition};
 use hamesh_state::command::NodeId;
@@ -15,32 +19,41 @@ const DEFAULT_CAPACITY: usize = 1000;
 /// Orders the events that one node records, also across its restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Version {
+    /// Identifies the process, and grows with each start of the node.
     pub(super) incarnation: u64,
+    /// Counts the events and problem reports of that process.
     pub(super) number: u64,
 }
 
-/// The newest event of each node that a log has received.
+/// The version of the newest event that a log has received from each node.
 pub(super) type VersionVector = BTreeMap<NodeId, Version>;
 
 /// An event with its cluster-wide identity, as it is stored and sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
+    /// The node that recorded the event.
     pub(super) origin: NodeId,
     pub(super) version: Version,
     pub(super) event: Arc<Event>,
 }
 
-/// Identifies a transfer by its lease and position.
-type TransferKey = (String, TransferPosition);
+/// Identifies a transfer, regardless of the node that recorded it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TransferKey {
+    lease: String,
+    position: TransferPosition,
+}
 
 /// A bounded set of events without duplicates.
 #[derive(Default)]
 pub(super) struct EventLog {
-    /// By [`Event::sequence`].
+    /// The retained records, by [`Event::sequence`].
     records: BTreeMap<u64, Record>,
     /// The sequence numbers of each kind, oldest first.
     by_kind: BTreeMap<EventKind, VecDeque<u64>>,
+    /// The retained transfers. Several nodes can record the same one, and only the first is kept.
     transfers: BTreeMap<TransferKey, Arc<Event>>,
+    /// Covers every record received, including evicted records and duplicate transfers.
     seen: VersionVector,
 }
 
@@ -77,6 +90,7 @@ impl EventLog {
         transfer_key(&record.event).is_none_or(|key| !self.transfers.contains_key(&key))
     }
 
+    /// Adds `record` to all indexes, and evicts the oldest event of its kind if that is full.
     fn store(&mut self, record: Record) {
         let Event { kind, sequence, .. } = *record.event;
         if let Some(key) = transfer_key(&record.event) {
@@ -110,7 +124,7 @@ impl EventLog {
         }
     }
 
-    /// 0 if the log is empty.
+    /// The sequence number of the newest event, or 0 if the log is empty.
     pub(super) fn last_sequence(&self) -> u64 {
         self.records
             .last_key_value()
@@ -159,9 +173,12 @@ impl EventLog {
 
     /// The latest known change of the holder of `group`, whenever it arrived.
     pub(super) fn last_transfer(&self, group: &str) -> Option<&Arc<Event>> {
-        let last_possible = (group.to_owned(), (u64::MAX, TransferPhase::Ended));
-        let ((lease, _), event) = self.transfers.range(..=last_possible).next_back()?;
-        (lease == group).then_some(event)
+        let last_possible = TransferKey {
+            lease: group.to_owned(),
+            position: (u64::MAX, TransferPhase::Ended),
+        };
+        let (key, event) = self.transfers.range(..=last_possible).next_back()?;
+        (key.lease == group).then_some(event)
     }
 }
 
@@ -171,9 +188,11 @@ fn has_seen(seen: &VersionVector, record: &Record) -> bool {
 }
 
 fn transfer_key(event: &Event) -> Option<TransferKey> {
-    event
-        .transfer_position()
-        .map(|position| (event.lease().to_owned(), position))
+    let position = event.transfer_position()?;
+    Some(TransferKey {
+        lease: event.lease().to_owned(),
+        position,
+    })
 }
 
 #[cfg(test)]

@@ -24,12 +24,12 @@ pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Ve
             events.push(event("node_joined", &member.name, &message));
         }
 
-        match (old_voters.contains(node), new_voters.contains(node)) {
-            (false, true) => events.push(event("voter_added", &member.name, "became a voter")),
-            (true, false) => {
-                events.push(event("voter_removed", &member.name, "is no longer a voter"));
-            }
-            (true, true) | (false, false) => {}
+        let was_voter = old_voters.contains(node);
+        let is_voter = new_voters.contains(node);
+        if is_voter && !was_voter {
+            events.push(event("voter_added", &member.name, "became a voter"));
+        } else if was_voter && !is_voter {
+            events.push(event("voter_removed", &member.name, "is no longer a voter"));
         }
     }
 

@@ -2,6 +2,10 @@
 //!
 //! Every event is recorded by one node and copied to the others over the mesh. Raft is not
 //! involved, so events are also recorded without a quorum. Nothing here affects leases or failover.
+//!
+//! Other threads record and read events through a [`History`], which holds the `log` in memory. The
+//! [`HistoryTask`] stores that log in a `file`, and runs the `replication`. The modules
+//! `transfers`, `members` and `interruptions` derive events from changes of state.
 
 mod event;
 mod file;

@@ -84,5 +84,13 @@ impl fmt::Display for Problem {
 
 /// Lists up to three names, or else two and the number of the others.
 pub fn summarize_names(names: &[String]) -> String {
-    list_first(if names.len() > 3 { 2 } else { 3 }, names)
+    const MAX_ITEMS: usize = 3;
+
+    // The number of omitted names takes the place of the last item.
+    let listed = if names.len() > MAX_ITEMS {
+        MAX_ITEMS - 1
+    } else {
+        MAX_ITEMS
+    };
+    list_first(listed, names)
 }

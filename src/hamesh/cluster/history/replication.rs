@@ -17,15 +17,15 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// The size of the records in one message. Raft shares the connection, which may be as slow as 1
-/// Mbit/s.
+/// The approximate size of the records in one message.
+///
+/// It is small because Raft shares the connection, which may be as slow as 1 Mbit/s.
 const BATCH_BYTES: usize = 16 << 10;
 /// Limits the problems in a report, so that a message stays below the limit of the mesh.
 const MAX_REPORT_BYTES: usize = 128 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The minimum time between two exchanges with one peer, so that a burst of events travels
-/// together.
+/// The minimum time between two exchanges with one peer, which batches a burst of events.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A request or a reply, encoded as JSON so that later versions can add fields.
@@ -48,6 +48,7 @@ enum ExchangeError {
     Json(#[from] serde_json::Error),
 }
 
+/// Starts exchanges with the peers, and answers theirs.
 #[derive(Clone)]
 pub(super) struct Replicator {
     pub(super) history: History,
@@ -77,7 +78,9 @@ impl Replicator {
         }
     }
 
-    /// Exchanges with `peer` whenever that is due. Returns it when it is no longer a member.
+    /// Exchanges with `peer` after each local change and each change of connectivity.
+    ///
+    /// Returns `peer` when it is no longer a member.
     async fn follow(self, peer: NodeId) -> NodeId {
         let mut connectivity = self.cluster.mesh.connectivity();
         let mut changes = self.history.local_changes();
@@ -101,8 +104,8 @@ impl Replicator {
                 sleep(MIN_INTERVAL).await;
             }
 
-            // A change of any connection counts: a third node may have failed after it reached only
-            // one of the two.
+            // A change of any connection triggers an exchange. A third node may have failed after
+            // it sent an event to only one of this node and `peer`.
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 Ok(()) = connectivity.changed() => {}
@@ -120,6 +123,7 @@ impl Replicator {
         join_all(connected.map(|(peer, _)| self.exchange(*peer))).await;
     }
 
+    /// Performs one complete exchange with `peer` over the mesh.
     async fn exchange(&self, peer: NodeId) -> Result<(), ExchangeError> {
         let send = |request: Message| async move {
             let request = ExchangeHistory(serde_json::to_vec(&request)?);
@@ -168,14 +172,20 @@ async fn synchronize<E, F: Future<Output = Result<Message, E>>>(
             report: None,
         };
 
+        if !has_received && request.records.is_empty() {
+            return Ok(());
+        }
+
+        // Also stop if records were sent, but neither log has accepted any since the last round.
         let vectors = Some((request.seen.clone(), peer_seen));
-        if (!has_received && request.records.is_empty()) || vectors == previous {
+        if vectors == previous {
             return Ok(());
         }
         previous = vectors;
     }
 }
 
+/// Merges a peer's request into `history`, and returns the reply.
 fn respond(history: &History, peer: NodeId, name: &str, request: Message) -> Message {
     let report = request.report.is_some().then(|| bounded_report(history));
     let peer_seen = receive(history, peer, name, request);
@@ -187,7 +197,7 @@ fn respond(history: &History, peer: NodeId, name: &str, request: Message) -> Mes
     }
 }
 
-/// Returns the version vector of the peer.
+/// Merges the report and the records of `message`, and returns the sender's version vector.
 fn receive(history: &History, peer: NodeId, name: &str, message: Message) -> VersionVector {
     if let Some(report) = message.report {
         history.accept_report(peer, name, Arc::unwrap_or_clone(report));
@@ -197,10 +207,12 @@ fn receive(history: &History, peer: NodeId, name: &str, message: Message) -> Ver
     message.seen
 }
 
+/// Returns the oldest records that the peer lacks, up to about [`BATCH_BYTES`].
 fn next_batch(history: &History, peer_seen: &VersionVector) -> Vec<Record> {
     history.read_log(|log| take_bytes(log.missing_from(peer_seen), BATCH_BYTES))
 }
 
+/// Returns this node's report, with its problems cut to about [`MAX_REPORT_BYTES`].
 fn bounded_report(history: &History) -> Arc<ProblemReport> {
     let report = history.own_report();
     Arc::new(ProblemReport {

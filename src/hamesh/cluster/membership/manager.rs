@@ -1,4 +1,8 @@
 //! Runs the membership planner against Raft.
+//!
+//! The [`Planner`] decides which members vote and which one leads, without I/O. This module gives
+//! it a [`ClusterSnapshot`] after every change, and performs the [`Action`] that it returns. It
+//! also hands over this node's vote and leadership when the node stops.
 
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::proposer::Proposer;
@@ -17,11 +21,15 @@ use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
+/// The time limit for a change of the voters or learners.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for requesting a leadership transfer, and again for its completion.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Batches bursts of log entries, and paces retries.
+/// The minimum time between two planning steps. It batches bursts of log entries,
+/// and paces retries.
 const MIN_STEP_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Watches the state of Raft and of the connections, and changes Raft's membership.
 #[derive(Clone)]
 pub struct MembershipManager {
     node: NodeId,
@@ -30,6 +38,7 @@ pub struct MembershipManager {
     status: watch::Receiver<RaftStatus>,
     replication: watch::Receiver<ReplicationStatus>,
     connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+    /// The members that are connected on the lease port.
     lease_peers: watch::Receiver<BTreeSet<NodeId>>,
 }
 
@@ -69,7 +78,9 @@ impl MembershipManager {
     }
 
     /// Announces the stop of this node, and waits until the quorum no longer depends on it.
-    /// [`Self::run`] must continue.
+    ///
+    /// [`Self::run`] must keep running meanwhile, because it performs the changes if
+    /// this node leads.
     pub async fn depart(&mut self, proposer: &Proposer) {
         let mut departure = Departure::new(lease_now());
         loop {
@@ -82,8 +93,10 @@ impl MembershipManager {
         }
     }
 
-    /// Uses the registered incarnation, so that it also works for a process that stops before its
-    /// own registration.
+    /// Proposes [`Command::AnnounceStop`] once, in the background.
+    ///
+    /// The command carries the incarnation from the replicated state instead of this process's. It
+    /// therefore also works for a process that stops before it has registered.
     fn announce_stop(&self, proposer: &Proposer, cluster: &ClusterSnapshot) {
         let Some(member) = cluster.view.state.members.get(&self.node) else {
             return;
@@ -105,9 +118,9 @@ impl MembershipManager {
         }
     }
 
+    /// Collects the planner's inputs, and marks them as seen for [`Self::wait_for_change`].
     fn snapshot(&mut self) -> ClusterSnapshot {
-        // The view is read after the status, so that it contains everything that a new leader has
-        // applied.
+        // Read the status first, so that the view contains all that a new leader has applied.
         let is_leader = self.status.borrow_and_update().leading.is_some();
         let view = self.view.borrow_and_update().clone();
 
@@ -138,6 +151,7 @@ impl MembershipManager {
         }
     }
 
+    /// Waits until an input of [`Self::snapshot`] changes, or `deadline` is reached.
     async fn wait_for_change(&mut self, deadline: Option<LeaseInstant>) {
         let delay = deadline.map_or(Duration::MAX, |deadline| lease_now().until(deadline));
         tokio::select! {
@@ -150,6 +164,7 @@ impl MembershipManager {
         }
     }
 
+    /// Performs and logs `action`. A failure is only logged.
     async fn execute(&self, action: &Action, cluster: &ClusterSnapshot) {
         let state = &cluster.view.state;
         let name = |node: &NodeId| {
@@ -211,6 +226,7 @@ impl MembershipManager {
     }
 }
 
+/// Logs a warning if the remaining members have no quorum without this node.
 fn warn_if_quorum_ends(cluster: &ClusterSnapshot) {
     let ClusterView {
         state, effective, ..

@@ -1,4 +1,7 @@
 //! Keeps Raft, the mesh and gossip in line with the list of members.
+//!
+//! [`manager`] adjusts Raft's voters and learners, and [`peer_list`] updates the mesh and gossip.
+//! [`relocation`] supplies the addresses that members have not been able to register yet.
 
 pub(crate) mod manager;
 pub(crate) mod peer_list;

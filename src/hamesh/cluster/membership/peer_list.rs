@@ -5,8 +5,8 @@
 //! A node without a state therefore starts with the list in `members.toml`, and any node requests a
 //! newer list when an unknown peer connects.
 //!
-//! A reverted node may know none of the current members. It requests the list from a director that
-//! has joined later.
+//! A node whose disk was reverted to an old copy may know none of the current members. It requests
+//! the list from a director that has joined since that copy was made.
 
 use super::relocation::Relocations;
 use crate::cluster::handle::ClusterHandle;
@@ -24,11 +24,15 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
+/// The minimum time between two requests for a newer member list.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// `received` is used until the local state is at least as new.
+/// Installs the newest known member list in the mesh and in gossip, and saves it to `data_dir`.
+///
+/// `received` is the list to start with, and is later replaced by lists from peers. It is used
+/// until the local state is at least as new.
 pub async fn maintain(
     cluster: ClusterHandle,
     data_dir: PathBuf,
@@ -41,14 +45,17 @@ pub async fn maintain(
     tokio::spawn(save_lists(data_dir, lists));
     let mut relocated = relocations.subscribe();
 
+    // The members with their registered addresses, and the same with the relocations applied.
     let mut registered = BTreeMap::new();
     let mut installed = BTreeMap::new();
-    let mut reported = BTreeSet::new();
+    let mut reported_removed = BTreeSet::new();
     let mut next_request = Instant::now();
 
     loop {
         let view = views.borrow_and_update().clone();
         let refused = refusals.borrow_and_update().clone();
+
+        // The state on a reverted disk is out of date, so it cannot supply the list.
         let log = cluster.mesh.log();
         let local = if log.fault == Some(LogFault::Reverted) {
             add_later_directors(&mut received, &refused, log.last_node);
@@ -74,23 +81,14 @@ pub async fn maintain(
 
         let mut has_unknown_peer = false;
         for (peer, refusal) in &refused {
-            let RefusedPeer {
-                address, reason, ..
-            } = refusal;
-            if *reason != HandshakeRefusal::Unknown || installed.contains_key(peer) {
-                continue;
-            }
-            if !view.state.was_removed(*peer) {
-                has_unknown_peer = true;
+            if refusal.reason != HandshakeRefusal::Unknown || installed.contains_key(peer) {
                 continue;
             }
 
-            let is_first_refusal = reported.insert(*peer);
-            if is_first_refusal {
-                tracing::warn!(
-                    %address,
-                    "refused a connection from a removed node; stop hamesh there"
-                );
+            if view.state.was_removed(*peer) {
+                warn_once(&mut reported_removed, *peer, refusal);
+            } else {
+                has_unknown_peer = true;
             }
         }
 
@@ -111,8 +109,22 @@ pub async fn maintain(
     }
 }
 
-/// Adds the refused directors that have joined after `last_node`, unless a member has already sent
-/// its list.
+/// Logs the refusal of the removed node `peer`, unless it is already in `reported`.
+fn warn_once(reported: &mut BTreeSet<NodeId>, peer: NodeId, refusal: &RefusedPeer) {
+    let is_first_refusal = reported.insert(peer);
+    if is_first_refusal {
+        tracing::warn!(
+            address = %refusal.address,
+            "refused a connection from a removed node; stop hamesh there"
+        );
+    }
+}
+
+/// Adds to `list` the refused directors whose IDs are above `last_node`, the highest in
+/// the local log.
+///
+/// This lets a reverted node connect to them and request their list. Does nothing once a member has
+/// sent its list.
 fn add_later_directors(
     list: &mut MemberList,
     refused: &BTreeMap<NodeId, RefusedPeer>,
@@ -168,7 +180,8 @@ pub async fn reset_backoff_on_reconnect(mesh: Mesh, raft: Raft) {
     }
 }
 
-/// A local list without `node` predates that node's join.
+/// Returns the newer of the two lists. A local list without `node` predates that node's join, and
+/// is never selected.
 fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList) -> &'a MemberList {
     if local.applied >= received.applied && local.members.contains_key(&node) {
         local
@@ -177,6 +190,7 @@ fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList)
     }
 }
 
+/// Requests the list of each connected peer, until one is from a log index above `newer_than`.
 async fn request_list(mesh: &Mesh, newer_than: u64) -> Option<MemberList> {
     let connectivity = mesh.connectivity().borrow().clone();
     for (node, peer) in connectivity {

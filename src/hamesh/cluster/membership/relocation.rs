@@ -1,8 +1,8 @@
-//! Reconnects members after so many have changed their addresses that none can register its new
-//! one.
+//! Reconnects members after so many have changed their addresses that there is no quorum.
 //!
-//! An operator names one new address. The certificate there identifies the member, and the two
-//! nodes then dial each other at their new addresses until these are in the log.
+//! Without a quorum, no member can register its new address. An operator therefore gives one node
+//! the new address of another. The certificate there identifies the member, and the two nodes dial
+//! each other at their new addresses until these are in the log.
 
 use crate::cluster::rpc::{self, GetRelocations, Relocate};
 use hamesh_mesh::pki::identity::Peer;
@@ -15,10 +15,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// A member accepts a connection from a new address only after it has tried the old one.
+/// The time to wait for a connection. It allows for the member trying the old address of this node
+/// before it accepts the new one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A failure of [`Relocations::connect`].
 #[derive(Debug, thiserror::Error)]
 pub enum RelocationError {
     #[error(
@@ -38,12 +40,14 @@ pub enum RelocationError {
 pub struct Relocations(watch::Sender<BTreeMap<NodeId, MeshAddress>>);
 
 impl Relocations {
-    /// Connects to the member at `address`, and to those that it has found. Returns its name.
+    /// Connects to the member at `address`, and to the members whose new addresses it knows.
+    ///
+    /// `local_address` is this node's current address. Returns the name of the member at `address`.
     pub async fn connect(
         &self,
         mesh: &Mesh,
         address: SocketAddr,
-        own: &MeshAddress,
+        local_address: &MeshAddress,
     ) -> Result<String, RelocationError> {
         let node = mesh
             .identify(address)
@@ -56,15 +60,19 @@ impl Relocations {
             .get(&node)
             .is_some_and(PeerConnectivity::is_up);
         if !is_connected {
-            self.introduce(mesh, node, address.into(), own).await?;
+            self.introduce(mesh, node, address.into(), local_address)
+                .await?;
         }
 
-        // The member with the longest log may be any of them, and must reach a majority.
+        // Connect to the other relocated members too. Only a member with an up-to-date log can be
+        // elected, and it must reach a majority. That member may be this node.
         if let Ok(others) = rpc::call(mesh, node, GetRelocations, REQUEST_TIMEOUT).await {
             let peers = mesh.connectivity().borrow().clone();
             for (other, address) in others {
                 if peers.get(&other).is_some_and(|peer| !peer.is_up()) {
-                    self.introduce(mesh, other, address, own).await.ok();
+                    self.introduce(mesh, other, address, local_address)
+                        .await
+                        .ok();
                 }
             }
         }
@@ -72,23 +80,25 @@ impl Relocations {
         Ok(mesh.node_name(node))
     }
 
+    /// Dials `node` at `address`, sends it this node's address, and waits until it connects back.
     async fn introduce(
         &self,
         mesh: &Mesh,
         node: NodeId,
         address: MeshAddress,
-        own: &MeshAddress,
+        local_address: &MeshAddress,
     ) -> Result<(), RelocationError> {
         self.insert(node, address);
         wait_for_peer(mesh, node, CONNECT_TIMEOUT, |peer| peer.outgoing.is_some()).await?;
 
         // The member reconnects when it has the address, so its reply may be lost.
-        rpc::call(mesh, node, Relocate(own.clone()), REQUEST_TIMEOUT)
+        rpc::call(mesh, node, Relocate(local_address.clone()), REQUEST_TIMEOUT)
             .await
             .ok();
         wait_for_peer(mesh, node, CONNECT_TIMEOUT, PeerConnectivity::is_up).await
     }
 
+    /// Records that `node` is now at `address`.
     pub fn insert(&self, node: NodeId, address: MeshAddress) {
         self.0
             .send_modify(|relocations| drop(relocations.insert(node, address)));
@@ -102,8 +112,10 @@ impl Relocations {
         self.0.subscribe()
     }
 
-    /// Returns `members` with their new addresses. A relocation ends when its member registers
-    /// another address than in the `previous` list.
+    /// Returns `members`, with the relocated addresses in place of the registered ones.
+    ///
+    /// First drops the relocation of each member whose registered address differs between
+    /// `previous` and `members`, or that is missing from either list.
     pub(super) fn apply(
         &self,
         previous: &BTreeMap<NodeId, Peer>,
@@ -115,19 +127,21 @@ impl Relocations {
         };
         self.0.send_if_modified(|relocations| {
             relocations.retain(|node, _| is_unchanged(node));
+            // The caller receives the result, so the subscribers need no notification.
             false
         });
 
         let mut members = members.clone();
         for (node, address) in self.list() {
-            members
-                .entry(node)
-                .and_modify(|member| member.address = address);
+            if let Some(member) = members.get_mut(&node) {
+                member.address = address;
+            }
         }
         members
     }
 }
 
+/// Waits up to `limit` until the connectivity of `node` meets `condition`.
 async fn wait_for_peer(
     mesh: &Mesh,
     node: NodeId,

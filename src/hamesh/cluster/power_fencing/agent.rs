@@ -1,32 +1,44 @@
 //! Runs a fence agent and interprets its result.
+//!
+//! A fence agent is an external program that reads or switches the power of the peer's machine,
+//! for example over IPMI. It is run with `action=status` or `action=off`, and reports the result
+//! in its exit code.
 
 use crate::host::privsep;
 use hamesh_config::{PowerFencingConfig, TrackScript};
 use hamesh_fencing::power::Power;
 use hamesh_kernel::process::{Completion, Job, Outcome, Output};
 
-/// The exit code of `action=status` for a machine that is off. Interpreters use it for syntax
-/// errors too.
+/// The exit code of `action=status` for a machine that is off.
 const OFF_EXIT_CODE: i32 = 2;
+/// The text that `action=status` prints for a machine that is off.
+///
+/// It is required in addition to [`OFF_EXIT_CODE`], because script interpreters exit with the same
+/// code after a syntax error.
 const OFF_OUTPUT: &str = "Status: OFF";
+/// The word at the start of a captured output whose beginning was cut off.
+const TRUNCATION_MARK: char = '…';
 
 /// A failed run of the agent. The message is safe to show to any user.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
+    /// The agent could not be run, or its exit code does not indicate success.
     #[error("{command} failed for action={action}: {cause}")]
     Failed {
         command: String,
         action: &'static str,
         cause: Outcome,
-        /// The end of the agent's output, without the configured secrets. Only for the log and for
-        /// root.
+        /// The end of the agent's output, with the configured secrets masked. It is not part of the
+        /// message, and may only be logged or shown to root.
         output: String,
     },
+    /// This command succeeded for `action=off`, but `action=status` then reported power on.
     #[error("{0} reports success, but the power is still on")]
     StillOn(String),
 }
 
 impl AgentError {
+    /// The agent's output with the secrets masked, or an empty string if none was kept.
     pub fn output(&self) -> &str {
         match self {
             Self::Failed { output, .. } => output,
@@ -34,6 +46,7 @@ impl AgentError {
         }
     }
 
+    /// Describes a failed run of `script`, and masks the secrets of `config` in its output.
     fn new(
         config: &PowerFencingConfig,
         script: &TrackScript,
@@ -65,8 +78,9 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
     }
 }
 
-/// Powers off the peer. Exit code 0 is not enough, because a program that ignores its input also
-/// returns it.
+/// Powers off the peer, and confirms the result by reading its power state.
+///
+/// Exit code 0 alone proves nothing: a program that ignores its input also returns it.
 pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
     let completion = run(&config.off).await;
     if !matches!(completion.outcome, Outcome::Exited(0)) {
@@ -79,32 +93,42 @@ pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
     }
 }
 
+/// Runs the agent through the supervisor, and captures its output.
 async fn run(script: &TrackScript) -> Completion {
-    let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
-    // An agent that outlived a killed supervisor could power off a peer that has reconnected since.
-    privsep::run_script(Job {
+    let job = Job {
+        // If the supervisor is killed, the agent must die too. It could otherwise power off a peer
+        // that has reconnected in the meantime.
         dies_with_parent: true,
-        ..job
-    })
-    .await
+        ..Job::new(script.command.clone(), script.timeout, Output::Capture)
+    };
+
+    privsep::run_script(job).await
 }
 
-/// Agents repeat options that they do not know, with their values.
+/// Replaces each word of `output` that contains a word of one of the `secrets` with `***`.
+///
+/// Secrets can appear in the output because agents print unknown options with their values.
 fn redact(output: &str, secrets: &[String]) -> String {
-    // The first word of a truncated output may be the end of a secret.
-    let skipped = if output.starts_with('…') { 2 } else { 0 };
-    let parts: Vec<_> = secrets
+    let secret_words: Vec<_> = secrets
         .iter()
         .flat_map(|secret| secret.split_whitespace())
         .collect();
-    let is_secret = |word: &str| parts.iter().any(|part| word.contains(part));
 
-    let words: Vec<_> = output
-        .split_whitespace()
-        .skip(skipped)
-        .map(|word| if is_secret(word) { "***" } else { word })
-        .collect();
-    words.join(" ")
+    let mut words = output.split_whitespace();
+    if output.starts_with(TRUNCATION_MARK) {
+        // The cut may have split a secret, whose remainder would not be recognised. Drop the mark
+        // and the word that follows it.
+        words.next();
+        words.next();
+    }
+
+    let mut redacted = Vec::new();
+    for word in words {
+        let is_secret = secret_words.iter().any(|secret| word.contains(secret));
+        redacted.push(if is_secret { "***" } else { word });
+    }
+
+    redacted.join(" ")
 }
 
 #[cfg(test)]

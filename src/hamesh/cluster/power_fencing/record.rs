@@ -1,4 +1,7 @@
-//! Stores the [`Record`] in the data directory, with the boot that it belongs to.
+//! Stores the state of power fencing, a [`Record`], in the data directory.
+//!
+//! The file includes the kernel's boot ID, so that a reboot of the machine can be distinguished
+//! from a restart of the daemon.
 
 use anyhow::{Context, Result};
 use hamesh_fencing::power::Record;
@@ -10,15 +13,17 @@ use std::path::Path;
 
 const FILE: &str = "power-fencing.json";
 
+/// The contents of the file.
 #[derive(Serialize, Deserialize)]
 pub struct StoredRecord {
+    /// The ID of the boot during which the file was written.
     boot_id: String,
-    /// As it was written, possibly in an earlier boot.
+    /// The record as it was written, possibly in an earlier boot.
     pub record: Record,
 }
 
 impl StoredRecord {
-    /// The record as it applies to the running kernel.
+    /// Returns the record, adjusted by [`Record::after_boot`] if the machine has rebooted since.
     pub fn current(&self) -> Result<Record> {
         Ok(if self.boot_id == boot_id()? {
             self.record
@@ -28,7 +33,7 @@ impl StoredRecord {
     }
 }
 
-/// Returns `None` if power fencing was not active.
+/// Reads the stored record. Returns `None` if there is none, because power fencing was inactive.
 pub fn load(data_dir: &Path) -> Result<Option<StoredRecord>> {
     let path = data_dir.join(FILE);
     let stored: Result<_> = match fs::read(&path) {
@@ -45,7 +50,7 @@ pub fn load(data_dir: &Path) -> Result<Option<StoredRecord>> {
     })
 }
 
-/// Replaces or removes the record, and blocks until that is durable.
+/// Replaces the stored record, or removes it if `record` is `None`. Blocks until that is durable.
 pub fn store(data_dir: &Path, record: Option<Record>) -> Result<()> {
     let path = data_dir.join(FILE);
     let Some(record) = record else {

@@ -1,4 +1,7 @@
 //! Exchanges heartbeats with the peer, and runs the fence agent when [`PowerFencing`] requests it.
+//!
+//! [`PowerFencing`] makes the decisions. After each event, the task stores the resulting
+//! [`Record`], publishes it as a [`PowerStatus`], and starts or kills the agent to match.
 
 use super::agent::{self, AgentError};
 use super::record;
@@ -18,6 +21,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
+/// The number of heartbeats from the peer that may wait for an answer. Further ones get none.
 const MAX_QUEUED_REQUESTS: usize = 8;
 
 /// Returns whether this node could serve a VIP that no other host advertises.
@@ -56,9 +60,10 @@ impl PowerHandle {
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
         let data_dir = config.borrow().node.data_dir.clone();
-        let stored = record::load(&data_dir)?
-            .map(|stored| stored.current())
-            .transpose()?;
+        let stored = match record::load(&data_dir)? {
+            Some(stored) => Some(stored.current()?),
+            None => None,
+        };
 
         let (status_sender, status) = watch::channel(PowerStatus {
             record: stored,
@@ -85,7 +90,10 @@ impl PowerHandle {
         self.status.borrow().clone()
     }
 
-    /// Returns `None` if the peer must not receive an answer.
+    /// Passes a heartbeat from the peer to the task, and returns the answer to send.
+    ///
+    /// Returns `None` if the queue is full, or if an answer would allow the peer to serve while
+    /// this node takes over.
     pub async fn answer_heartbeat(&self) -> Option<Answer> {
         let (reply, answer) = oneshot::channel();
         self.heartbeats.try_send(reply).ok()?;
@@ -97,14 +105,17 @@ impl PowerHandle {
         self.wait_for(|status| !status.is_waiting()).await;
     }
 
-    /// Waits until the record says that the peer is off. The next process then takes over.
+    /// Waits until the stored record shows that the peer is off. The daemon must then restart, and
+    /// its next process takes over.
     pub async fn wait_for_takeover(&self) {
         self.wait_for(|status| {
-            status.error.is_none() && status.record.is_some_and(|it| it.stage == Stage::PeerOff)
+            let stage = status.record.map(|record| record.stage);
+            status.error.is_none() && stage == Some(Stage::PeerOff)
         })
         .await;
     }
 
+    /// Waits until the status meets `condition`. Never returns if the task ends before that.
     async fn wait_for(&self, condition: impl FnMut(&PowerStatus) -> bool) {
         if self.status.clone().wait_for(condition).await.is_err() {
             pending::<()>().await;
@@ -112,6 +123,7 @@ impl PowerHandle {
     }
 }
 
+/// The state of the task behind a [`PowerHandle`].
 struct PowerTask {
     cluster: ClusterHandle,
     config: watch::Receiver<Arc<Config>>,
@@ -123,18 +135,21 @@ struct PowerTask {
     /// The record on disk.
     stored: Option<Record>,
     agent: Option<AgentRun>,
+    /// The error of the agent's last run, if that failed.
     agent_error: Option<String>,
 }
 
-/// Dropping it kills the agent.
+/// A run of the fence agent in progress. Dropping it kills the agent.
 struct AgentRun {
     task: AgentTask,
     result: BoxFuture<'static, Result<Power, AgentError>>,
 }
 
+/// The outcome of a heartbeat that this node has sent.
 enum HeartbeatResult {
-    /// `membership` is the index of the membership under which the heartbeat was sent.
+    /// The peer answered. `membership` is the index of the Raft membership at sending time.
     Answered { answer: Answer, membership: u64 },
+    /// The request failed or timed out. `could_restore_vip` is the result of the [`VipCheck`].
     Missed {
         peer: NodeId,
         could_restore_vip: bool,
@@ -142,17 +157,18 @@ enum HeartbeatResult {
 }
 
 impl PowerTask {
+    /// Processes events until all handles are dropped. `received` has the peer's heartbeats.
     async fn run(mut self, mut received: mpsc::Receiver<oneshot::Sender<Answer>>) {
         let mut heartbeat: Option<BoxFuture<'static, HeartbeatResult>> = None;
         let mut next_heartbeat = Instant::now();
 
         loop {
             let config = self.config.borrow_and_update().clone();
-            let active = config
-                .power_fencing
-                .as_ref()
-                .and_then(|settings| Some((settings, self.find_peer(settings)?)));
-            if let Some((_, peer)) = active {
+            let settings = config.power_fencing.as_ref();
+            let peer = settings.and_then(|settings| self.find_peer(settings));
+
+            // Power fencing is active only while the configured peer is this node's partner.
+            if let Some(peer) = peer {
                 self.fencing
                     .get_or_insert_with(|| PowerFencing::new(self.cluster.node, Record::NEW));
                 if heartbeat.is_none() {
@@ -167,7 +183,7 @@ impl PowerTask {
             }
 
             self.store_and_publish(&config).await;
-            self.update_agent(active.map(|(settings, _)| settings));
+            self.update_agent(if peer.is_some() { settings } else { None });
 
             tokio::select! {
                 Some(result) = async { Some(heartbeat.as_mut()?.await) } => {
@@ -193,8 +209,9 @@ impl PowerTask {
         }
     }
 
-    /// Returns the configured peer, if it and this node are a pair. A tie-breaker replaces power
-    /// fencing on both.
+    /// Returns the configured peer, if it and this node are the two directors of a pair.
+    ///
+    /// Returns `None` if the cluster has a tie-breaker, which replaces power fencing on both nodes.
     fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
         let state = self.cluster.state();
         let peer = state.peer_of(self.cluster.node)?;
@@ -205,6 +222,7 @@ impl PowerTask {
         (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
     }
 
+    /// Returns a future that sends one heartbeat at `send_at`, and waits for the result.
     fn send_heartbeat(
         &self,
         peer: NodeId,
@@ -246,10 +264,11 @@ impl PowerTask {
                 let is_in_service = state
                     .members
                     .get(&self.cluster.node)
-                    .is_some_and(|own| !own.drained && !own.stopping);
+                    .is_some_and(|member| !member.drained && !member.stopping);
                 let has_peer_stopped = state.members.get(&peer).is_some_and(|peer| peer.stopping);
                 let can_begin_epoch = self.cluster.raft.disk_health().fault.is_none();
 
+                // Powering off the peer is justified only if this node would then restore a VIP.
                 let is_useful =
                     could_restore_vip && is_in_service && can_begin_epoch && !has_peer_stopped;
                 fencing.on_missed(config.lease.ttl + settings.delay, &effective, is_useful);
@@ -257,6 +276,7 @@ impl PowerTask {
         }
     }
 
+    /// Answers the peer's heartbeat, or drops `reply` if the peer must not be allowed to serve.
     fn answer(&mut self, reply: oneshot::Sender<Answer>) {
         if let Some(fencing) = &mut self.fencing {
             let may_answer = fencing.on_heartbeat();
@@ -277,14 +297,21 @@ impl PowerTask {
         reply.send(answer).ok();
     }
 
+    /// Starts or kills the agent to match [`PowerFencing::agent_task`].
+    ///
+    /// `settings` is `None` while power fencing is inactive.
     fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
-        // A node that cannot store its decision could not take over either.
+        // The peer is powered off only once that decision is on disk. A node that cannot store its
+        // decision could not take over either.
         let is_stored = self.stored == self.fencing.as_ref().map(PowerFencing::record);
         let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
         let task = task.filter(|task| is_stored || *task != AgentTask::PowerOff);
         self.kill_other_agent(task);
 
-        let (None, Some(task), Some(settings)) = (&self.agent, task, settings) else {
+        if self.agent.is_some() {
+            return;
+        }
+        let (Some(task), Some(settings)) = (task, settings) else {
             return;
         };
 
@@ -307,6 +334,7 @@ impl PowerTask {
         }
     }
 
+    /// Passes the agent's result to [`PowerFencing`], and logs any new error.
     fn on_agent_exit(&mut self, result: Result<Power, AgentError>) {
         let (Some(fencing), Some(run)) = (&mut self.fencing, self.agent.take()) else {
             return;
@@ -330,6 +358,8 @@ impl PowerTask {
         }
     }
 
+    /// Writes the record to disk if it has changed, and publishes the status.
+    ///
     /// A failed write is repeated after the next event.
     async fn store_and_publish(&mut self, config: &Config) {
         let record = self.fencing.as_ref().map(PowerFencing::record);
@@ -345,7 +375,10 @@ impl PowerTask {
         }
 
         let status = PowerStatus { record, error };
-        self.status
-            .send_if_modified(|current| std::mem::replace(current, status.clone()) != status);
+        self.status.send_if_modified(|current| {
+            let has_changed = *current != status;
+            *current = status;
+            has_changed
+        });
     }
 }

@@ -1,4 +1,6 @@
 //! An HTTP client for the daemon's admin socket.
+//!
+//! The methods block, and each request uses a new connection and a runtime of its own.
 
 use super::exit::{ErrorCode, Failure};
 use crate::admin::api::command::{AdminCommand, CommandResponse};
@@ -14,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Display;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -23,14 +25,20 @@ use tokio::runtime::Builder;
 use tokio::time::{sleep, timeout};
 
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The default time limit for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which [`Client::wait_for_startup`] retries the connection.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Sends requests to the local daemon.
 pub struct Client {
     socket: PathBuf,
+    /// The time limit for the response to a GET request, and between two parts of a stream.
     timeout: Duration,
+    /// A failed connection is retried until this time.
     retry_connect_until: Instant,
+    /// Where to look for the reason why the daemon does not run.
     data_dir: Option<DataDir>,
 }
 
@@ -44,7 +52,7 @@ impl Client {
         }
     }
 
-    /// Names the node's data directory, which may contain the reason why the daemon does not run.
+    /// Sets the node's data directory, which may record why the daemon does not run.
     pub fn with_data_dir(self, data_dir: &Path) -> Self {
         Self {
             data_dir: Some(DataDir::new(data_dir)),
@@ -90,10 +98,10 @@ impl Client {
         self.get("/v1/status?servers=false")
     }
 
-    /// Passes the JSON data of each server-sent event to `receive` until that breaks. Other lines
-    /// are passed as `None`.
+    /// Reads server-sent events from `path`, until `receive` returns [`ControlFlow::Break`].
     ///
-    /// The end of the stream is an error with the code `DaemonUnreachable`.
+    /// `receive` is called for every line: with the parsed JSON of a `data:` line, and with `None`
+    /// for any other. The end of the stream is an error with the code `DaemonUnreachable`.
     pub fn stream<T: DeserializeOwned, B>(
         &self,
         path: &str,
@@ -105,8 +113,7 @@ impl Client {
             let mut body = self.within(self.timeout, response).await?;
             let mut line = Vec::new();
 
-            // The daemon sends comments while there are no events, so a timeout means that it
-            // hangs.
+            // An idle daemon sends comment lines, so a timeout means that it hangs.
             while let Some(frame) = self
                 .within(self.timeout, async { Ok(body.frame().await) })
                 .await?
@@ -120,10 +127,10 @@ impl Client {
                         continue;
                     }
 
-                    let event = line
-                        .strip_prefix(b"data:")
-                        .map(serde_json::from_slice)
-                        .transpose()?;
+                    let event = match line.strip_prefix(b"data:") {
+                        Some(json) => Some(serde_json::from_slice(json)?),
+                        None => None,
+                    };
                     if let ControlFlow::Break(result) = receive(event) {
                         return Ok(result);
                     }
@@ -143,6 +150,7 @@ impl Client {
 
     /// Sends `command` and returns its output.
     pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
+        // A command that can move VIPs may have to wait until a lease has expired.
         let may_wait_for_leases = !matches!(
             command,
             AdminCommand::Reload | AdminCommand::CreateToken { .. }
@@ -172,7 +180,9 @@ impl Client {
         Ok(serde_json::from_slice(&body)?)
     }
 
-    /// Returns the body of a successful response.
+    /// Sends a request, and returns the body of a successful response.
+    ///
+    /// Any other response becomes a [`Failure`] with the matching exit code.
     async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Incoming, Failure> {
         let request = Request::builder()
             .method(method)
@@ -217,6 +227,7 @@ impl Client {
             .to_bytes())
     }
 
+    /// Runs `step`, and reports the daemon as unreachable if that takes longer than `limit`.
     async fn within<T>(
         &self,
         limit: Duration,
@@ -231,6 +242,7 @@ impl Client {
         })?
     }
 
+    /// The failure for a connection that broke after it was established.
     fn disconnected(&self, cause: impl Display) -> Failure {
         let message = format!(
             "lost the connection to the daemon at {}: {cause}",
@@ -240,21 +252,28 @@ impl Client {
             .with_advice("The command may have taken effect. Check `hamesh status`.")
     }
 
+    /// Connects to the admin socket, and retries until `retry_connect_until`.
     async fn connect(&self) -> Result<UnixStream, Failure> {
-        let error = loop {
-            match UnixStream::connect(&self.socket).await {
+        loop {
+            let error = match UnixStream::connect(&self.socket).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) if Instant::now() >= self.retry_connect_until => break error,
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => break error,
-                Err(_) => sleep(CONNECT_RETRY_INTERVAL).await,
-            }
-        };
+                Err(error) => error,
+            };
 
+            if Instant::now() >= self.retry_connect_until
+                || error.kind() == ErrorKind::PermissionDenied
+            {
+                return Err(self.explain_connect_error(&error));
+            }
+            sleep(CONNECT_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Describes a failed connection, with its likely cause or the next step.
+    fn explain_connect_error(&self, error: &io::Error) -> Failure {
         if let Some(refusal) = self.data_dir.as_ref().and_then(DataDir::read_refusal) {
-            return Err(Failure::new(
-                ErrorCode::DaemonUnreachable,
-                format!("the daemon cannot start: {refusal}"),
-            ));
+            let message = format!("the daemon cannot start: {refusal}");
+            return Failure::new(ErrorCode::DaemonUnreachable, message);
         }
 
         let (code, hint) = if error.kind() == ErrorKind::PermissionDenied {
@@ -268,13 +287,9 @@ impl Client {
                 "If it is not running, use `systemctl start hamesh` or `hamesh run`",
             )
         };
-        Err(Failure::new(
-            code,
-            format!(
-                "cannot connect to the daemon at {}: {error}. {hint}",
-                self.socket.display()
-            ),
-        ))
+        let socket = self.socket.display();
+        let message = format!("cannot connect to the daemon at {socket}: {error}. {hint}");
+        Failure::new(code, message)
     }
 }
 

@@ -1,10 +1,12 @@
-//! `hamesh config`.
+//! `hamesh config`: validates and converts configuration files.
+//!
+//! The subcommands that change the configuration of the cluster are in [`super::revisions`].
 
 use super::exit::Failure;
 use super::revisions::RevisionCommand;
 use crate::admin::status::problem_kind::forwarding_problem;
 use crate::process::daemon::format_check::is_upgrade_check;
-use hamesh_config::{Config, Probe};
+use hamesh_config::{Config, Probe, ServiceConfig};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
 use hamesh_state::command::Role;
@@ -63,25 +65,27 @@ impl ConfigCommand {
     }
 }
 
+/// Validates `file`, and prints its warnings. With `strict`, a warning is an error.
+///
+/// `id` selects the `@` lines of a keepalived.conf.
 fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
-    // A daemon that validates an upgrade ignores warnings, so the slow host checks are skipped for
-    // it.
+    // The daemon runs this command to validate an upgrade. It ignores warnings, so the slow host
+    // checks are skipped in that case.
     let check_host = !is_upgrade_check()?;
     let mut warnings: Vec<_> = hamesh_config::check(file, id)?
         .iter()
         .map(ToString::to_string)
         .collect();
 
-    // `load` accepts only a hamesh.toml. Other files may be meant for another host.
+    // Only a hamesh.toml passes `load`, and is compared with this host. Other files may be meant
+    // for another host.
     if check_host
         && let Ok(config) = hamesh_config::load(file)
         && config.node.role == Role::Director
     {
-        warnings.extend(
-            host_warnings(&config)
-                .iter()
-                .map(|warning| format!("warning: {warning}")),
-        );
+        for warning in host_warnings(&config) {
+            warnings.push(format!("warning: {warning}"));
+        }
     }
 
     for warning in &warnings {
@@ -100,6 +104,8 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Finds the parts of `config` that will not work on this host, such as missing
+/// interfaces or scripts.
 pub fn host_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, interface) in hamesh_config::missing_interfaces(config) {
@@ -129,18 +135,7 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
     }
 
     for (name, service) in &config.services {
-        let errors: BTreeSet<_> = service
-            .servers
-            .iter()
-            .flat_map(|server| server.checks.iter())
-            .filter_map(|check| {
-                let Probe::Script { command, .. } = &check.probe else {
-                    return None;
-                };
-                check_runnable(command).err().map(|error| error.to_string())
-            })
-            .collect();
-        for error in errors {
+        for error in check_script_errors(service) {
             warnings.push(format!(
                 "service.{name} has a check script that cannot run: {error}"
             ));
@@ -155,4 +150,20 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
     }
 
     warnings
+}
+
+/// Returns the distinct reasons why the check scripts of `service` cannot run.
+fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
+    let mut errors = BTreeSet::new();
+    for server in &service.servers {
+        for check in server.checks.iter() {
+            if let Probe::Script { command, .. } = &check.probe
+                && let Err(error) = check_runnable(command)
+            {
+                errors.insert(error.to_string());
+            }
+        }
+    }
+
+    errors
 }

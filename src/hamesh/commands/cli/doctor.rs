@@ -1,4 +1,4 @@
-//! `hamesh doctor`.
+//! `hamesh doctor`: runs the checks of [`crate::commands::doctor`], and prints their findings.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -8,14 +8,16 @@ use super::status::RESPONSE_TIMEOUT;
 use crate::admin::status::report::Status;
 use crate::commands::doctor::{self, Check, Finding, Findings, Outcome};
 use crate::process::daemon::data_dir::DataDir;
-use hamesh_config::{Config, Diagnostic};
+use hamesh_config::Config;
 use nix::unistd::Uid;
 use serde::Serialize;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// The width of the outcome and check columns.
-const INDENT: usize = 24;
+const OUTCOME_WIDTH: usize = 7;
+const CHECK_WIDTH: usize = 13;
+/// The column at which a message starts: after the outcome and the check, each with two spaces.
+const INDENT: usize = OUTCOME_WIDTH + 2 + CHECK_WIDTH + 2;
 
 #[derive(clap::Args)]
 pub struct DoctorArgs {
@@ -26,11 +28,18 @@ pub struct DoctorArgs {
     json: bool,
 }
 
+/// One finding in the output, with the check that produced it.
 #[derive(Serialize)]
 struct Row {
     check: Check,
     #[serde(flatten)]
     finding: Finding,
+}
+
+/// A daemon that has responded.
+struct Daemon {
+    client: Client,
+    status: Status,
 }
 
 impl DoctorArgs {
@@ -57,12 +66,15 @@ impl DoctorArgs {
     }
 }
 
+/// Runs all checks for the node configured in `file`.
+///
+/// The checks that need a valid configuration or a running daemon are skipped without one.
 fn examine(file: &Path) -> Findings {
     let (config, config_findings) = load_config(file);
     let mut findings = Findings::from([(Check::Configuration, config_findings)]);
 
     let daemon = connect(file);
-    let status = daemon.as_ref().ok().map(|(_, status)| status);
+    let status = daemon.as_ref().ok().map(|daemon| &daemon.status);
 
     // The host checks come first, because they enter the daemon's network namespace.
     findings.extend(match &config {
@@ -71,7 +83,7 @@ fn examine(file: &Path) -> Findings {
     });
 
     let daemon_finding = match daemon {
-        Ok((client, status)) => {
+        Ok(Daemon { client, status }) => {
             findings.extend(doctor::check_cluster(&status, || {
                 client.get("/v1/survey").map_err(Failure::into_message)
             }));
@@ -87,39 +99,42 @@ fn examine(file: &Path) -> Findings {
     findings
 }
 
+/// Loads the configuration if possible, and returns it with the findings about it.
 fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
-    match hamesh_config::load(file) {
-        Ok(config) if config.warnings.is_empty() => (
-            Some(config),
-            vec![Finding::ok(format!("{} is valid", file.display()))],
-        ),
-        Ok(config) => {
-            let warning = |warning: &Diagnostic| {
-                Finding::warning(warning, "Edit the file, and run `hamesh reload`")
-            };
-            let findings = config.warnings.iter().map(warning).collect();
-            (Some(config), findings)
-        }
-        // Files with passwords and keys are readable only by root.
-        Err(errors)
-            if !Uid::effective().is_root() && errors.to_string().contains("Permission denied") =>
-        {
-            (
-                None,
-                vec![Finding::skipped("only root can read all of its files")],
-            )
-        }
-        Err(errors) => (
-            None,
-            vec![Finding::failed(
-                errors,
-                "Correct the file. hamesh cannot restart or reload with it",
-            )],
-        ),
+    let config = match hamesh_config::load_with_script_scan(hamesh_config::Disk, file) {
+        Ok(config) => config,
+        Err(errors) => return (None, vec![diagnose_load_errors(&errors.to_string())]),
+    };
+
+    let mut findings = Vec::new();
+    for warning in &config.warnings {
+        findings.push(Finding::warning(
+            warning,
+            "Edit the file, and run `hamesh reload`",
+        ));
     }
+    if findings.is_empty() {
+        findings.push(Finding::ok(format!("{} is valid", file.display())));
+    }
+
+    (Some(config), findings)
 }
 
-fn connect(file: &Path) -> Result<(Client, Status), Finding> {
+/// Returns the finding for a configuration that failed to load with `errors`.
+fn diagnose_load_errors(errors: &str) -> Finding {
+    // Files with passwords and keys are readable only by root.
+    if !Uid::effective().is_root() && errors.contains("Permission denied") {
+        return Finding::skipped("only root can read all of its files");
+    }
+
+    Finding::failed(
+        errors,
+        "Correct the file. hamesh cannot restart or reload with it",
+    )
+}
+
+/// Requests the status from the daemon. The error is the finding that explains a failure.
+fn connect(file: &Path) -> Result<Daemon, Finding> {
     let (node, admin) = hamesh_config::load_node_settings(file)
         .map_err(|_| Finding::skipped("needs the configuration"))?;
     if let Some(refusal) = DataDir::new(&node.data_dir).read_refusal() {
@@ -132,7 +147,7 @@ fn connect(file: &Path) -> Result<(Client, Status), Finding> {
 
     let client = Client::new(admin.socket).with_timeout(RESPONSE_TIMEOUT);
     match client.summary() {
-        Ok(status) => Ok((client, status)),
+        Ok(status) => Ok(Daemon { client, status }),
         Err(failure) if failure.code() == ErrorCode::NotPermitted => {
             Err(Finding::skipped(failure.into_message()))
         }
@@ -152,6 +167,7 @@ fn count(rows: &[Row], outcome: Outcome) -> usize {
         .count()
 }
 
+/// Formats the findings as a table, followed by the number of each outcome.
 fn render(rows: &[Row]) -> String {
     let mut lines = Vec::new();
     for Row { check, finding } in rows {
@@ -171,8 +187,14 @@ fn render(rows: &[Row]) -> String {
         }
 
         let text = paint(PLAIN, text.replace('\n', &format!("\n{:INDENT$}", "")));
-        let outcome = paint(style, format!("{:7}", finding.outcome.to_string()));
-        lines.push(format!("{outcome}  {:13}  {text}", check.to_string()));
+        let outcome = paint(
+            style,
+            format!("{:OUTCOME_WIDTH$}", finding.outcome.to_string()),
+        );
+        lines.push(format!(
+            "{outcome}  {:CHECK_WIDTH$}  {text}",
+            check.to_string()
+        ));
     }
 
     let totals = [

@@ -1,4 +1,4 @@
-//! `hamesh events`.
+//! `hamesh events`: prints the cluster's history, and optionally follows it.
 
 use super::client::{Client, encode};
 use super::exit::{ErrorCode, Failure};
@@ -50,6 +50,7 @@ impl EventsArgs {
             Err(error) => error,
         };
 
+        // A reader such as `head` may close the pipe, which is a normal end.
         if error.kind() == io::ErrorKind::BrokenPipe {
             Ok(())
         } else {
@@ -57,7 +58,10 @@ impl EventsArgs {
         }
     }
 
-    /// Prints new events until the output fails, and returns that error.
+    /// Prints the events with a sequence number above `after` as they arrive.
+    ///
+    /// Reconnects whenever the daemon is unreachable. Returns the error that ends the output, or
+    /// fails if the daemon rejects the request.
     fn follow(&self, client: &Client, mut after: u64) -> Result<io::Error, Failure> {
         let mut is_connected = true;
         loop {
@@ -72,8 +76,10 @@ impl EventsArgs {
                     return ControlFlow::Continue(());
                 };
                 after = event.sequence;
-                self.print(&event)
-                    .map_or_else(ControlFlow::Break, ControlFlow::Continue)
+                match self.print(&event) {
+                    Ok(()) => ControlFlow::Continue(()),
+                    Err(error) => ControlFlow::Break(error),
+                }
             });
 
             match result {
@@ -92,6 +98,7 @@ impl EventsArgs {
         }
     }
 
+    /// Returns the URL query for the selected events with a sequence number above `after`.
     fn query(&self, after: u64) -> String {
         let mut query = format!("after={after}");
         if let Some(since) = self.since {
@@ -122,8 +129,9 @@ impl EventsArgs {
     }
 }
 
-/// Returns `TIME SUBJECT MESSAGE`, in the time zone of `now`. The time includes the date unless
-/// that is today.
+/// Formats `event` as `TIME SUBJECT MESSAGE`, in the time zone of `now`.
+///
+/// The time includes the date, unless the event is from today.
 pub fn format_event<Z: TimeZone<Offset: Display>>(event: &Event, now: &DateTime<Z>) -> String {
     format!(
         "{} {} {}",
@@ -143,7 +151,7 @@ fn format_time<Z: TimeZone<Offset: Display>>(time: DateTime<Utc>, now: &DateTime
     time.format(format).to_string()
 }
 
-/// A time of day means its latest occurrence, so that `23:50` also works after midnight.
+/// Parses the value of `--since`: a duration before `now`, an RFC 3339 time, or a local time.
 fn parse_since<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<Utc>, &'static str> {
     if let Ok(duration) = parse_duration(text) {
         let start = TimeDelta::from_std(duration)
@@ -163,6 +171,8 @@ fn parse_since<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<Ut
 }
 
 /// Parses a date, a time of day, or both.
+///
+/// A time of day means its latest occurrence, so that `23:50` also works after midnight.
 fn parse_local_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<NaiveDateTime> {
     if let Some((date, time)) = text.split_once([' ', 'T']) {
         return Some(NaiveDateTime::new(date.parse().ok()?, time.parse().ok()?));

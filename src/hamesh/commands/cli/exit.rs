@@ -1,21 +1,31 @@
 //! Exit codes, and the error type of all commands.
 
-use crate::process::daemon::DaemonError;
 use crate::process::daemon::logging::print_fatal_error;
+use crate::process::daemon::{DaemonError, TRANSIENT_EXIT_CODE};
 use std::fmt::Display;
 use std::process::ExitCode;
 
-/// These values are a stable interface. clap exits with 2 on a usage error.
+/// The exit code of a failed command.
+///
+/// These values are a stable interface. 2 is missing because clap uses it for usage errors.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
 pub enum ErrorCode {
-    Failed = 1,
+    /// Any failure without a more specific code.
+    Failed = TRANSIENT_EXIT_CODE,
+    /// The daemon does not run, or does not respond.
     DaemonUnreachable = 3,
+    /// The command needs a quorum, which this node does not have.
     NoQuorum = 4,
+    /// The user lacks a permission.
     NotPermitted = 5,
+    /// A named object, such as a VIP or a node, does not exist.
     NotFound = 6,
+    /// The command was refused, or the cluster has refused this node.
     Refused = 7,
-    /// `EX_CONFIG` of sysexits.h. The systemd unit does not restart the daemon after this code or
-    /// `Refused`.
+    /// The daemon cannot start until an operator intervenes (`EX_CONFIG` of sysexits.h).
+    ///
+    /// The systemd unit does not restart the daemon after this code or `Refused`.
     Unusable = 78,
 }
 
@@ -25,10 +35,13 @@ impl From<ErrorCode> for ExitCode {
     }
 }
 
+/// A failed command: the message to print, and the code to exit with.
+///
+/// Any displayable error converts into one with [`ErrorCode::Failed`].
 pub struct Failure {
     code: ErrorCode,
     message: String,
-    /// The message is the last line of the daemon's log.
+    /// Whether the message ends the daemon's log, and is therefore printed like a log line.
     from_daemon: bool,
 }
 
@@ -41,6 +54,7 @@ impl Failure {
         }
     }
 
+    /// Converts the error with which the daemon or its supervisor has stopped.
     pub fn from_daemon(error: DaemonError) -> Self {
         let code = match error {
             DaemonError::Refused(_) => ErrorCode::Refused,
@@ -69,6 +83,7 @@ impl Failure {
         self.message
     }
 
+    /// Prints the message, and returns the exit code.
     pub fn report(self) -> ExitCode {
         let message = format!("hamesh: {}", self.message);
         if self.from_daemon {

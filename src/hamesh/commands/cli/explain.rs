@@ -1,4 +1,4 @@
-//! `hamesh explain`.
+//! `hamesh explain`: shows which node holds a VIP and why, and the standing of the other nodes.
 
 use super::client::{Client, encode};
 use super::exit::{ErrorCode, Failure};
@@ -38,18 +38,16 @@ impl ExplainArgs {
     }
 }
 
+/// Returns the name of the VIP that has `address`.
 fn find_vip_name(client: &Client, address: IpAddr) -> Result<String, Failure> {
-    let vips = client.summary()?.vips;
-    match vips
-        .into_iter()
-        .find(|vip| vip.addresses.contains(&address))
-    {
-        Some(vip) => Ok(vip.name),
-        None => Err(Failure::new(
-            ErrorCode::NotFound,
-            format!("no VIP has the address {address}. `hamesh status` lists the VIPs"),
-        )),
+    for vip in client.summary()?.vips {
+        if vip.addresses.contains(&address) {
+            return Ok(vip.name);
+        }
     }
+
+    let message = format!("no VIP has the address {address}. `hamesh status` lists the VIPs");
+    Err(Failure::new(ErrorCode::NotFound, message))
 }
 
 fn format_time(time: DateTime<Utc>) -> String {
@@ -58,6 +56,7 @@ fn format_time(time: DateTime<Utc>) -> String {
         .to_string()
 }
 
+/// Formats the whole output: health, summary, nodes, problems and recent events.
 fn render(explanation: &Explanation) -> String {
     let Explanation {
         vip,
@@ -95,6 +94,7 @@ fn render(explanation: &Explanation) -> String {
     text
 }
 
+/// Formats the lines about the holder, or about the announcing directors of an anycast VIP.
 fn render_summary(explanation: &Explanation) -> String {
     let Explanation { mode, reason, .. } = explanation;
     let since = explanation
@@ -122,6 +122,7 @@ fn render_summary(explanation: &Explanation) -> String {
     format!("Mode:       {mode}\n{summary}")
 }
 
+/// Formats the table of nodes, in which the ineligible ones are highlighted.
 fn render_nodes(explanation: &Explanation) -> String {
     let rows = explanation.nodes.iter().map(|node| {
         let style = if node.standing == NodeStanding::Ineligible {

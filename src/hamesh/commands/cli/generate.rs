@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// The supported shells, and the paths of their completion scripts below /usr/share.
 const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions/hamesh"),
     (Shell::Fish, "fish/vendor_completions.d/hamesh.fish"),
@@ -22,6 +23,7 @@ pub struct GenerateArgs {
 }
 
 impl GenerateArgs {
+    /// Writes the files for `root`, the definition of the whole command line.
     pub fn run(self, root: Command) -> Result<(), Failure> {
         let mut root = root.disable_help_subcommand(true);
         root.build();
@@ -36,6 +38,7 @@ impl GenerateArgs {
     }
 }
 
+/// Writes the pages of `command` and, recursively, of its visible subcommands.
 fn write_man_pages(command: &Command, directory: &Path) -> Result<(), Failure> {
     let man = Man::new(command.clone()).source(concat!("hamesh ", env!("CARGO_PKG_VERSION")));
     write_file(
@@ -52,7 +55,9 @@ fn write_man_pages(command: &Command, directory: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Differs from [`Man::render`] in the examples, which that method would join into one paragraph.
+/// Renders the page of `command`, with its `after_help` text as the EXAMPLES section.
+///
+/// [`Man::render`] is not used, because it would join the examples into one paragraph.
 fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
     let mut page = Vec::new();
     man.render_title(&mut page)?;
@@ -64,6 +69,7 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
         man.render_subcommands_section(&mut page)?;
     }
 
+    // `.SH` starts a section, and the lines between `.nf` and `.fi` are not rewrapped.
     let mut roff = Roff::new();
     roff.control("SH", ["EXAMPLES"]).control("nf", []);
     let examples = command
@@ -84,10 +90,13 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
+/// Writes a file, and creates its directory if necessary.
 fn write_file(path: &Path, contents: &[u8]) -> Result<(), Failure> {
-    let result = path
-        .parent()
-        .map_or(Ok(()), fs::create_dir_all)
-        .and_then(|()| fs::write(path, contents));
-    result.map_err(|error| format!("cannot write {}: {error}", path.display()).into())
+    let describe = |error: io::Error| format!("cannot write {}: {error}", path.display());
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory).map_err(describe)?;
+    }
+
+    fs::write(path, contents).map_err(describe)?;
+    Ok(())
 }

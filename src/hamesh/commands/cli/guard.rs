@@ -1,5 +1,6 @@
-//! `hamesh guard`: guard mode, and its helpers for the boot unit and for keepalived's
-//! `vrrp_script`.
+//! `hamesh guard`: runs the daemon in guard mode, in which it fences an unmodified keepalived.
+//!
+//! The options `--close`, `--off` and `--check` run a short helper instead of the daemon.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -8,7 +9,10 @@ use crate::admin::status::report::{Status, VipStatus};
 use crate::failover;
 use crate::host::lvs::IpvsMode;
 use crate::process::supervisor;
+use hamesh_config::NodeConfig;
 use hamesh_kernel::netns;
+use std::net::IpAddr;
+use std::path::Path;
 use std::process::ExitCode;
 
 #[derive(clap::Args)]
@@ -34,21 +38,8 @@ impl GuardArgs {
         let settings = hamesh_config::load_node_settings(file);
 
         if self.off {
-            match hamesh_config::load(file) {
-                Ok(config) => netns::enter(config.net_namespace.as_deref())?,
-                Err(_) => eprintln!(
-                    "warning: cannot load {}; using the current network namespace",
-                    file.display()
-                ),
-            }
-
-            let data_dir = match &settings {
-                Ok((node, _)) if !node.guard => Some(node.data_dir.as_path()),
-                Ok(_) | Err(_) => None,
-            };
-            failover::remove_gate(data_dir)?;
-
-            println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
+            let node = settings.as_ref().ok().map(|(node, _)| node);
+            remove_gate(file, node)?;
             return Ok(ExitCode::SUCCESS);
         }
 
@@ -64,15 +55,7 @@ impl GuardArgs {
         if let Some(vip) = &self.check {
             check_eligible(&Client::new(admin.socket).summary()?, vip)?;
         } else if self.close {
-            let config = hamesh_config::load(file)?;
-            netns::enter(config.net_namespace.as_deref())?;
-
-            let closed = failover::close_gate(&config)?;
-            if closed {
-                println!("the gate is closed");
-            } else {
-                println!("a running daemon already controls the gate");
-            }
+            close_gate(file)?;
         } else {
             return supervisor::run(file, IpvsMode::Enabled).map_err(Failure::from_daemon);
         }
@@ -81,23 +64,62 @@ impl GuardArgs {
     }
 }
 
-/// Fails if this node cannot be granted the lease, so that its keepalived does not become MASTER.
+/// Implements `--off`. `node` has the settings from `file`, if they could be loaded.
+fn remove_gate(file: &Path, node: Option<&NodeConfig>) -> Result<(), Failure> {
+    match hamesh_config::load(file) {
+        Ok(config) => netns::enter(config.net_namespace.as_deref())?,
+        Err(_) => eprintln!(
+            "warning: cannot load {}; using the current network namespace",
+            file.display()
+        ),
+    }
+
+    // With a data directory, IPVS services and virtual MAC devices are removed too. In guard mode,
+    // these belong to keepalived.
+    let data_dir = match node {
+        Some(node) if !node.guard => Some(node.data_dir.as_path()),
+        Some(_) | None => None,
+    };
+    failover::remove_gate(data_dir)?;
+
+    println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
+    Ok(())
+}
+
+/// Implements `--close`: installs a closed gate, unless a daemon is running.
+fn close_gate(file: &Path) -> Result<(), Failure> {
+    let config = hamesh_config::load(file)?;
+    netns::enter(config.net_namespace.as_deref())?;
+
+    let closed = failover::close_gate(&config)?;
+    if closed {
+        println!("the gate is closed");
+    } else {
+        println!("a running daemon already controls the gate");
+    }
+
+    Ok(())
+}
+
+/// Finds the VIP with the given name or address.
+fn find_vip<'a>(status: &'a Status, name_or_address: &str) -> Result<&'a VipStatus, Failure> {
+    let address = name_or_address.parse::<IpAddr>().ok();
+    for vip in &status.vips {
+        let has_address = address.is_some_and(|address| vip.addresses.contains(&address));
+        if vip.name == name_or_address || has_address {
+            return Ok(vip);
+        }
+    }
+
+    let message = format!("there is no VIP {name_or_address}");
+    Err(Failure::new(ErrorCode::NotFound, message))
+}
+
+/// Implements `--check`: fails if this node cannot be granted the VIP's lease.
+///
+/// As a `vrrp_script`, that keeps keepalived from becoming MASTER.
 fn check_eligible(status: &Status, name_or_address: &str) -> Result<(), Failure> {
-    let has_address = |vip: &VipStatus| {
-        name_or_address
-            .parse()
-            .is_ok_and(|address| vip.addresses.contains(&address))
-    };
-    let Some(vip) = status
-        .vips
-        .iter()
-        .find(|vip| vip.name == name_or_address || has_address(vip))
-    else {
-        return Err(Failure::new(
-            ErrorCode::NotFound,
-            format!("there is no VIP {name_or_address}"),
-        ));
-    };
+    let vip = find_vip(status, name_or_address)?;
     let local = &status.node;
     let name = &vip.name;
 

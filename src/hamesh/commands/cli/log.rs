@@ -1,5 +1,7 @@
-//! `hamesh log`: replays the Raft log of a stopped node, and prints each entry with the grants that
-//! it causes.
+//! `hamesh log`: prints the Raft log of a stopped node.
+//!
+//! The entries are applied to a copy of the state, so that the output can show refusals, and the
+//! grants that each entry causes.
 
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
@@ -34,61 +36,50 @@ impl LogArgs {
         let mut printed = BTreeMap::new();
         self.print_new_grants(0, &state, &mut printed);
 
-        for LogEntry {
-            index,
-            leadership,
-            payload,
-        } in entries
-        {
-            let (action, description) = match &payload {
-                EntryPayload::Command(command) => describe(&state, command),
-                EntryPayload::Membership(membership) => {
-                    let voters: Vec<_> = membership
-                        .voters()
-                        .into_iter()
-                        .map(|node| name(&state, node))
-                        .collect();
-                    (
-                        "membership",
-                        format!("the voters are {}", voters.join(", ")),
-                    )
-                }
-                EntryPayload::Blank => ("election", "a leader was elected".to_owned()),
-            };
-
-            let refusal = if let EntryPayload::Command(command) = &payload
-                && let Outcome::Refused(reason) = state.apply(index, leadership, command)
-            {
-                Some(reason)
-            } else {
-                None
-            };
-
-            let term = leadership.term;
-            let leader = name(&state, leadership.node);
-            if self.json {
-                let line = json!({
-                    "index": index,
-                    "term": term,
-                    "leader": leader,
-                    "action": action,
-                    "description": description,
-                    "refusal": refusal,
-                });
-                println!("{line}");
-            } else {
-                let refusal = refusal
-                    .map(|reason| format!(" (refused: {reason})"))
-                    .unwrap_or_default();
-                println!("{index:>6} {term:>4} {leader:<8} {action:<13} {description}{refusal}");
-            }
-
-            self.print_new_grants(index, &state, &mut printed);
+        for entry in entries {
+            self.apply_and_print(&entry, &mut state);
+            self.print_new_grants(entry.index, &state, &mut printed);
         }
 
         Ok(())
     }
 
+    /// Applies `entry` to `state`, and prints it with the reason if it was refused.
+    fn apply_and_print(&self, entry: &LogEntry, state: &mut State) {
+        let index = entry.index;
+        let (action, description) = describe_payload(state, &entry.payload);
+
+        let mut refusal = None;
+        if let EntryPayload::Command(command) = &entry.payload {
+            let outcome = state.apply(index, entry.leadership, command);
+            if let Outcome::Refused(reason) = outcome {
+                refusal = Some(reason);
+            }
+        }
+
+        let term = entry.leadership.term;
+        let leader = name(state, entry.leadership.node);
+        if self.json {
+            let line = json!({
+                "index": index,
+                "term": term,
+                "leader": leader,
+                "action": action,
+                "description": description,
+                "refusal": refusal,
+            });
+            println!("{line}");
+        } else {
+            let refusal = refusal
+                .map(|reason| format!(" (refused: {reason})"))
+                .unwrap_or_default();
+            println!("{index:>6} {term:>4} {leader:<8} {action:<13} {description}{refusal}");
+        }
+    }
+
+    /// Prints the grants in `state` that are new since the last call.
+    ///
+    /// `printed` has the last printed token of each group, and `index` is the entry just applied.
     fn print_new_grants(
         &self,
         index: u64,
@@ -122,6 +113,7 @@ impl LogArgs {
     }
 }
 
+/// Opens the existing Raft log in `data_dir`. Fails while the daemon has it open.
 fn open_store(data_dir: &Path) -> Result<Store, Failure> {
     // `Store::open` would create a missing log.
     if let Err(error) = data_dir.join(hamesh_raft::store::FILE).metadata() {
@@ -147,7 +139,8 @@ fn open_store(data_dir: &Path) -> Result<Store, Failure> {
     }
 }
 
-/// The first entries of a log precede the entry that names the first member.
+/// Returns the name of `node`, or `-` if it is not a member. That is the case for the leader of the
+/// first entries, which precede the entry that adds the first member.
 fn name(state: &State, node: NodeId) -> String {
     state
         .members
@@ -155,24 +148,47 @@ fn name(state: &State, node: NodeId) -> String {
         .map_or_else(|| "-".to_owned(), |member| member.name.clone())
 }
 
-/// Returns the action and the description of `command`. `state` is the state before it is applied.
+/// Like [`describe`], for any kind of log entry.
+fn describe_payload(state: &State, payload: &EntryPayload) -> (&'static str, String) {
+    match payload {
+        EntryPayload::Command(command) => describe(state, command),
+        EntryPayload::Membership(membership) => {
+            let voters: Vec<_> = membership
+                .voters()
+                .into_iter()
+                .map(|node| name(state, node))
+                .collect();
+            let voters = voters.join(", ");
+            ("membership", format!("the voters are {voters}"))
+        }
+        EntryPayload::Blank => ("election", "a leader was elected".to_owned()),
+    }
+}
+
+/// Lists `grants`, as in `web to lb1, dns to lb2`.
+fn list_grants(state: &State, grants: &[(GroupName, SessionId)]) -> String {
+    let grants: Vec<_> = grants
+        .iter()
+        .map(|(group, sid)| format!("{group} to {}", state.session_owner(*sid)))
+        .collect();
+    grants.join(", ")
+}
+
+/// Formats `grants` as a clause to append to a description. It is empty if there are none.
+fn grants_suffix(state: &State, grants: &[(GroupName, SessionId)]) -> String {
+    if grants.is_empty() {
+        String::new()
+    } else {
+        format!("; {}", list_grants(state, grants))
+    }
+}
+
+/// Returns a keyword for the action column, and a sentence that describes `command`.
+///
+/// `state` is the state before the command is applied.
 fn describe(state: &State, command: &Command) -> (&'static str, String) {
     let node_name = |node: &NodeId| name(state, *node);
     let owner = |sid: &SessionId| state.session_owner(*sid);
-    let list = |grants: &[(GroupName, SessionId)]| {
-        let grants: Vec<_> = grants
-            .iter()
-            .map(|(group, sid)| format!("{group} to {}", owner(sid)))
-            .collect();
-        grants.join(", ")
-    };
-    let then = |grants: &[_]| {
-        if grants.is_empty() {
-            String::new()
-        } else {
-            format!("; {}", list(grants))
-        }
-    };
 
     match command {
         Command::Bootstrap {
@@ -230,7 +246,11 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         ),
         Command::CloseSession { sid, grants } => (
             "close-session",
-            format!("{} ended its lease{}", owner(sid), then(grants)),
+            format!(
+                "{} ended its lease{}",
+                owner(sid),
+                grants_suffix(state, grants)
+            ),
         ),
         Command::DeclareCandidacy {
             sid,
@@ -285,9 +305,13 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         ),
         Command::Expire { sid, grants, .. } => (
             "expire",
-            format!("the lease of {} expired{}", owner(sid), then(grants)),
+            format!(
+                "the lease of {} expired{}",
+                owner(sid),
+                grants_suffix(state, grants)
+            ),
         ),
-        Command::Grant { grants } => ("grant", list(grants)),
+        Command::Grant { grants } => ("grant", list_grants(state, grants)),
         Command::Pin {
             group,
             node: Some(node),

@@ -1,9 +1,13 @@
 //! `hamesh migrate`: replaces keepalived on this host, or returns to it.
+//!
+//! A migration first prints its plan and checks for blockers. It then creates or joins a cluster,
+//! and stores a [`Record`] of how to undo the change. Only then does it stop keepalived and start
+//! hamesh. If hamesh does not become ready, the host returns to keepalived.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::pair::{self, CHOICES, Choice};
-use super::provision::{self, TokenOption};
+use super::provision::{self, LeasePort, TokenOption};
 use crate::admin::api::command::AdminCommand;
 use crate::admin::status::report::{NodeStatus, Status};
 use crate::commands::setup::files::{self, NODE_FILE, NodeFile, VipSource};
@@ -69,11 +73,11 @@ impl MigrateArgs {
         }
     }
 
+    /// Migrates this host. Running it again completes an interrupted migration.
     fn migrate(&self) -> Result<(), Failure> {
         let token = self.token.read()?;
-        if token
-            .as_ref()
-            .is_some_and(|token| token.role == Role::Witness)
+        if let Some(token) = &token
+            && token.role == Role::Witness
         {
             return Err(
                 "the token is for a witness, which holds no VIPs. Use `hamesh join` on another \
@@ -83,7 +87,8 @@ impl MigrateArgs {
         }
 
         let keepalived = Keepalived::find()?;
-        let file = self.load_node_file(&keepalived, token.as_ref())?;
+        let mut file = self.load_node_file(&keepalived, token.as_ref())?;
+        file.scan_scripts()?;
         let config = &file.config;
         netns::enter(config.net_namespace.as_deref())?;
 
@@ -99,7 +104,8 @@ impl MigrateArgs {
             return self.finish(config, &status);
         }
 
-        print_plan(&keepalived, config, token.is_none() && !is_member);
+        let creates_cluster = token.is_none() && !is_member;
+        print_plan(&keepalived, config, creates_cluster);
         ensure_no_blockers(&keepalived, config)?;
         if self.dry_run {
             println!("this host can be migrated; nothing was changed");
@@ -109,11 +115,12 @@ impl MigrateArgs {
         let join_token = if is_member { None } else { token.as_ref() };
         self.check_pair_choice(config, join_token)?;
         if let Some(token) = join_token {
-            provision::join_cluster(config, token, true)?;
+            provision::join_cluster(config, token, LeasePort::Probe)?;
         } else if !is_member {
             provision::create_cluster(&config.node, self.name.as_deref())?;
         }
 
+        // The record of an earlier attempt describes the original state, so it is kept.
         let record = Record::read(&config.node.data_dir)?.unwrap_or_else(|| Record {
             keepalived_enabled: KEEPALIVED.is_enabled(),
             node_file: file.draft.clone(),
@@ -126,46 +133,33 @@ impl MigrateArgs {
         self.finish(config, &status)
     }
 
-    /// Without a choice, a pair is less available than under keepalived. `token` is given unless
-    /// the node is a member.
+    /// Validates `--pair` before anything is changed.
+    ///
+    /// A requested tie-breaker must be usable. A second director must make a choice, because a pair
+    /// without one is less available than under keepalived. `token` is `None` unless this node is
+    /// about to join.
     fn check_pair_choice(&self, config: &Config, token: Option<&JoinToken>) -> Result<(), Failure> {
-        let reason = match (self.pair, token) {
-            (Some(Choice::TieBreaker(address)), _) => {
-                let ips = token
-                    .iter()
-                    .flat_map(|token| &token.addresses)
-                    .map(SocketAddr::ip)
-                    .collect();
-                let members = MemberAddresses {
-                    ips,
-                    ..MemberAddresses::default()
-                };
+        if let Some(Choice::TieBreaker(address)) = self.pair {
+            return check_tie_breaker(config, address, token);
+        }
 
-                let runtime = Builder::new_current_thread().enable_all().build()?;
-                let Err(error) = runtime.block_on(choose_tie_breaker(config, address, &members))
-                else {
-                    return Ok(());
-                };
-                format!("{error}, with --pair tie-breaker=ADDRESS")
-            }
-            (None, Some(token))
-                if config.power_fencing.is_none()
-                    && provision::would_form_bare_pair(config, token)? =>
-            {
-                format!(
-                    "this host would be the second director. Only one of two votes, and its \
-                     failure takes all VIPs down, unless you choose:\n\n{CHOICES}\n\nRun the \
-                     command again with --pair CHOICE. To do without, or if a third director \
-                     follows, use --pair none"
-                )
-            }
-            _ => return Ok(()),
-        };
+        if self.pair.is_none()
+            && let Some(token) = token
+            && config.power_fencing.is_none()
+            && provision::would_form_bare_pair(config, token)?
+        {
+            return Err(refuse_pair(format!(
+                "this host would be the second director. Only one of two votes, and its \
+                 failure takes all VIPs down, unless you choose:\n\n{CHOICES}\n\nRun the \
+                 command again with --pair CHOICE. To do without, or if a third director \
+                 follows, use --pair none"
+            )));
+        }
 
-        Err(Failure::new(ErrorCode::Refused, reason)
-            .with_advice("keepalived is untouched, and nothing was changed"))
+        Ok(())
     }
 
+    /// Applies `--pair` on the running node, and prints the command for the next host.
     fn finish(&self, config: &Config, status: &Status) -> Result<(), Failure> {
         provision::print_ready(status);
         println!("`hamesh migrate --rollback` returns this host to keepalived");
@@ -192,6 +186,7 @@ impl MigrateArgs {
         Ok(())
     }
 
+    /// Loads `hamesh.toml`, or drafts one that refers to keepalived's configuration.
     fn load_node_file(
         &self,
         keepalived: &Keepalived,
@@ -200,7 +195,7 @@ impl MigrateArgs {
         let path = &keepalived.config_file;
         if let Some(file) = NodeFile::load(&self.overrides)? {
             let uses_keepalived_config = files::configured_keepalived()?
-                .is_some_and(|(file, id)| file == *path && id == keepalived.config_id);
+                .is_some_and(|source| source.path == *path && source.id == keepalived.config_id);
             ensure!(
                 uses_keepalived_config,
                 "{NODE_FILE} does not use keepalived's configuration. Move it away, or set \
@@ -215,8 +210,18 @@ impl MigrateArgs {
             "{} does not exist. On a host without keepalived, use `hamesh init`",
             path.display()
         );
+        self.draft_node_file(keepalived, token)
+    }
 
-        let source = VipSource::Keepalived(path, keepalived.config_id.as_deref());
+    /// Drafts a `hamesh.toml` with this host's detected name, addresses and interface.
+    fn draft_node_file(
+        &self,
+        keepalived: &Keepalived,
+        token: Option<&JoinToken>,
+    ) -> anyhow::Result<NodeFile> {
+        // The detection needs the VIPs, so the configuration is first loaded with placeholders.
+        let source =
+            VipSource::Keepalived(&keepalived.config_file, keepalived.config_id.as_deref());
         let placeholder = Detected {
             name: "node".into(),
             listen: PLACEHOLDER_ADDRESS,
@@ -226,7 +231,8 @@ impl MigrateArgs {
         let config = NodeFile::draft(&placeholder, source)?.config;
         netns::enter(config.net_namespace.as_deref())?;
 
-        // Static addresses also disappear while neither daemon runs.
+        // The node's own address must not be a VIP or a static address, because these disappear
+        // while neither daemon runs.
         let statics = config
             .statics
             .addresses
@@ -253,6 +259,37 @@ impl MigrateArgs {
     }
 }
 
+/// Checks that `address`, or else the gateway, can serve as the tie-breaker.
+fn check_tie_breaker(
+    config: &Config,
+    address: Option<IpAddr>,
+    token: Option<&JoinToken>,
+) -> Result<(), Failure> {
+    let ips = token
+        .iter()
+        .flat_map(|token| &token.addresses)
+        .map(SocketAddr::ip)
+        .collect();
+    let members = MemberAddresses {
+        ips,
+        ..MemberAddresses::default()
+    };
+
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    match runtime.block_on(choose_tie_breaker(config, address, &members)) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(refuse_pair(format!(
+            "{error}, with --pair tie-breaker=ADDRESS"
+        ))),
+    }
+}
+
+fn refuse_pair(reason: String) -> Failure {
+    Failure::new(ErrorCode::Refused, reason)
+        .with_advice("keepalived is untouched, and nothing was changed")
+}
+
+/// Fails with a list of everything in the configuration or on the host that prevents a migration.
 fn ensure_no_blockers(keepalived: &Keepalived, config: &Config) -> Result<(), Failure> {
     let blockers = [
         migration::config_blockers(keepalived, config),
@@ -270,6 +307,7 @@ fn ensure_no_blockers(keepalived: &Keepalived, config: &Config) -> Result<(), Fa
     Ok(())
 }
 
+/// Prints what will be migrated, the warnings, and how hamesh will differ from keepalived.
 fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
     let id = keepalived
         .config_id
@@ -317,6 +355,7 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
     print_differences(config, creates_cluster, is_master);
 }
 
+/// Prints how hamesh will differ from keepalived, and the outages that the switch causes.
 fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
     println!("What will differ:");
     if creates_cluster {
@@ -358,7 +397,7 @@ fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
     println!();
 }
 
-/// Replaces keepalived, and returns to it unless the node becomes ready.
+/// Stops keepalived and starts hamesh. Returns to keepalived unless the node becomes ready.
 fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Result<Status, Failure> {
     println!("stopping keepalived and starting hamesh");
     defer_interruptions()?;
@@ -385,12 +424,15 @@ fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Resul
     Err(message.into())
 }
 
-/// Keeps Ctrl-C, or the loss of an SSH session to a VIP, from leaving the host without either
-/// daemon.
+/// Blocks the signals that would terminate this command.
+///
+/// Ctrl-C, or the loss of an SSH session to a VIP, could otherwise leave the host
+/// without either daemon.
 fn defer_interruptions() -> nix::Result<()> {
     SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
 }
 
+/// Hands over the VIPs if possible, leaves the cluster, and starts keepalived again.
 fn roll_back() -> Result<(), Failure> {
     let path = Path::new(NODE_FILE);
     // An interrupted command can leave a record without the file.
@@ -403,34 +445,17 @@ fn roll_back() -> Result<(), Failure> {
         )
     };
 
-    let record = match Record::read(&node.data_dir)? {
-        Some(record) => record,
-        None if ensure_not_member(&node.data_dir).is_ok() => {
-            println!("this host is not a member of a cluster; there is nothing to roll back");
-            return Ok(());
-        }
-        // The host was migrated by hand.
-        None if path.exists() && !node.guard && files::configured_keepalived()?.is_some() => {
-            Record {
-                keepalived_enabled: true,
-                node_file: None,
-            }
-        }
-        None => {
-            return Err(
-                "this node did not replace a keepalived. See \"Removing a node\" in the manual"
-                    .into(),
-            );
-        }
+    let Some(record) = find_record(path, &node)? else {
+        println!("this host is not a member of a cluster; there is nothing to roll back");
+        return Ok(());
     };
-
     ensure_keepalived_installed()?;
 
     let client = Client::new(admin.socket);
     let status = client.summary().ok();
 
-    // keepalived probably fails on a file that hamesh rejects. Trying it is only safe if no working
-    // daemon is lost.
+    // keepalived probably fails on a file that hamesh rejects, so a working daemon is not
+    // stopped for it.
     let config = match hamesh_config::load(path) {
         Err(errors) if status.is_some() => {
             let message = format!(
@@ -458,10 +483,33 @@ fn roll_back() -> Result<(), Failure> {
     let departure = migration::switch_to_keepalived(&node, &record)
         .context("the rollback is incomplete; run it again")?;
 
-    // The next host may be rolled back as soon as this command returns.
+    // Wait for keepalived's election, because the next host may be rolled back as soon as
+    // this command returns.
     thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
     print_departure(&node, &departure, status.as_ref());
     Ok(())
+}
+
+/// Returns the record of the migration to undo, or `None` if the host is not in a cluster.
+///
+/// `node` has the settings of the node file at `path`.
+fn find_record(path: &Path, node: &NodeConfig) -> Result<Option<Record>, Failure> {
+    if let Some(record) = Record::read(&node.data_dir)? {
+        return Ok(Some(record));
+    }
+    if ensure_not_member(&node.data_dir).is_ok() {
+        return Ok(None);
+    }
+
+    // A host that was migrated by hand has no record, but uses keepalived's configuration.
+    if path.exists() && !node.guard && files::configured_keepalived()?.is_some() {
+        return Ok(Some(Record {
+            keepalived_enabled: true,
+            node_file: None,
+        }));
+    }
+
+    Err("this node did not replace a keepalived. See \"Removing a node\" in the manual".into())
 }
 
 fn ensure_keepalived_installed() -> Result<(), Failure> {
@@ -477,6 +525,7 @@ fn ensure_keepalived_installed() -> Result<(), Failure> {
     Ok(())
 }
 
+/// Whether the cluster has a quorum, and another director that could take over the VIPs.
 fn has_successor(status: &Status) -> bool {
     let is_successor = |node: &NodeStatus| {
         node.name != status.node && node.role == Role::Director && node.reachable
@@ -484,7 +533,7 @@ fn has_successor(status: &Status) -> bool {
     status.cluster.quorum && status.nodes.iter().any(is_successor)
 }
 
-/// Moves the VIPs and the only vote to another director, or leaves the node in service.
+/// Moves the VIPs and the only vote to another director. After a failure, it undrains the node.
 fn drain(client: &Client, node: &str) -> Result<(), Failure> {
     // The cluster shrinks on purpose, so its last standby may leave.
     let command = AdminCommand::DrainNode {
@@ -504,36 +553,41 @@ fn drain(client: &Client, node: &str) -> Result<(), Failure> {
     ))
 }
 
-/// `before` is the last status of the daemon, if it had one.
+/// Reports the return to keepalived, and the steps that remain on other hosts.
+///
+/// `before` is the last status of the daemon, if it responded.
 fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Status>) {
     println!(
         "keepalived runs on this host again; the node's former keys are in {}",
         departure.archive.display()
     );
 
-    let others = |role| {
-        let nodes = before?.nodes.iter();
-        let others = nodes.filter(|other| other.name != node.name && other.role == role);
-        Some(others.collect::<Vec<_>>())
-    };
     if departure.was_removed {
         println!("{} has left the cluster", node.name);
-    } else if others(Role::Director).is_none_or(|directors| !directors.is_empty()) {
-        println!(
-            "warning: if hamesh runs on another host, run `hamesh node remove {} --force` there \
-             now.",
-            node.name
-        );
-        println!(
-            "Until then, both hosts can serve a VIP. If the other host has no quorum, roll it \
-             back too."
-        );
-    } else {
-        for witness in others(Role::Witness).unwrap_or_default() {
-            println!(
-                "this was the last director; run `systemctl disable --now hamesh` on {}",
-                witness.name
-            );
-        }
+        return;
     }
+
+    let is_other_director =
+        |other: &NodeStatus| other.name != node.name && other.role == Role::Director;
+    if let Some(status) = before
+        && !status.nodes.iter().any(is_other_director)
+    {
+        for other in &status.nodes {
+            if other.name != node.name && other.role == Role::Witness {
+                println!(
+                    "this was the last director; run `systemctl disable --now hamesh` on {}",
+                    other.name
+                );
+            }
+        }
+        return;
+    }
+
+    println!(
+        "warning: if hamesh runs on another host, run `hamesh node remove {} --force` there now.",
+        node.name
+    );
+    println!(
+        "Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too."
+    );
 }

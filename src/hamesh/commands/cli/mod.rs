@@ -1,4 +1,9 @@
-//! The command line. The doc comments on commands and arguments are the `--help` texts.
+//! The command line.
+//!
+//! Each command has a module with its arguments and a `run` function. Most commands send a request
+//! to the daemon through `client`, and all report errors as an `exit::Failure`.
+//!
+//! The doc comments on commands and arguments are the `--help` texts.
 
 mod client;
 mod config;
@@ -63,7 +68,7 @@ enum Command {
     Run(RunArgs),
     /// The child process of `hamesh run`.
     #[command(hide = true)]
-    Daemon(RunArgs),
+    Daemon(IpvsOption),
     /// Run the daemon in guard mode, to fence an unmodified keepalived.
     ///
     /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their
@@ -183,6 +188,12 @@ enum Command {
 struct RunArgs {
     #[command(flatten)]
     config: options::ConfigOption,
+    #[command(flatten)]
+    ipvs: IpvsOption,
+}
+
+#[derive(clap::Args)]
+struct IpvsOption {
     /// Run and report health checks, but do not program IPVS.
     ///
     /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but
@@ -192,8 +203,8 @@ struct RunArgs {
     no_ipvs: bool,
 }
 
-impl RunArgs {
-    fn ipvs(&self) -> IpvsMode {
+impl IpvsOption {
+    fn mode(&self) -> IpvsMode {
         if self.no_ipvs {
             IpvsMode::Disabled
         } else {
@@ -207,6 +218,7 @@ pub fn main() -> ExitCode {
     execute(Command::parse()).unwrap_or_else(exit::Failure::report)
 }
 
+/// Runs `command`. A command that has no exit code of its own succeeds with 0.
 fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
     match command {
         Command::Init(args) => args.run()?,
@@ -215,10 +227,10 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Migrate(args) => args.run()?,
         Command::Pair(args) => args.run()?,
         Command::Run(args) => {
-            return supervisor::run(&args.config.path, args.ipvs())
+            return supervisor::run(&args.config.path, args.ipvs.mode())
                 .map_err(exit::Failure::from_daemon);
         }
-        Command::Daemon(args) => daemon::run(args.ipvs()).map_err(exit::Failure::from_daemon)?,
+        Command::Daemon(ipvs) => daemon::run(ipvs.mode()).map_err(exit::Failure::from_daemon)?,
         Command::Guard(args) => return args.run(),
         Command::Events(args) => args.run()?,
         Command::Status(args) => return args.run(),
@@ -238,19 +250,18 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Config(command) => command.run()?,
         Command::Generate(args) => args.run(Command::command())?,
         #[cfg(feature = "demo")]
-        Command::Demo(options) => {
-            use hamesh_kernel::ipvs::Ipvs;
-            let probe_ipvs = || {
-                Ipvs::open()
-                    .and_then(|mut ipvs| ipvs.services())
-                    .map(drop)
-                    .map_err(|error| error.kind())
-            };
-            return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?);
-        }
+        Command::Demo(options) => return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?),
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Tests whether IPVS is usable, by listing its services.
+#[cfg(feature = "demo")]
+fn probe_ipvs() -> Result<(), std::io::ErrorKind> {
+    let mut ipvs = hamesh_kernel::ipvs::Ipvs::open().map_err(|error| error.kind())?;
+    ipvs.services().map_err(|error| error.kind())?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `hamesh node`.
+//! `hamesh node`: drains, removes and reconnects members, through the local daemon.
 
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
@@ -52,26 +52,26 @@ pub struct CheckedNodeArgs {
 impl NodeCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Drain(CheckedNodeArgs {
-                target: NodeArgs { node, daemon },
-                force,
-            }) => daemon
-                .client()?
-                .execute(&AdminCommand::DrainNode { node, force }),
+            Self::Drain(CheckedNodeArgs { target, force }) => {
+                let NodeArgs { node, daemon } = target;
+                let command = AdminCommand::DrainNode { node, force };
+                daemon.client()?.execute(&command)
+            }
+            Self::Undrain(NodeArgs { node, daemon }) => {
+                let command = AdminCommand::UndrainNode { node };
+                daemon.client()?.execute(&command)
+            }
+            Self::Remove(CheckedNodeArgs { target, force }) => {
+                let NodeArgs { node, daemon } = target;
+                let command = AdminCommand::RemoveNode { node, force };
+                daemon.client()?.execute(&command)
+            }
             Self::Connect { address, daemon } => connect(&daemon, address),
-            Self::Undrain(NodeArgs { node, daemon }) => daemon
-                .client()?
-                .execute(&AdminCommand::UndrainNode { node }),
-            Self::Remove(CheckedNodeArgs {
-                target: NodeArgs { node, daemon },
-                force,
-            }) => daemon
-                .client()?
-                .execute(&AdminCommand::RemoveNode { node, force }),
         }
     }
 }
 
+/// Makes the daemon connect to the member at `address`.
 fn connect(daemon: &DaemonOptions, address: SocketAddr) -> Result<(), Failure> {
     let send = || {
         daemon
@@ -80,7 +80,7 @@ fn connect(daemon: &DaemonOptions, address: SocketAddr) -> Result<(), Failure> {
             .execute(&AdminCommand::ConnectNode { address })
     };
     match send() {
-        // The daemon restarts if the member has a newer epoch.
+        // The daemon restarts if the member has a newer epoch, so try once more.
         Err(failure) if failure.code() == ErrorCode::DaemonUnreachable => send(),
         result => result,
     }

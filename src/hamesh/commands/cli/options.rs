@@ -35,7 +35,10 @@ pub struct QueryOptions {
 }
 
 impl ConfigOption {
-    /// Returns the path. Fails with the next step on a host that has not been set up.
+    /// Returns the path of the configuration.
+    ///
+    /// If the default file is missing, the host has not been set up, and the error names the
+    /// commands that do so.
     pub fn existing_path(&self) -> Result<&Path, Failure> {
         if self.path == Path::new(NODE_FILE) && matches!(self.path.try_exists(), Ok(false)) {
             return Err(format!(
@@ -50,7 +53,8 @@ impl ConfigOption {
     pub fn client(&self) -> Result<Client, Failure> {
         let path = self.existing_path()?;
         match File::open(path) {
-            // A member of the group hamesh needs no access to the configuration.
+            // Members of the group hamesh may use the socket without being able to read the
+            // configuration, so assume the default path.
             Err(error)
                 if error.kind() == ErrorKind::PermissionDenied && path == Path::new(NODE_FILE) =>
             {
@@ -72,6 +76,7 @@ impl ConfigOption {
 }
 
 impl DaemonOptions {
+    /// Returns a client for `--socket`, or else for the socket in the configuration.
     pub fn client(&self) -> Result<Client, Failure> {
         match &self.socket {
             Some(socket) => Ok(Client::new(socket.clone())),

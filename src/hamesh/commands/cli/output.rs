@@ -1,5 +1,6 @@
-//! Styled standard output. Styles apply only on a terminal, and follow `NO_COLOR` and
-//! `CLICOLOR_FORCE`.
+//! Styled standard output.
+//!
+//! Styles apply only on a terminal, and follow `NO_COLOR` and `CLICOLOR_FORCE`.
 
 use crate::admin::status::report::Health;
 use crate::cluster::history::Severity;
@@ -29,8 +30,10 @@ pub fn severity_style(severity: Severity) -> Style {
     }
 }
 
-/// Applies `style`. Removes control characters, because `text` can contain the output of a script
-/// on another node.
+/// Wraps `text` in the escape sequences of `style`.
+///
+/// Control characters other than newlines become spaces, because `text` can contain the output of a
+/// script on another node.
 pub fn paint(style: Style, text: impl ToString) -> String {
     let text = text
         .to_string()
@@ -38,8 +41,9 @@ pub fn paint(style: Style, text: impl ToString) -> String {
     format!("{style}{text}{style:#}")
 }
 
-/// Prints `text` and a newline. Returns false if the reader has closed the pipe, which is not an
-/// error.
+/// Prints `text` and a newline.
+///
+/// Returns false if the reader has closed the pipe, which is not an error.
 pub fn print(text: &str) -> io::Result<bool> {
     match anstream::stdout().write_all(format!("{text}\n").as_bytes()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),

@@ -1,4 +1,7 @@
 //! `hamesh pair`: chooses how two directors survive the failure of either.
+//!
+//! A cluster of two directors, a pair, has only one voter. To survive that voter's failure, it
+//! needs a witness, a tie-breaker or power fencing.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -83,22 +86,15 @@ struct ChangeOptions {
 impl PairArgs {
     pub fn run(self) -> Result<(), Failure> {
         match self.command {
-            None => {
-                let status = self.config.client()?.summary()?;
-                println!("{}", guarantee_line(&status.cluster));
-                println!(
-                    "\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}"
-                );
-                println!("\nChoose with `hamesh pair CHOICE`.");
-                Ok(())
-            }
+            None => show_choice(&self.config.client()?),
             Some(PairCommand::Witness { config }) => invite_witness(&config.client()?),
-            Some(PairCommand::TieBreaker {
-                address,
-                options: ChangeOptions { force, config },
-            }) => config
-                .client()?
-                .execute(&AdminCommand::SetTieBreaker { address, force }),
+            Some(PairCommand::TieBreaker { address, options }) => {
+                let command = AdminCommand::SetTieBreaker {
+                    address,
+                    force: options.force,
+                };
+                options.config.client()?.execute(&command)
+            }
             Some(PairCommand::PowerFencing { agent, options }) => {
                 enable_power_fencing(&agent, &options)
             }
@@ -107,6 +103,16 @@ impl PairArgs {
     }
 }
 
+/// Prints the guarantee in force, and the available choices.
+fn show_choice(client: &Client) -> Result<(), Failure> {
+    let status = client.summary()?;
+    println!("{}", guarantee_line(&status.cluster));
+    println!("\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}");
+    println!("\nChoose with `hamesh pair CHOICE`.");
+    Ok(())
+}
+
+/// Creates a token for a witness, and prints the command that uses it.
 fn invite_witness(client: &Client) -> Result<(), Failure> {
     let token = create_token(client, Role::Witness)?;
     println!(
@@ -115,6 +121,7 @@ fn invite_witness(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Adds `agent` to this node's configuration, reloads it, and removes any tie-breaker.
 fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Failure> {
     let client = options.config.client()?;
     let status = client.summary()?;
@@ -144,6 +151,7 @@ fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Fa
     Ok(())
 }
 
+/// Removes this node's power fencing and the cluster's tie-breaker.
 fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
     let client = options.config.client()?;
     ensure_connected(&client.summary()?, options)?;
@@ -159,6 +167,7 @@ fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Fails if the other director of a pair is unreachable, unless `--force` was given.
 fn ensure_connected(status: &Status, options: &ChangeOptions) -> Result<(), Failure> {
     match status.nodes.iter().find(|node| !node.reachable) {
         Some(peer) if is_pair(status) && !options.force => Err(Failure::new(
@@ -169,6 +178,7 @@ fn ensure_connected(status: &Status, options: &ChangeOptions) -> Result<(), Fail
     }
 }
 
+/// Reloads the daemon after this command has edited the file at `path`.
 fn reload(client: &Client, path: &Path) -> Result<(), Failure> {
     let advice = format!(
         "{} was changed. Correct the cause, and run `hamesh reload`",
@@ -180,6 +190,7 @@ fn reload(client: &Client, path: &Path) -> Result<(), Failure> {
         .map_err(|failure| failure.with_advice(&advice))
 }
 
+/// Whether the cluster consists of exactly two directors.
 fn is_pair(status: &Status) -> bool {
     status.nodes.len() == 2 && status.nodes.iter().all(|node| node.role == Role::Director)
 }
@@ -191,6 +202,7 @@ pub fn offer_choices(status: &Status) {
     }
 }
 
+/// Explains the risk of a pair, and lists the choices.
 pub fn print_offer() {
     println!(
         "\nOnly one of two directors votes. To survive its failure, the pair needs a third \
@@ -203,7 +215,7 @@ pub fn print_offer() {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
     Witness,
-    /// With an address, or else the gateway.
+    /// A tie-breaker at this address, or else at the gateway.
     TieBreaker(Option<IpAddr>),
     PowerFencing,
     None,

@@ -8,7 +8,7 @@ use crate::commands::setup::migration::{self, Record};
 use crate::commands::setup::readiness::{self, Faults};
 use crate::commands::setup::systemd::Unit;
 use crate::process::daemon::data_dir::DataDir;
-use anyhow::{Context, anyhow};
+use anyhow::{Context, bail};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
@@ -21,10 +21,20 @@ use std::{fs, io, thread};
 use tokio::runtime::Builder;
 
 const DEFAULT_CLUSTER_NAME: &str = "hamesh";
+/// The lifetime of the tokens that [`create_token`] creates.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 /// The time that a node may need to become ready, in addition to its VRRP elections.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whether a join requires that the cluster can reach this node's lease port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LeasePort {
+    /// The join fails unless a probe reaches the port.
+    Probe,
+    /// The node joins regardless, but cannot vote while the port is blocked.
+    Skip,
+}
 
 #[derive(clap::Args)]
 #[group(id = "join_token", multiple = false)]
@@ -38,7 +48,11 @@ pub struct TokenOption {
 }
 
 impl TokenOption {
-    /// Uses the last word of the input, so the whole output of `hamesh init` is accepted too.
+    /// Reads the token from the argument, standard input or a file. Returns `None` if
+    /// none was given.
+    ///
+    /// Only the last word of the input is used, so the whole output of `hamesh init`
+    /// is accepted too.
     pub fn read(&self) -> anyhow::Result<Option<JoinToken>> {
         let text = match (self.token.as_deref(), &self.token_file) {
             (Some("-"), _) => io::read_to_string(io::stdin())
@@ -65,10 +79,11 @@ pub fn require_root() -> Result<(), Failure> {
     ))
 }
 
-/// Returns whether the node is a member of a cluster. Fails if that contradicts `node`, `token` or
-/// `cluster_name`.
+/// Returns whether the node is already a member of a cluster.
 ///
-/// With a `token`, an identity that its cluster has refused for good is set aside.
+/// Fails if its stored identity contradicts `node`, `token` or `cluster_name`. If a `token` is
+/// given and the cluster has permanently refused the identity, it is archived so that the node
+/// can join again.
 pub fn check_membership(
     node: &NodeConfig,
     token: Option<&JoinToken>,
@@ -154,10 +169,10 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
 pub fn join_cluster(
     config: &Config,
     token: &JoinToken,
-    probe_lease_port: bool,
+    lease_port: LeasePort,
 ) -> Result<Joined, Failure> {
     netns::enter(config.net_namespace.as_deref())?;
-    let joiner = joiner(config, probe_lease_port);
+    let joiner = joiner(config, lease_port);
     if let Some(directory) = joiner.cluster_file.as_deref().and_then(Path::parent) {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
@@ -188,16 +203,21 @@ pub fn join_cluster(
     Ok(joined)
 }
 
-/// Whether this node would be the second director of a cluster without a tie-breaker. Does not use
-/// up `token`.
+/// Whether this node would be the second director of a cluster without a tie-breaker.
+///
+/// This contacts the cluster, but does not use up `token`.
 pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime
-        .block_on(join::would_form_bare_pair(token, &joiner(config, false)))
+        .block_on(join::would_form_bare_pair(
+            token,
+            &joiner(config, LeasePort::Skip),
+        ))
         .map_err(join_failure)
 }
 
-fn joiner(config: &Config, probe_lease_port: bool) -> Joiner {
+/// Describes this node for the join protocol.
+fn joiner(config: &Config, lease_port: LeasePort) -> Joiner {
     let NodeConfig {
         data_dir,
         name,
@@ -214,7 +234,7 @@ fn joiner(config: &Config, probe_lease_port: bool) -> Joiner {
         role,
         rack,
         address,
-        probe_lease_port,
+        probe_lease_port: lease_port == LeasePort::Probe,
     }
 }
 
@@ -236,42 +256,44 @@ pub fn print_node(node: &NodeConfig) {
     }
 }
 
-/// Polls the daemon until [`readiness::obstacle`] finds nothing. The error describes the last
-/// obstacle.
+/// Polls the daemon until [`readiness::obstacle`] finds nothing, and returns its status.
+///
+/// After a timeout, the error describes the last obstacle, or quotes the log of `unit`.
 pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyhow::Result<Status> {
     let client = Client::new(config.admin.socket.clone());
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
 
     loop {
-        let status = client.summary().ok();
-        let obstacle = status
-            .as_ref()
-            .and_then(|status| readiness::obstacle(status, faults));
-
-        match (status, obstacle) {
-            (Some(status), None) => return Ok(status),
-            _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
-            (None, _) => {
-                return Err(anyhow!(
+        let Ok(status) = client.summary() else {
+            if Instant::now() >= deadline {
+                bail!(
                     "the daemon does not respond. Its log ends with:\n{}",
                     unit.recent_log()
-                ));
+                );
             }
-            (Some(status), _) if readiness::is_removed(&status) => {
-                return Err(anyhow!(
-                    "this node has been removed from its cluster. {}",
-                    reset_advice(&config.node)?
-                ));
-            }
-            (Some(status), Some(obstacle)) => {
-                let warnings: String = status
-                    .warnings
-                    .iter()
-                    .map(|warning| format!("\n  {warning}"))
-                    .collect();
-                return Err(anyhow!("this node is not ready: {obstacle}{warnings}"));
-            }
+            thread::sleep(POLL_INTERVAL);
+            continue;
+        };
+
+        let Some(obstacle) = readiness::obstacle(&status, faults) else {
+            return Ok(status);
+        };
+        if Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+            continue;
         }
+
+        if readiness::is_removed(&status) {
+            let advice = reset_advice(&config.node)?;
+            bail!("this node has been removed from its cluster. {advice}");
+        }
+
+        let warnings: String = status
+            .warnings
+            .iter()
+            .map(|warning| format!("\n  {warning}"))
+            .collect();
+        bail!("this node is not ready: {obstacle}{warnings}");
     }
 }
 

@@ -1,10 +1,14 @@
 //! `hamesh recover`, `hamesh backup` and `hamesh restore`.
+//!
+//! `recover` and `restore` both continue the cluster with one director as its only voter. They
+//! begin a new epoch, whose fencing tokens are higher than all earlier ones. `recover` uses the
+//! node's own data directory, and `restore` a file from `backup`.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use super::provision::{print_ready, wait_until_ready};
-use super::upgrade::wait_for_restart;
+use super::upgrade::{RestartGoal, wait_for_restart};
 use crate::admin::api::command::AdminCommand;
 use crate::admin::status::recovery::{Obstacle, export_state};
 use crate::admin::status::report::Status;
@@ -37,8 +41,8 @@ struct EpochOptions {
 }
 
 impl EpochOptions {
-    /// Returns the names to exclude, each of which must be one of the `members` other than
-    /// `survivor`.
+    /// Returns the names given with `--exclude`. Fails unless each is one of `members`, other than
+    /// the `survivor` that continues the cluster.
     fn excluded(
         &self,
         survivor: &str,
@@ -63,7 +67,7 @@ impl EpochOptions {
     fn confirm(&self, survivor: &str, members: &BTreeSet<String>) -> Result<(), Failure> {
         let (excluded, readmitted): (Vec<_>, Vec<_>) = other_members(survivor, members)
             .into_iter()
-            .partition(|name| self.exclude.iter().any(|it| it == name));
+            .partition(|name| self.exclude.iter().any(|excluded| excluded == name));
 
         println!("{survivor} will continue the cluster as its only voter.");
         println!(
@@ -152,21 +156,18 @@ impl RecoverArgs {
         }
 
         warn_of_host_routes(&config);
-        if members.len() == 2 {
-            println!(
-                "If the pair has a tie-breaker, the recovery removes it. Choose it again with \
-                 `hamesh pair`."
-            );
-        }
+        warn_of_tie_breaker(&members);
         self.epoch.confirm(name, &members)?;
 
+        // A running daemon recovers by restarting. Otherwise, the next start finds the request in
+        // the data directory.
         match running {
             Some(before) => {
                 client.call(&AdminCommand::Recover {
                     force: self.force,
                     exclude,
                 })?;
-                wait_for_restart(&client, &before, true)?;
+                wait_for_restart(&client, &before, RestartGoal::Registered)?;
             }
             None => {
                 DataDir::new(&config.node.data_dir).request_recovery(&exclude)?;
@@ -181,20 +182,26 @@ impl RecoverArgs {
             }
         }
 
-        // The recovery is complete, even if this node cannot serve yet.
-        match wait_until_ready(&config, HAMESH, Faults::Allowed) {
-            Ok(status) => print_ready(&status),
-            Err(error) => println!("the cluster is recovered, but {error:#}"),
-        }
-        println!("Run `hamesh node remove` for each readmitted member that will not return");
+        report_recovery(&config);
         Ok(())
     }
+}
+
+/// Waits until the node is ready, and prints the result and the next step.
+fn report_recovery(config: &Config) {
+    // The recovery is complete, even if this node cannot serve yet.
+    match wait_until_ready(config, HAMESH, Faults::Allowed) {
+        Ok(status) => print_ready(&status),
+        Err(error) => println!("the cluster is recovered, but {error:#}"),
+    }
+    println!("Run `hamesh node remove` for each readmitted member that will not return");
 }
 
 fn refused(reason: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Refused, format!("recovery refused: {reason}"))
 }
 
+/// Whether the node that reported `status` has a quorum and is the only voter.
 fn is_only_voter(status: &Status) -> bool {
     status.cluster.quorum
         && status
@@ -203,8 +210,10 @@ fn is_only_voter(status: &Status) -> bool {
             .all(|node| node.voter == (node.name == status.node))
 }
 
-/// The names of the members according to the daemon, or to the data directory if it has no state or
-/// does not run.
+/// Returns the names of the members.
+///
+/// They come from the status of the `running` daemon if that lists any, and otherwise from
+/// the data directory.
 fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<String>, Failure> {
     if let Some(status) = running
         && !status.nodes.is_empty()
@@ -212,13 +221,16 @@ fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<S
         return Ok(status.nodes.iter().map(|node| node.name.clone()).collect());
     }
 
-    // This fails with the next step if the node has no usable identity.
+    // If the node has no usable identity, this error explains what to do.
     Identity::load(&config.node.data_dir)?;
     let members = read_members(&config.node.data_dir)?;
     Ok(members.into_values().map(|member| member.name).collect())
 }
 
-/// A node that is cut off cannot tell whether the others still serve.
+/// Fails if the LAN suggests that other members still serve the VIPs.
+///
+/// A node that is cut off from the LAN cannot rule that out, so it is refused too. Other owners of
+/// a VIP are searched for only if the daemon is not running.
 fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
     netns::enter(config.net_namespace.as_deref())?;
     let members = read_members(&config.node.data_dir)?;
@@ -241,6 +253,17 @@ fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
     }
 }
 
+/// Warns that the recovery of a pair removes its tie-breaker.
+fn warn_of_tie_breaker(members: &BTreeSet<String>) {
+    if members.len() == 2 {
+        println!(
+            "If the pair has a tie-breaker, the recovery removes it. Choose it again with \
+             `hamesh pair`."
+        );
+    }
+}
+
+/// Warns about the VIPs that are announced as host routes, which [`check_lan`] cannot detect.
 fn warn_of_host_routes(config: &Config) {
     let names: Vec<_> = config
         .instances
@@ -279,7 +302,8 @@ impl BackupArgs {
         let data_dir = &config.node.data_dir;
         let client = Client::new(config.admin.socket.clone());
         let state = match client.call(&AdminCommand::ExportState) {
-            // `Store::open` would create a missing log.
+            // Without a daemon, read the log directly. It must exist, because `Store::open` would
+            // create an empty one.
             Err(failure)
                 if failure.code() == ErrorCode::DaemonUnreachable
                     && data_dir.join(store::FILE).exists() =>
@@ -343,6 +367,7 @@ impl RestoreArgs {
         println!("waiting {} s for the last leases to end", wait.as_secs());
         thread::sleep(wait);
 
+        // Existing configuration files take precedence over those in the backup.
         if !has_node_file {
             files::write(path, &backup.node_config)?;
         }

@@ -1,4 +1,7 @@
 //! The subcommands of `hamesh config` that change or show the configuration of the whole cluster.
+//!
+//! Each applied `cluster.toml` is a numbered revision. A new revision is first on trial, in the
+//! state `Pending`, until the cluster or the operator confirms it or rolls it back.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -18,11 +21,20 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A trial lasts this long only without a leader, or with very long advertisement intervals.
+/// The time to wait for the end of a trial. A trial lasts this long only without a leader, or with
+/// very long advertisement intervals.
 const TRIAL_TIMEOUT: Duration = Duration::from_mins(5);
-/// Covers the validation and the transfer on all directors, and the commit.
+/// The time limit for a change: its validation and transfer on all directors, and the commit.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
+/// The number of characters of a digest that the history shows.
 const DIGEST_CHARS: usize = 8;
+
+/// The operator's decision about the revision on trial.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Confirm,
+    RollBack,
+}
 
 #[derive(clap::Subcommand)]
 pub enum RevisionCommand {
@@ -105,6 +117,7 @@ impl RevisionCommand {
     }
 }
 
+/// Parses a duration of at least one second into whole seconds.
 fn parse_seconds(text: &str) -> Result<u32, String> {
     let duration = parse_duration(text).map_err(|error| error.to_string())?;
     match u32::try_from(duration.as_secs()) {
@@ -113,6 +126,7 @@ fn parse_seconds(text: &str) -> Result<u32, String> {
     }
 }
 
+/// Confirms the latest revision. Fails if it has already been rolled back.
 fn confirm_last(client: &Client) -> Result<(), Failure> {
     let last = revisions(client)?
         .pop()
@@ -121,7 +135,7 @@ fn confirm_last(client: &Client) -> Result<(), Failure> {
     match last.state {
         RevisionState::RolledBack => Err(rolled_back(&last)),
         RevisionState::Local | RevisionState::Pending | RevisionState::Confirmed => {
-            decide(client, last.number, true)
+            decide(client, last.number, Verdict::Confirm)
         }
     }
 }
@@ -140,6 +154,8 @@ fn print_history(options: &QueryOptions) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Prints the plan for `text` and, if that is acceptable, applies it and waits for the trial.
+///
 /// `label` names the text in the diff.
 fn apply(
     client: &Client,
@@ -177,6 +193,7 @@ fn apply(
     wait_for_trial(client, revision)
 }
 
+/// Prints the diff from the running text with secrets redacted, and then the effects and problems.
 fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
     let running = redact_lines(&plan.running, 0..plan.running.len());
     let text = redact_lines(text, 0..text.len());
@@ -207,7 +224,9 @@ fn print_lines(style: Style, prefix: &str, lines: &[String]) -> Result<(), Failu
     Ok(())
 }
 
-/// Returns once the revision is confirmed, or is in full effect and awaits the operator.
+/// Waits until revision `number` is confirmed, or is in full effect and awaits the operator.
+///
+/// Fails if it is rolled back, or is still pending after [`TRIAL_TIMEOUT`].
 fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     const ADVICE: &str =
         "The cluster confirms or rolls back the revision by itself. See `hamesh config history`";
@@ -230,7 +249,10 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
                 ))?;
                 return Ok(());
             }
-            _ if !is_announced => is_announced = print(&format!("revision {number} is pending"))?,
+            _ if !is_announced => {
+                let message = format!("revision {number} is pending");
+                is_announced = print(&message)?;
+            }
             _ => {}
         }
 
@@ -240,12 +262,17 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     Err(Failure::from(format!("revision {number} is still pending")).with_advice(ADVICE))
 }
 
+/// Applies the text of `revision` again.
+///
+/// Without a number, it ends a pending trial, or else returns to the revision before the
+/// one in effect.
 fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failure> {
     let client = options.daemon.client()?;
     let mut list = revisions(&client)?;
     list.retain(|entry| entry.state != RevisionState::RolledBack);
 
-    // A local revision at the end preceded one that has already been rolled back.
+    // If the last remaining revision is `Local`, the one after it has already been rolled back, and
+    // there is nothing to undo.
     let number = match (revision, list.as_slice()) {
         (Some(number), _) => number,
         (None, [.., last]) if last.state == RevisionState::Pending && options.dry_run => {
@@ -253,7 +280,7 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
             return Ok(());
         }
         (None, [.., last]) if last.state == RevisionState::Pending => {
-            return decide(&client, last.number, false);
+            return decide(&client, last.number, Verdict::RollBack);
         }
         (None, [.., previous, last]) if last.state == RevisionState::Confirmed => previous.number,
         (None, _) => {
@@ -267,7 +294,9 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
     apply(&client, text, &format!("revision {number}"), options)
 }
 
-fn decide(client: &Client, revision: u64, confirm: bool) -> Result<(), Failure> {
+/// Ends the trial of `revision` with `verdict`.
+fn decide(client: &Client, revision: u64, verdict: Verdict) -> Result<(), Failure> {
+    let confirm = verdict == Verdict::Confirm;
     let decision = Decision { revision, confirm };
     client.post::<Decision>("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
 
@@ -276,11 +305,13 @@ fn decide(client: &Client, revision: u64, confirm: bool) -> Result<(), Failure> 
     Ok(())
 }
 
+/// Fetches the recent revisions, oldest first.
 fn revisions(client: &Client) -> Result<Vec<RevisionEntry>, Failure> {
     let list: RevisionList = client.get("/v1/config/revisions")?;
     Ok(list.revisions)
 }
 
+/// Fetches the text of `revision`, or else the running text.
 fn fetch_text(client: &Client, revision: Option<u64>) -> Result<String, Failure> {
     let query = revision
         .map(|number| format!("?revision={number}"))

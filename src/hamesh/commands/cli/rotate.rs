@@ -1,4 +1,4 @@
-//! `hamesh cert` and `hamesh ca`.
+//! `hamesh cert` and `hamesh ca`: make the daemon replace its own key, or the cluster's CA.
 
 use super::exit::Failure;
 use super::options::DaemonOptions;

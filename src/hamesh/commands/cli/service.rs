@@ -1,4 +1,4 @@
-//! `hamesh service`.
+//! `hamesh service`: shows the virtual services, and overrides the settings of their real servers.
 
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
@@ -76,6 +76,7 @@ impl ServiceCommand {
     }
 }
 
+/// Prints one row for each service.
 fn list(options: &QueryOptions) -> Result<(), Failure> {
     let client = options.daemon.client()?;
     if options.json {
@@ -95,6 +96,7 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
     ]);
     for service in client.summary()?.services {
         let counts = &service.server_counts;
+        // A server without a result stays in the pool, so it counts as up.
         let up = counts.up + counts.unknown;
         table.add_row([
             service.name,
@@ -111,6 +113,7 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Prints the service called `name`, with one row for each real server.
 fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
     let services = options.daemon.client()?.status()?.services;
     let Some(service) = services.iter().find(|service| service.name == name) else {
@@ -172,6 +175,7 @@ fn print_service(service: &ServiceStatus) {
     println!("{table}");
 }
 
+/// Returns the row of `server` in the table of [`print_service`].
 fn server_cells(server: &ServerStatus) -> [String; 8] {
     let state = match &server.admin_override {
         Some(setting) => format!("{}, {setting}", server.state),
@@ -195,6 +199,7 @@ fn server_cells(server: &ServerStatus) -> [String; 8] {
     ]
 }
 
+/// Formats one director's result. Its weight is shown only if it differs from `agreed_weight`.
 fn format_observation(observation: &ObservationStatus, agreed_weight: u32) -> String {
     let ObservationStatus {
         director,
@@ -211,16 +216,19 @@ fn format_observation(observation: &ObservationStatus, agreed_weight: u32) -> St
     }
 }
 
-/// Shows the local check error. Also explains how the state was decided, unless all directors
-/// report the server as up.
+/// Returns the REASON cell: the error of the local check, if there is one.
+///
+/// Unless all directors report the server as up, it also explains how the state was decided.
 fn format_reason(server: &ServerStatus) -> String {
     let all_up = server
         .observations
         .iter()
         .all(|observation| observation.state == ServerState::Up);
+    if all_up && server.state == ServerState::Up {
+        return server.reason.clone().unwrap_or_default();
+    }
 
     match &server.reason {
-        reason if all_up && server.state == ServerState::Up => reason.clone().unwrap_or_default(),
         Some(reason) => format!("{}: {reason}", server.explanation),
         None => server.explanation.clone(),
     }

@@ -6,7 +6,7 @@
 use super::client::Client;
 use super::exit::Failure;
 use super::pair::{self, Choice};
-use super::provision::{self, TokenOption, check_membership};
+use super::provision::{self, LeasePort, TokenOption, check_membership};
 use crate::admin::status::report::Status;
 use crate::commands::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::commands::setup::host::{Host, Overrides};
@@ -20,8 +20,13 @@ use hamesh_mesh::join::JoinToken;
 use hamesh_state::command::Role;
 use hamesh_vrrp::neighbour::format_mac;
 use ipnet::IpNet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+
+/// Stands in for the node's address in a configuration that is resolved only for its VIPs.
+const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 1);
+const ADD_NODE_ADVICE: &str =
+    "to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node";
 
 #[derive(Args)]
 struct NodeOptions {
@@ -52,13 +57,14 @@ pub struct InitArgs {
     node: NodeOptions,
 }
 
+/// Parses the value of `--vip`. An address without a prefix length gets /32 or /128.
 fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     let vip = text
         .parse()
         .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     let vip = vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")?;
 
-    // A /31 has neither address (RFC 3021).
+    // A /31 or /32 has no network or broadcast address (RFC 3021).
     if vip.addr().is_ipv4()
         && vip.prefix_len() < 31
         && [vip.network(), vip.broadcast()].contains(&vip.addr())
@@ -69,6 +75,7 @@ fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     Ok(vip)
 }
 
+/// Fails if `vip` is assigned to this host, or to another host on the LAN.
 fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
     let advice = "Choose an unused address. To add this host to an existing cluster, \
                   use `hamesh join`. To take over from keepalived, use `hamesh migrate`";
@@ -99,7 +106,7 @@ impl InitArgs {
         provision::require_root()?;
         let host = Host::inspect(&[]);
         let vips: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
-        // Only a running cluster assigns a VIP, and that has a configuration.
+        // With an existing configuration, the VIPs may be in use by this very cluster.
         if !Path::new(NODE_FILE).exists() {
             for vip in &vips {
                 check_unused(&host, *vip)?;
@@ -122,22 +129,16 @@ impl InitArgs {
             provision::create_cluster(&file.config.node, name)?;
         }
 
-        if start_service(file.config.node.role)?.is_none() {
-            println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
-            return Ok(());
+        match start_service(file.config.node.role)? {
+            Some(_) => print_join_command(&file.config)?,
+            None => println!("{ADD_NODE_ADVICE}"),
         }
-
-        let client = Client::new(file.config.admin.socket.clone());
-        let token = provision::create_token(&client, Role::Director)?;
-        println!(
-            "\nFailover needs a second director. A token admits one node and expires after an hour;"
-        );
-        println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
         Ok(())
     }
 
-    /// Returns the path and text of a missing `cluster.toml`. An existing configuration must have
-    /// the requested VIPs.
+    /// Drafts a `cluster.toml` for the requested VIPs, and returns its path and text.
+    ///
+    /// Returns `None` if there is already a configuration, which must then have these VIPs.
     fn draft_cluster_file<'a>(
         &self,
         host: &Host,
@@ -164,6 +165,7 @@ impl InitArgs {
             format!("no subnet contains the VIP. Set `interface` in {NODE_FILE}")
         })?;
 
+        // Validate the draft before anything is written.
         let node = NodeConfig {
             interface: Some(interface.to_owned()),
             ..config.node.clone()
@@ -173,6 +175,19 @@ impl InitArgs {
     }
 }
 
+/// Creates a token on the running node, and prints the command for the second director.
+fn print_join_command(config: &Config) -> Result<(), Failure> {
+    let client = Client::new(config.admin.socket.clone());
+    let token = provision::create_token(&client, Role::Director)?;
+
+    println!(
+        "\nFailover needs a second director. A token admits one node and expires after an hour;"
+    );
+    println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
+    Ok(())
+}
+
+/// Implements `hamesh init --config`, which only creates the cluster's CA and the node's identity.
 fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
     let node = hamesh_config::load(path)?.node;
     if !check_membership(&node, None, name)? {
@@ -181,7 +196,7 @@ fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
     }
 
     println!("\nnext: hamesh run --config {}", path.display());
-    println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
+    println!("{ADD_NODE_ADVICE}");
     Ok(())
 }
 
@@ -221,6 +236,7 @@ impl JoinArgs {
         let host = Host::inspect(&token.addresses);
         let overrides = &self.node.overrides;
 
+        // A witness runs as a separate instance on request, or if the host is in another cluster.
         let is_requested = self.instance.is_some();
         let instance = self
             .instance
@@ -242,15 +258,14 @@ impl JoinArgs {
                 "joining as {} with the address {}",
                 file.config.node.name, file.config.node.address
             );
-            provision::join_cluster(&file.config, &token, true)?;
-            // The copied file has the VIPs that determine the interface. `start_service` reports
-            // any errors in it.
+            provision::join_cluster(&file.config, &token, LeasePort::Probe)?;
+            // Load again, because the VIPs in the copied `cluster.toml` determine the interface.
+            // `start_service` reports any errors in that file.
             file = load().unwrap_or(file);
         }
 
         provision::print_node(&file.config.node);
-        // The file is written only now, so that the values of a failed attempt do not affect the
-        // next one.
+        // Save only now, so that the values of a failed attempt do not affect the next one.
         file.save()?;
 
         match (start_service(file.config.node.role)?, self.pair) {
@@ -267,6 +282,7 @@ impl JoinArgs {
     }
 }
 
+/// Joins as a witness that has its own configuration file and systemd unit on this host.
 fn join_as_instance(
     instance: &WitnessInstance,
     host: &Host,
@@ -286,7 +302,7 @@ fn join_as_instance(
         None => instance.draft(&host.detect(overrides, &[])?)?,
     };
     if !check_membership(&file.config.node, Some(token), None)? {
-        provision::join_cluster(&file.config, token, true)?;
+        provision::join_cluster(&file.config, token, LeasePort::Probe)?;
     }
 
     provision::print_node(&file.config.node);
@@ -302,10 +318,11 @@ fn join_as_instance(
     Ok(())
 }
 
+/// Implements `hamesh join --config`, which obtains an identity but does not start the service.
 fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     let config = hamesh_config::load_for_join(path)?;
     if !check_membership(&config.node, Some(token), None)? {
-        let joined = provision::join_cluster(&config, token, false)?;
+        let joined = provision::join_cluster(&config, token, LeasePort::Skip)?;
         if !joined.copied_cluster_file
             && let Some(missing) = missing_cluster_file(&config)
         {
@@ -343,7 +360,8 @@ fn missing_cluster_file(config: &Config) -> Option<&Path> {
     file.text.is_none().then_some(file.path.as_path())
 }
 
-/// A director without `cluster.toml` could join, but not start.
+/// Fails if a director has no `cluster.toml` and cannot copy one with `token`. It could join, but
+/// would then be unable to start.
 fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
     let Some(path) = missing_cluster_file(config) else {
         return Ok(());
@@ -371,11 +389,11 @@ fn draft_node_file(
             .with_context(|| format!("cannot use the interface {name}"))?;
     }
 
-    // A witness sees all VIPs and depends on no interface. Errors in the file are reported with the
-    // draft.
+    // Resolve the file as a witness, which sees all VIPs and depends on no interface. Errors are
+    // ignored here, because drafting the node file reports them.
     let observer = NodeConfig {
         role: Role::Witness,
-        ..NodeConfig::new("witness", SocketAddr::from(([0; 4], 1)))
+        ..NodeConfig::new("witness", UNUSED_ADDRESS)
     };
     let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE))
         .and_then(|cluster| cluster.resolve(&observer));
@@ -393,7 +411,7 @@ fn draft_node_file(
     NodeFile::draft(&detected, source)
 }
 
-/// Starts the main node, as [`start_unit`] does.
+/// Adapts `hamesh.service` to `role`, and starts it with [`start_unit`].
 fn start_service(role: Role) -> Result<Option<Status>, Failure> {
     if HAMESH.is_installed() {
         systemd::apply_role(role)?;
@@ -401,8 +419,9 @@ fn start_service(role: Role) -> Result<Option<Status>, Failure> {
     start_unit(HAMESH, Path::new(NODE_FILE))
 }
 
-/// Enables and starts `unit`, and waits until its node is ready. Returns `None` if systemd cannot
-/// do that.
+/// Enables and starts `unit`, and waits until the node configured in `file` is ready.
+///
+/// If the unit is not installed, prints how to start the daemon and returns `None`.
 fn start_unit(unit: Unit<'_>, file: &Path) -> Result<Option<Status>, Failure> {
     let start = || {
         let config = hamesh_config::load(file)?;

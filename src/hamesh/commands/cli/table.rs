@@ -4,6 +4,7 @@ use super::output::{HEADING, PLAIN, paint};
 use anstyle::Style;
 use comfy_table::{Table, presets};
 
+/// Creates a table without borders.
 pub fn new_table<const N: usize>(header: [&str; N]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header);
@@ -26,6 +27,7 @@ pub fn styled_table<const N: usize>(
         column.set_padding((0, 2));
     }
 
+    // Styles are applied to whole lines, so that escape sequences do not count as column width.
     let lines: Vec<_> = table
         .lines()
         .zip(styles)
@@ -38,6 +40,7 @@ pub fn yes_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
 }
 
+/// Formats `value`, or `-` for an empty cell.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

@@ -1,4 +1,4 @@
-//! `hamesh token`.
+//! `hamesh token`: creates, lists and revokes join tokens.
 
 use super::exit::Failure;
 use super::options::{DaemonOptions, QueryOptions};
@@ -12,6 +12,9 @@ use hamesh_mesh::join::{JoinToken, JoinTokenError};
 use hamesh_state::command::Role;
 use std::num::NonZeroU16;
 use std::time::Duration;
+
+/// The length of a token ID in hexadecimal digits. A whole token is much longer.
+const ID_LEN: usize = 16;
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -75,17 +78,21 @@ impl TokenArgs {
                 self.daemon.client()?.wait_for_startup().execute(&command)
             }
             Some(TokenCommand::List(options)) => list(&options),
-            Some(TokenCommand::Revoke { id, daemon }) => daemon
-                .client()?
-                .execute(&AdminCommand::RevokeToken { id: parse_id(&id)? }),
+            Some(TokenCommand::Revoke { id, daemon }) => {
+                let client = daemon.client()?;
+                let id = parse_id(&id)?;
+                client.execute(&AdminCommand::RevokeToken { id })
+            }
         }
     }
 }
 
-/// Accepts an ID or a token. A damaged token is an error, because the daemon would record its
-/// secret in an event.
+/// Returns the ID in `text`, which is either an ID or a whole token.
+///
+/// A damaged token is an error. If it were sent as an ID, the daemon would record its secret
+/// in an event.
 fn parse_id(text: &str) -> Result<String, JoinTokenError> {
-    if text.len() <= 16 {
+    if text.len() <= ID_LEN {
         Ok(text.to_owned())
     } else {
         Ok(JoinToken::parse(text)?.invitation.to_string())

@@ -1,5 +1,6 @@
-//! `hamesh upgrade`: restarts the daemon in place, and waits for the result. Also finalizes an
-//! upgrade.
+//! `hamesh upgrade`: restarts the daemon in place, and waits for the result.
+//!
+//! With `--finalize`, it instead switches the cluster to the formats of this version.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -11,6 +12,15 @@ use std::time::{Duration, Instant};
 
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The condition under which a restart counts as complete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RestartGoal {
+    /// The new process responds.
+    Responding,
+    /// The new process also has a quorum, and has registered with the cluster.
+    Registered,
+}
 
 #[derive(clap::Args)]
 pub struct UpgradeOptions {
@@ -31,7 +41,14 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
 
     let before = client.summary()?;
     client.call(&AdminCommand::Upgrade)?;
-    let after = wait_for_restart(&client, &before, before.cluster.quorum)?;
+
+    // A node that had no quorum cannot be expected to have one after the restart.
+    let goal = if before.cluster.quorum {
+        RestartGoal::Registered
+    } else {
+        RestartGoal::Responding
+    };
+    let after = wait_for_restart(&client, &before, goal)?;
 
     println!(
         "{} has restarted with version {} (previously {})",
@@ -40,12 +57,11 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Waits until a later process than that of `before` responds and, if `needs_quorum`, has
-/// registered with the cluster.
+/// Waits until a new process has replaced the one that reported `before`, and has reached `goal`.
 pub fn wait_for_restart(
     client: &Client,
     before: &Status,
-    needs_quorum: bool,
+    goal: RestartGoal,
 ) -> Result<Status, Failure> {
     let deadline = Instant::now() + RESTART_TIMEOUT;
 
@@ -58,7 +74,7 @@ pub fn wait_for_restart(
             Ok(status) if status.incarnation == before.incarnation => {
                 (ErrorCode::Failed, "the daemon did not restart")
             }
-            Ok(status) if needs_quorum && !is_registered(&status) => {
+            Ok(status) if goal == RestartGoal::Registered && !is_registered(&status) => {
                 (ErrorCode::NoQuorum, "the restarted daemon has no quorum")
             }
             Ok(status) => return Ok(status),
@@ -74,6 +90,7 @@ pub fn wait_for_restart(
     }
 }
 
+/// Whether the node has a quorum, and the replicated state lists its running process.
 fn is_registered(status: &Status) -> bool {
     let mut nodes = status.nodes.iter();
     status.cluster.quorum

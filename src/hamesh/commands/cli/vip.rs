@@ -1,4 +1,4 @@
-//! `hamesh vip`.
+//! `hamesh vip`: moves a VIP group to a node, or returns it to the choice by priority.
 
 use super::exit::Failure;
 use super::options::DaemonOptions;

@@ -27,6 +27,7 @@ pub enum Check {
     Keepalived,
 }
 
+/// The verdict of a finding.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
@@ -61,6 +62,7 @@ impl Finding {
         }
     }
 
+    /// A check that could not run, for `reason`.
     pub fn skipped(reason: impl ToString) -> Self {
         Self {
             outcome: Outcome::Skipped,
@@ -68,6 +70,7 @@ impl Finding {
         }
     }
 
+    /// A risk, with `fix` as the next step for the operator.
     pub fn warning(message: impl ToString, fix: impl ToString) -> Self {
         Self {
             outcome: Outcome::Warning,
@@ -76,6 +79,7 @@ impl Finding {
         }
     }
 
+    /// A failure, with `fix` as the next step for the operator.
     pub fn failed(message: impl ToString, fix: impl ToString) -> Self {
         Self {
             outcome: Outcome::Failed,
@@ -83,6 +87,7 @@ impl Finding {
         }
     }
 
+    /// Adds a shell command that carries out the fix.
     pub fn with_command(self, command: impl ToString) -> Self {
         Self {
             command: Some(command.to_string()),
@@ -102,7 +107,8 @@ pub fn or_ok(findings: Vec<Finding>, message: impl ToString) -> Vec<Finding> {
 
 /// Joins the first three items, and counts the others.
 pub fn abbreviate<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    list_first(3, items)
+    const MAX_LISTED: usize = 3;
+    list_first(MAX_LISTED, items)
 }
 
 /// Quotes `word` for a POSIX shell, if it needs that.

@@ -1,4 +1,4 @@
-//! The host's interfaces, its disk, and other software that interferes with hamesh.
+//! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::admin::status::host_check;
@@ -21,10 +21,12 @@ use std::path::Path;
 use tokio::runtime::Builder;
 
 const MIB: u64 = 1 << 20;
-/// The Raft log reserves 8 MiB, and more as it grows.
+/// Less free space is a failure. The Raft log reserves 8 MiB, and more as it grows.
 const MIN_FREE_BYTES: u64 = 16 * MIB;
+/// Less free space is a warning.
 const LOW_FREE_BYTES: u64 = 128 * MIB;
 
+/// Checks the node's listen addresses, and the interfaces that its VIPs require.
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     let mut findings = check_listen_addresses(config);
 
@@ -39,14 +41,14 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
         }
     };
 
-    let mut users: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut vips_by_interface: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     if config.node.role == Role::Director {
         for (vip, interface) in config.required_interfaces() {
-            users.entry(interface).or_default().push(vip);
+            vips_by_interface.entry(interface).or_default().push(vip);
         }
     }
 
-    for (interface, vips) in &users {
+    for (interface, vips) in &vips_by_interface {
         findings.extend(check_link(interface, flags.get(*interface).copied(), vips));
     }
 
@@ -56,14 +58,20 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
         .listen()
         .map(|address| address.ip().to_string())
         .collect();
-    let checked = abbreviate(listen.iter().map(String::as_str).chain(users.into_keys()));
+    let checked = abbreviate(
+        listen
+            .iter()
+            .map(String::as_str)
+            .chain(vips_by_interface.into_keys()),
+    );
     or_ok(findings, format!("up: {checked}"))
 }
 
+/// Returns a failure for each listen address that cannot be bound, or is on no interface.
 fn check_listen_addresses(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let addresses = || config.node.address.listen().map(|address| address.ip());
-    // With `ip_nonlocal_bind`, any address can be bound.
+    // A successful bind is not enough, because `ip_nonlocal_bind` allows any address.
     let unassigned = find_unassigned(addresses()).unwrap_or_default();
 
     for listen in addresses() {
@@ -84,13 +92,15 @@ fn check_listen_addresses(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// `flags` is `None` if the list of interfaces lacks `interface`.
+/// Returns a failure if `interface`, which `vips` require, is missing, down or without carrier.
+///
+/// `flags` is `None` if the kernel lists no interface of that name.
 fn check_link(interface: &str, flags: Option<InterfaceFlags>, vips: &[&str]) -> Option<Finding> {
     let failed =
         |state, fix| Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix);
 
     match flags {
-        // An alternative name is not in the list.
+        // The name may be an alternative name of an interface, which the list does not include.
         None if if_nametoindex(interface).is_ok() => None,
         None => Some(failed(
             "does not exist",
@@ -108,25 +118,35 @@ fn check_link(interface: &str, flags: Option<InterfaceFlags>, vips: &[&str]) -> 
     }
 }
 
+/// Checks the file system of `data_dir`. A disk problem in the daemon's `status` takes precedence.
 pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
-    // Only the daemon times its writes.
-    let measured = status.and_then(|status| {
-        let mut own = status
-            .problems
-            .iter()
-            .filter(|problem| problem.node.as_ref() == Some(&status.node));
-        own.find(|problem| [DISK_FAILED, DISK_SLOW].contains(&problem.code.as_str()))
-    });
-    if let Some(problem) = measured {
-        let message = problem.message.clone();
-        let fix = problem.advice.clone().unwrap_or_default();
-        return if problem.code == DISK_FAILED {
-            Finding::failed(message, fix)
-        } else {
-            Finding::warning(message, fix)
-        };
+    match status.and_then(reported_disk_problem) {
+        Some(finding) => finding,
+        None => check_file_system(data_dir),
+    }
+}
+
+/// Returns the daemon's report of a failed or slow local disk. Only the daemon measures writes.
+fn reported_disk_problem(status: &Status) -> Option<Finding> {
+    for problem in &status.problems {
+        if problem.node.as_ref() != Some(&status.node) {
+            continue;
+        }
+
+        let fix = problem.advice.as_deref().unwrap_or_default();
+        if problem.code == DISK_FAILED {
+            return Some(Finding::failed(&problem.message, fix));
+        }
+        if problem.code == DISK_SLOW {
+            return Some(Finding::warning(&problem.message, fix));
+        }
     }
 
+    None
+}
+
+/// Checks that `data_dir` is on a writable, persistent file system with enough free space.
+fn check_file_system(data_dir: &Path) -> Finding {
     let name = data_dir.display();
     let disk = match statfs(data_dir) {
         Ok(disk) => disk,
@@ -169,7 +189,7 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
     }
 }
 
-/// Runs the checks that the daemon repeats in the background.
+/// Looks for host settings that bypass the gate. The daemon repeats this in the background.
 pub fn check_fencing(config: &Config) -> Vec<Finding> {
     if !matches!(Gate::is_supported(), Ok(true)) {
         return vec![Finding::skipped(
@@ -194,6 +214,7 @@ pub fn check_fencing(config: &Config) -> Vec<Finding> {
     or_ok(findings, "no host setting bypasses the gate")
 }
 
+/// Checks that keepalived runs in guard mode, and otherwise that it does not compete with hamesh.
 pub fn check_keepalived(config: &Config) -> Vec<Finding> {
     // With the mount option `hidepid`, a user sees only its own processes.
     if let Err(error) = fs::metadata("/proc/1/cmdline") {
@@ -204,23 +225,33 @@ pub fn check_keepalived(config: &Config) -> Vec<Finding> {
 
     let running = Keepalived::running_in_this_namespace();
     if config.node.guard {
-        if !running.is_empty() {
-            return vec![Finding::ok("runs under this guard")];
-        }
+        vec![check_guarded(&running)]
+    } else {
+        or_ok(
+            find_competition(config, &running),
+            "does not compete with hamesh",
+        )
+    }
+}
 
-        let stopped = Finding::failed(
-            "keepalived does not run, so this guard serves no VIP",
-            "Start it",
-        );
-        return vec![stopped.with_command("systemctl start keepalived")];
+/// Checks that a guard has a keepalived to fence.
+fn check_guarded(running: &[Keepalived]) -> Finding {
+    if !running.is_empty() {
+        return Finding::ok("runs under this guard");
     }
 
+    let message = "keepalived does not run, so this guard serves no VIP";
+    Finding::failed(message, "Start it").with_command("systemctl start keepalived")
+}
+
+/// Reports each `running` keepalived that speaks VRRP, or else one that would take VIPs at boot.
+fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
     let vips = config.vips();
     let stop = |finding: Finding| finding.with_command("systemctl disable --now keepalived");
     let fix = "Stop and disable keepalived, or remove these VIPs from its file";
 
     let mut findings = Vec::new();
-    for keepalived in &running {
+    for keepalived in running {
         if keepalived.checkers_only {
             continue;
         }
@@ -246,21 +277,29 @@ pub fn check_keepalived(config: &Config) -> Vec<Finding> {
         findings.push(stop(Finding::warning(message, fix)));
     }
 
-    or_ok(findings, "does not compete with hamesh")
+    findings
 }
 
 /// Lists the `vips` that a keepalived.conf mentions, if it is readable and mentions any.
 fn shared_vips(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
-    let lines = text
-        .lines()
-        .filter_map(|line| line.split(['#', '!']).next());
-    let mentioned = lines
-        .flat_map(|line| line.split([' ', '\t', '/', '{', '}']))
-        .filter_map(|word| word.parse().ok());
 
-    let shared: BTreeSet<_> = mentioned
-        .filter(|address: &IpAddr| vips.contains(address))
-        .collect();
-    (!shared.is_empty()).then(|| abbreviate(shared))
+    let mut shared = BTreeSet::new();
+    for line in text.lines() {
+        // Both `#` and `!` start a comment.
+        let code = line.split(['#', '!']).next().unwrap_or_default();
+        for word in code.split([' ', '\t', '/', '{', '}']) {
+            if let Ok(address) = word.parse::<IpAddr>()
+                && vips.contains(&address)
+            {
+                shared.insert(address);
+            }
+        }
+    }
+
+    if shared.is_empty() {
+        None
+    } else {
+        Some(abbreviate(shared))
+    }
 }

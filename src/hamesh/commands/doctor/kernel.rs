@@ -1,4 +1,4 @@
-//! The kernel features that the configuration needs.
+//! Checks that the kernel has the modules that the configuration needs.
 
 use super::finding::{Finding, or_ok};
 use crate::admin::status::report::{GateState, Status};
@@ -11,14 +11,16 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// A kernel module, and the result of looking for it. `None` means that this host has no way to
-/// tell.
+/// A required kernel module, and the result of looking for it.
 struct Feature {
     module: String,
+    /// Completes the sentence "this kernel has no MODULE, which ...".
     needed_by: &'static str,
+    /// `None` if there is no way to find out on this host.
     available: Option<bool>,
 }
 
+/// Reports each required module that is missing, or whose presence is unknown.
 pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
     let features = list_features(config, status, &Modules::read());
     let findings = features.iter().filter_map(diagnose_feature).collect();
@@ -53,75 +55,78 @@ fn diagnose_feature(feature: &Feature) -> Option<Finding> {
     }
 }
 
-/// Consults the module lists before the kernel, because a query can make the kernel load the
-/// module.
+/// Looks for each module that `config` needs.
 fn list_features(config: &Config, status: Option<&Status>, modules: &Modules) -> Vec<Feature> {
-    let mut features = Vec::new();
-    let mut add = |module: &str, needed_by, query: &dyn Fn() -> Option<bool>| {
-        let listed = modules.contains(module);
-        let available = if listed == Some(true) {
-            listed
-        } else {
-            query().or(listed)
-        };
-        features.push(Feature {
-            module: module.to_owned(),
-            needed_by,
-            available,
-        });
-        available
-    };
-
-    let mut gates = status
-        .iter()
-        .flat_map(|status| &status.vips)
-        .map(|vip| vip.gate);
-    let has_gate = gates.any(|gate| matches!(gate, GateState::Open | GateState::Closed));
-    add("nf_tables", "fences the VIPs", &|| {
-        if has_gate {
-            Some(true)
-        } else {
-            Gate::is_supported().ok()
-        }
-    });
+    let nf_tables = modules.find("nf_tables", "fences the VIPs", || query_nf_tables(status));
+    let mut features = vec![nf_tables];
 
     // In guard mode, keepalived programs IPVS and creates the interfaces.
     if config.node.guard {
         return features;
     }
 
-    let query_ipvs = || match Ipvs::open() {
-        Ok(_) => Some(true),
-        Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
-    };
     if !config.services.is_empty() {
-        let has_ipvs = add("ip_vs", "the services need", &query_ipvs);
-        if has_ipvs != Some(false) {
-            let schedulers: BTreeSet<_> = config
-                .services
-                .values()
-                .map(|service| service.scheduler)
-                .collect();
-            for scheduler in schedulers {
-                let module = format!("ip_vs_{scheduler}");
-                add(&module, "a service needs as its scheduler", &|| None);
+        features.extend(ipvs_features(config, modules));
+    }
+    features.extend(macvlan_feature(config, modules));
+
+    features
+}
+
+/// Whether the kernel has nf_tables. A gate in the daemon's `status` proves that it does.
+fn query_nf_tables(status: Option<&Status>) -> Option<bool> {
+    if let Some(status) = status {
+        for vip in &status.vips {
+            if matches!(vip.gate, GateState::Open | GateState::Closed) {
+                return Some(true);
             }
         }
     }
 
+    Gate::is_supported().ok()
+}
+
+/// Looks for IPVS and, unless it is missing, for the schedulers that the services use.
+fn ipvs_features(config: &Config, modules: &Modules) -> Vec<Feature> {
+    let ipvs = modules.find("ip_vs", "the services need", || match Ipvs::open() {
+        Ok(_) => Some(true),
+        Err(error) if error.kind() == ErrorKind::NotFound => Some(false),
+        Err(_) => None,
+    });
+    if ipvs.available == Some(false) {
+        return vec![ipvs];
+    }
+
+    let schedulers: BTreeSet<_> = config
+        .services
+        .values()
+        .map(|service| service.scheduler)
+        .collect();
+    let mut features = vec![ipvs];
+    for scheduler in schedulers {
+        let module = format!("ip_vs_{scheduler}");
+        features.push(modules.find(&module, "a service needs as its scheduler", || None));
+    }
+
+    features
+}
+
+/// Looks for macvlan, if an instance on this node uses a virtual MAC address.
+fn macvlan_feature(config: &Config, modules: &Modules) -> Option<Feature> {
     let local = config
         .instances
         .values()
         .filter(|instance| instance.priority.is_some());
     let macvlans: Vec<_> = local.flat_map(InstanceConfig::macvlans).collect();
-    if !macvlans.is_empty() {
-        let exists = macvlans
-            .iter()
-            .any(|device| if_nametoindex(device.name).is_ok());
-        add("macvlan", "`virtual_mac` needs", &|| exists.then_some(true));
+    if macvlans.is_empty() {
+        return None;
     }
 
-    features
+    // An existing device proves that the module is there, but a missing one proves nothing.
+    let exists = macvlans
+        .iter()
+        .any(|device| if_nametoindex(device.name).is_ok());
+    Some(modules.find("macvlan", "`virtual_mac` needs", || exists.then_some(true)))
 }
 
 /// The built-in and installed modules of the running kernel, in the formats of modules.dep(5).
@@ -138,13 +143,37 @@ impl Modules {
             .into_owned();
         let read = |name| fs::read_to_string(format!("/lib/modules/{release}/{name}")).ok();
 
-        Self {
-            lists: read("modules.builtin")
-                .zip(read("modules.dep"))
-                .map(|(built_in, files)| built_in + &files),
+        let lists = match (read("modules.builtin"), read("modules.dep")) {
+            (Some(built_in), Some(installed)) => Some(built_in + &installed),
+            _ => None,
+        };
+        Self { lists }
+    }
+
+    /// Looks for `module` in the lists, and calls `query` to test the kernel unless it is listed.
+    ///
+    /// The lists come first, because a query can make the kernel load the module.
+    fn find(
+        &self,
+        module: &str,
+        needed_by: &'static str,
+        query: impl FnOnce() -> Option<bool>,
+    ) -> Feature {
+        let listed = self.contains(module);
+        let available = if listed == Some(true) {
+            listed
+        } else {
+            query().or(listed)
+        };
+
+        Feature {
+            module: module.to_owned(),
+            needed_by,
+            available,
         }
     }
 
+    /// Whether `module` is loaded, built in or installed. `None` if that cannot be determined.
     fn contains(&self, module: &str) -> Option<bool> {
         if Path::new("/sys/module").join(module).exists() {
             return Some(true);

@@ -25,9 +25,21 @@ use hamesh_kernel::netns;
 use hamesh_state::command::Role;
 use std::collections::BTreeMap;
 
+/// The host checks that must run in the daemon's network namespace.
+const NAMESPACE_CHECKS: [Check; 5] = [
+    Check::Interfaces,
+    Check::Kernel,
+    Check::Sysctls,
+    Check::Fencing,
+    Check::Keepalived,
+];
+
+/// The findings of each check, in the order of the output.
 pub type Findings = BTreeMap<Check, Vec<Finding>>;
 
-/// Checks the cluster. `survey` requests a new survey from the daemon, and is called several times.
+/// Checks the cluster, as seen by the daemon that reported `status`.
+///
+/// `survey` makes the daemon collect a new report from every member. It is called several times.
 pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String>) -> Findings {
     let mut findings = Findings::from([(Check::Health, vec![check_health(status)])]);
     findings.insert(Check::Quorum, quorum::check(status));
@@ -97,15 +109,7 @@ pub fn skip_host(reason: &str) -> Findings {
     )
 }
 
-/// The host checks that must run in the daemon's network namespace.
-const NAMESPACE_CHECKS: [Check; 5] = [
-    Check::Interfaces,
-    Check::Kernel,
-    Check::Sysctls,
-    Check::Fencing,
-    Check::Keepalived,
-];
-
+/// Reports each of `checks` as skipped for `reason`.
 fn skip(checks: &[Check], reason: &str) -> Findings {
     checks
         .iter()
@@ -113,6 +117,7 @@ fn skip(checks: &[Check], reason: &str) -> Findings {
         .collect()
 }
 
+/// Reports the cluster's health, with its most serious problem.
 fn check_health(status: &Status) -> Finding {
     let worst = status.problems.first();
     let message = format!(

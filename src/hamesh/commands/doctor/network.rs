@@ -1,20 +1,24 @@
-//! The paths between all pairs of members, and their clocks.
+//! Checks the network paths between all pairs of members, and compares their clocks.
+//!
+//! Both checks use a [`Survey`], which has each member's own report of its connections and time.
 
 use super::finding::{Finding, abbreviate, or_ok};
 use super::probe::{ProbeResult, required_mtu};
 use crate::admin::status::report::NodeStatus;
 use crate::admin::status::survey::Survey;
-use crate::cluster::report::PeerReport;
 use chrono::TimeDelta;
 use hamesh_mesh::transport::lease_address;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::thread;
 
-/// Leases tolerate any skew, but a larger one puts the events of a failover out of order.
+/// The largest difference between clocks that passes. Leases tolerate any skew, but a larger one
+/// puts the events of a failover out of order.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
 
-/// Checks both ports between all members. `probe` tests the path between two mesh addresses,
-/// starting at `local`.
+/// Checks the mesh port and the lease port between all members.
+///
+/// `local` is the name of this node. `probe` tests the path from a local address to the mesh
+/// address of a member that is unreachable.
 pub fn check_paths(
     local: &str,
     nodes: &[NodeStatus],
@@ -27,55 +31,19 @@ pub fn check_paths(
         )];
     };
 
-    let disconnected = |node: &NodeStatus, is_up: fn(&PeerReport) -> bool| {
-        let is_down = |from: &str, to: &str| {
-            survey
-                .report(from)
-                .and_then(|report| report.peers.get(to))
-                .is_some_and(|peer| !is_up(peer))
-        };
-        let others = nodes
-            .iter()
-            .filter(|other| is_down(&node.name, &other.name) || is_down(&other.name, &node.name));
-        others.map(|other| other.name.as_str()).collect::<Vec<_>>()
-    };
-    let mut findings = Vec::new();
-
-    // An unreachable node is reported once per link, with all the nodes that cannot reach it.
-    let local_breaks = disconnected(local, |peer| peer.mesh);
+    let connections = Connections { nodes, survey };
+    let local_breaks = connections.broken_peers(local, Port::Mesh);
     let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes
         .iter()
-        .partition(|node| local_breaks.contains(&&*node.name));
-    thread::scope(|scope| {
-        let probe = &probe;
-        let mut probes = Vec::new();
-        for path in unreachable.iter().flat_map(|node| list_links(local, node)) {
-            let thread = scope.spawn(move || probe(path.source, path.destination));
-            probes.push((path, thread));
+        .partition(|node| local_breaks.contains(&node.name.as_str()));
+
+    let mut findings = probe_unreachable(local, &unreachable, &connections, &probe);
+
+    // Among the remaining nodes, a broken path can only be located from their reports.
+    for port in [Port::Mesh, Port::Lease] {
+        for group in group_breaks(&reachable, &connections, port) {
+            findings.push(blocked_port(port, &group));
         }
-
-        for (path, thread) in probes {
-            let result = thread.join().unwrap_or(ProbeResult::Silent);
-            let from = disconnected(path.node, |peer| peer.mesh);
-            findings.push(diagnose_unreachable(
-                local,
-                path.node,
-                path.destination,
-                &from,
-                result,
-            ));
-        }
-    });
-
-    let mesh_breaks = |node: &NodeStatus| disconnected(node, |peer| peer.mesh);
-    for (node, peers) in group_breaks(&reachable, mesh_breaks) {
-        findings.push(blocked_port("mesh", node.address.port(), node, &peers));
-    }
-
-    let lease_breaks = |node: &NodeStatus| disconnected(node, |peer| peer.lease || !peer.mesh);
-    for (node, peers) in group_breaks(&reachable, lease_breaks) {
-        let port = lease_address(node.address).port();
-        findings.push(blocked_port("lease", port, node, &peers));
     }
 
     for node in &survey.nodes {
@@ -93,6 +61,82 @@ pub fn check_paths(
             format!("all {count} members reach each other on both ports"),
         ),
     }
+}
+
+/// One of the two UDP ports on which members connect.
+#[derive(Clone, Copy)]
+enum Port {
+    Mesh,
+    Lease,
+}
+
+/// The connections between `nodes`, according to their reports in `survey`.
+struct Connections<'a> {
+    nodes: &'a [NodeStatus],
+    survey: &'a Survey,
+}
+
+impl<'a> Connections<'a> {
+    /// The members whose connection to `node` on `port` is down, according to either end.
+    fn broken_peers(&self, node: &NodeStatus, port: Port) -> Vec<&'a str> {
+        let mut peers = Vec::new();
+        for peer in self.nodes {
+            if self.is_down(&node.name, &peer.name, port)
+                || self.is_down(&peer.name, &node.name, port)
+            {
+                peers.push(peer.name.as_str());
+            }
+        }
+
+        peers
+    }
+
+    /// Whether the node `from` reports that its connection to the node `to` on `port` is down.
+    fn is_down(&self, from: &str, to: &str, port: Port) -> bool {
+        let Some(report) = self.survey.report(from) else {
+            return false;
+        };
+        let Some(peer) = report.peers.get(to) else {
+            return false;
+        };
+
+        match port {
+            Port::Mesh => !peer.mesh,
+            // If both ports are down, only the mesh port is reported.
+            Port::Lease => peer.mesh && !peer.lease,
+        }
+    }
+}
+
+/// Probes all links of the `unreachable` nodes in parallel, and returns one finding per link.
+fn probe_unreachable(
+    local: &NodeStatus,
+    unreachable: &[&NodeStatus],
+    connections: &Connections<'_>,
+    probe: &(impl Fn(SocketAddr, SocketAddr) -> ProbeResult + Sync),
+) -> Vec<Finding> {
+    thread::scope(|scope| {
+        let mut probes = Vec::new();
+        for path in unreachable.iter().flat_map(|node| list_links(local, node)) {
+            let thread = scope.spawn(move || probe(path.source, path.destination));
+            probes.push((path, thread));
+        }
+
+        let mut findings = Vec::new();
+        for (path, thread) in probes {
+            let result = thread.join().unwrap_or(ProbeResult::Silent);
+            let from = connections.broken_peers(path.node, Port::Mesh);
+            findings.push(diagnose_unreachable(
+                local,
+                path.node,
+                path.destination,
+                &from,
+                result,
+            ));
+        }
+
+        findings
+    })
 }
 
 /// The addresses of a probe of one link to `node`.
@@ -129,43 +173,62 @@ fn list_links<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a>
     [first].into_iter().chain(others).collect()
 }
 
-/// Assigns each broken path among `nodes` to the end with more broken paths, which is the likely
-/// cause.
+/// A node, and the peers to which its paths are broken.
+struct BrokenPaths<'a> {
+    node: &'a NodeStatus,
+    peers: Vec<&'a str>,
+}
+
+/// Groups the broken paths on `port` among `nodes`, so that each is reported once.
+///
+/// A path is assigned to the end with more broken paths, which is the likely cause.
 fn group_breaks<'a>(
     nodes: &[&'a NodeStatus],
-    breaks: impl Fn(&NodeStatus) -> Vec<&'a str>,
-) -> Vec<(&'a NodeStatus, Vec<&'a str>)> {
+    connections: &Connections<'a>,
+    port: Port,
+) -> Vec<BrokenPaths<'a>> {
     let mut remaining = nodes.to_vec();
     let mut groups = Vec::new();
 
     loop {
-        let candidates = remaining.iter().map(|node| {
-            let mut peers = breaks(node);
+        let candidates = remaining.iter().map(|&node| {
+            let mut peers = connections.broken_peers(node, port);
             peers.retain(|peer| remaining.iter().any(|node| node.name == *peer));
-            (*node, peers)
+            BrokenPaths { node, peers }
         });
-        let worst = candidates.rev().max_by_key(|(_, peers)| peers.len());
-        let Some((node, peers)) = worst.filter(|(_, peers)| !peers.is_empty()) else {
+
+        // `max_by_key` returns the last maximum, so reversing makes the first node win a tie.
+        let Some(worst) = candidates.rev().max_by_key(|group| group.peers.len()) else {
             return groups;
         };
+        if worst.peers.is_empty() {
+            return groups;
+        }
 
-        remaining.retain(|other| other.name != node.name);
-        groups.push((node, peers));
+        remaining.retain(|node| node.name != worst.node.name);
+        groups.push(worst);
     }
 }
 
-fn blocked_port(kind: &str, port: u16, node: &NodeStatus, peers: &[&str]) -> Finding {
+/// Returns the finding for a group of broken paths on `port`.
+fn blocked_port(port: Port, BrokenPaths { node, peers }: &BrokenPaths<'_>) -> Finding {
+    let (kind, number) = match port {
+        Port::Mesh => ("mesh", node.address.port()),
+        Port::Lease => ("lease", lease_address(node.address).port()),
+    };
+
     let message = format!(
         "the {kind} port is blocked between {} and {}",
         node.name,
         abbreviate(peers)
     );
     let fix = format!(
-        "Allow UDP {port} in both directions, on these nodes and between them. With nftables"
+        "Allow UDP {number} in both directions, on these nodes and between them. With nftables"
     );
     Finding::failed(message, fix).with_command(accept_ports(node))
 }
 
+/// Returns the nftables command that opens the mesh port and the lease port of `node`.
 fn accept_ports(node: &NodeStatus) -> String {
     let ports = format!(
         "{}-{}",
@@ -175,6 +238,9 @@ fn accept_ports(node: &NodeStatus) -> String {
     format!("nft insert rule inet filter input udp dport {ports} accept")
 }
 
+/// Explains why `node` is unreachable at `address`, given the result of a `probe`.
+///
+/// `from` lists the members that have no connection to it.
 fn diagnose_unreachable(
     local: &NodeStatus,
     node: &NodeStatus,
@@ -236,8 +302,7 @@ fn diagnose_unreachable(
     }
 }
 
-/// Compares each member's clock with the local one. The duration of the request never counts as
-/// skew.
+/// Compares each member's clock with that of the `local` node.
 pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     let others: Vec<_> = survey
@@ -248,6 +313,8 @@ pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
     for node in &others {
         let Some(report) = &node.report else { continue };
 
+        // The report was made at some time during the request, so only a time outside that interval
+        // counts as skew.
         let ahead = report.time - node.completed;
         let behind = node.requested - report.time;
         let (skew, direction) = if ahead > behind {

@@ -1,4 +1,4 @@
-//! Whether the fence agent can read the power state of the peer. Nothing is powered off.
+//! Checks that the fence agent can read the power state of the peer. Nothing is powered off.
 
 use super::finding::Finding;
 use crate::admin::status::report::Status;
@@ -7,8 +7,10 @@ use hamesh_config::PowerFencingConfig;
 use hamesh_fencing::power::Power;
 use tokio::runtime::Builder;
 
+/// The fix for an agent that fails or reports the wrong state.
 const CHECK_OPTIONS: &str = "Correct [power_fencing] in hamesh.toml, and run `hamesh reload`";
 
+/// Runs the agent, and compares its result with the peer's reachability in `status`.
 pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
     let runtime = match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

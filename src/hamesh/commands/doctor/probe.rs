@@ -10,13 +10,20 @@ use std::time::Duration;
 
 /// The size of QUIC's handshake datagrams (RFC 9000 section 14). The mesh sends no larger ones.
 const FULL_SIZE: usize = 1200;
-/// Fits every path, and is long enough to get a stateless reset.
+/// A datagram size that fits every path, but is large enough to get a stateless reset.
 const SMALL_SIZE: usize = 64;
-/// The first byte of a short header.
+/// The first byte of a QUIC packet with a short header.
 const SHORT_HEADER: u8 = 0x40;
+/// The number of datagrams of each size to send before giving up.
 const ATTEMPTS: usize = 3;
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The MTU for a datagram of [`FULL_SIZE`] with an IPv4 header (20 bytes) and a UDP header (8).
+const REQUIRED_MTU_V4: u32 = 1228;
+/// The MTU for a datagram of [`FULL_SIZE`] with an IPv6 header (40 bytes) and a UDP header (8).
+const REQUIRED_MTU_V6: u32 = 1248;
+
+/// How a member's mesh port reacted to the probes.
 #[derive(Debug)]
 pub enum ProbeResult {
     /// The member responds to datagrams of full size.
@@ -27,16 +34,22 @@ pub enum ProbeResult {
     RouteMtu(u32),
     /// An ICMP error reports that the port is closed.
     Refused,
+    /// Neither a reply nor an ICMP error arrived.
     Silent,
+    /// The probe could not be sent, or caused another error.
     Error(io::Error),
 }
 
 /// Returns the MTU that the path to `peer` needs, including the IP and UDP headers.
 pub fn required_mtu(peer: SocketAddr) -> u32 {
-    if peer.is_ipv4() { 1228 } else { 1248 }
+    if peer.is_ipv4() {
+        REQUIRED_MTU_V4
+    } else {
+        REQUIRED_MTU_V6
+    }
 }
 
-/// Sends from the IP address of `local`, and an ephemeral port. Blocks for up to two seconds.
+/// Probes `peer` from the IP address of `local` and an ephemeral port. Blocks for up to 2 seconds.
 pub fn probe(local: SocketAddr, peer: SocketAddr) -> ProbeResult {
     match send_probes(local, peer) {
         Ok(result) => result,
@@ -67,6 +80,7 @@ fn send_probes(local: SocketAddr, peer: SocketAddr) -> io::Result<ProbeResult> {
     })
 }
 
+/// Whether the peer replies to a datagram of `size` bytes with a random connection ID.
 fn responds(socket: &UdpSocket, size: usize) -> io::Result<bool> {
     let mut datagram = vec![SHORT_HEADER; size];
     fastrand::fill(&mut datagram[1..]);
@@ -74,8 +88,10 @@ fn responds(socket: &UdpSocket, size: usize) -> io::Result<bool> {
     for _ in 0..ATTEMPTS {
         socket.send(&datagram)?;
         match socket.recv(&mut [0; FULL_SIZE]) {
+            Ok(_) => return Ok(true),
+            // The read timeout has expired.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            result => return result.map(|_| true),
+            Err(error) => return Err(error),
         }
     }
 

@@ -1,4 +1,4 @@
-//! How many further failures the quorum survives.
+//! Checks how many further failures the quorum survives.
 
 use super::finding::{Finding, or_ok};
 use crate::admin::status::report::{Guarantee, NodeStatus, Status};
@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 
 const ADD_NODE: &str = "with `hamesh token` and `hamesh join`";
 
-pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
+/// Compares the usable voters with the majority that a quorum needs.
+pub fn check(status: &Status) -> Vec<Finding> {
+    let Status { cluster, nodes, .. } = status;
     let mechanism = match cluster.guarantee {
         Guarantee::Quorum => None,
         Guarantee::PowerFencing => Some("power fencing"),
@@ -20,6 +22,12 @@ pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
         ))];
     }
 
+    check_voters(nodes)
+}
+
+/// Reports how many more voters may fail. A voter is usable if it is reachable on the lease port,
+/// and is not lagging behind the Raft log.
+fn check_voters(nodes: &[NodeStatus]) -> Vec<Finding> {
     let voters: Vec<_> = nodes.iter().filter(|node| node.voter).collect();
     let (usable, lost): (Vec<&NodeStatus>, Vec<_>) = voters
         .iter()
@@ -34,26 +42,16 @@ pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
         if has_lagging { "usable" } else { "reachable" }
     );
 
-    let action = if has_lagging {
-        "Run `hamesh status` for the problems of"
-    } else if lost.iter().all(|node| node.reachable) {
-        "Open the lease port to"
-    } else {
-        "Start or reconnect"
-    };
-    let lost_names: Vec<_> = lost.iter().map(|node| &*node.name).collect();
-    let reconnect = format!("{action} {}", lost_names.join(", "));
-
     let Some(margin) = usable.len().checked_sub(majority) else {
         return vec![Finding::failed(
             format!("{summary}, but a quorum needs {majority}"),
-            reconnect,
+            recovery_advice(&lost),
         )];
     };
 
     if margin == 0 {
         let fix = match nodes.len() {
-            _ if !lost.is_empty() => reconnect,
+            _ if !lost.is_empty() => recovery_advice(&lost),
             2 => "Choose a witness, a tie-breaker or power fencing with `hamesh pair`".to_owned(),
             _ => format!("Add nodes {ADD_NODE}, until there are three"),
         };
@@ -67,6 +65,21 @@ pub fn check(Status { cluster, nodes, .. }: &Status) -> Vec<Finding> {
     or_ok(findings, format!("{summary}; {margin} more may fail"))
 }
 
+/// The next step for an operator to make the `lost` voters usable again.
+fn recovery_advice(lost: &[&NodeStatus]) -> String {
+    let action = if lost.iter().any(|node| node.lagging) {
+        "Run `hamesh status` for the problems of"
+    } else if lost.iter().all(|node| node.reachable) {
+        "Open the lease port to"
+    } else {
+        "Start or reconnect"
+    };
+
+    let names: Vec<_> = lost.iter().map(|node| &*node.name).collect();
+    format!("{action} {}", names.join(", "))
+}
+
+/// Warns about each rack whose loss would leave fewer than `majority` voters.
 fn check_racks(nodes: &[NodeStatus], voters: &[&NodeStatus], majority: usize) -> Vec<Finding> {
     // A cluster in one rack is not meant to survive the loss of that rack.
     let racks: BTreeSet<_> = nodes.iter().map(|node| &node.rack).collect();

@@ -1,15 +1,17 @@
-//! The routing daemon that exports routed and anycast VIPs. hamesh has no view of its configuration
-//! or its sessions.
+//! Checks that a routing daemon runs to export the routed and anycast VIPs. hamesh has no view of
+//! that daemon's configuration or sessions.
 
 use super::finding::{Finding, abbreviate};
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_kernel::process::list_command_lines;
 use std::{fs, io};
 
-/// The process that reads the kernel's addresses, with the name of its routing suite.
+/// For each supported routing suite: the process that reads the kernel's addresses, and
+/// the suite's name.
 const DAEMONS: [(&str, &str); 2] = [("zebra", "FRR"), ("bird", "BIRD")];
 
-/// Returns no finding if this node announces no host routes.
+/// Checks for a routing daemon, and that each routed VIP has a tracker. Returns no finding if this
+/// node announces no host routes.
 pub fn check(config: &Config) -> Vec<Finding> {
     let is_routed =
         |instance: &InstanceConfig| !instance.uses_vrrp() && instance.priority.is_some();
@@ -22,17 +24,18 @@ pub fn check(config: &Config) -> Vec<Finding> {
         return Vec::new();
     }
 
-    let mut findings = vec![match find_daemon() {
+    let daemon_finding = match find_daemon() {
         Ok(Some(suite)) => Finding::ok(format!("{suite} runs")),
-        Ok(None) => Finding::warning(
-            format!(
-                "neither FRR nor BIRD runs, so routers may not learn {}",
-                abbreviate(vips.iter().map(|vip| vip.0))
-            ),
-            "Start a routing daemon that exports the VIP addresses on `lo`",
-        ),
+        Ok(None) => {
+            let names = abbreviate(vips.iter().map(|(name, _)| name));
+            Finding::warning(
+                format!("neither FRR nor BIRD runs, so routers may not learn {names}"),
+                "Start a routing daemon that exports the VIP addresses on `lo`",
+            )
+        }
         Err(error) => Finding::skipped(format!("cannot list the processes: {error}")),
-    }];
+    };
+    let mut findings = vec![daemon_finding];
 
     let untracked = abbreviate(
         vips.iter()
@@ -52,8 +55,9 @@ pub fn check(config: &Config) -> Vec<Finding> {
     findings
 }
 
+/// Returns the name of the first routing suite that runs on this host.
 fn find_daemon() -> io::Result<Option<&'static str>> {
-    // With the mount option `hidepid`, a user sees only its own processes.
+    // Fail if the mount option `hidepid` hides the processes of other users.
     fs::metadata("/proc/1/cmdline")?;
 
     for (process, suite) in DAEMONS {

@@ -1,10 +1,10 @@
-//! Whether the configured scripts can start, and whether a tracked one is failing. No script is
-//! run.
+//! Checks that the configured scripts can start, and that no tracked script is failing. No
+//! script is run.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::admin::status::report::Status;
 use hamesh_config::program::{Program, find_program};
-use hamesh_config::{Check, Config, Probe, ProgramError, ScriptCommand};
+use hamesh_config::{Config, ProgramError, ScriptCommand, ScriptOrigin};
 use nix::unistd::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,9 +19,11 @@ const MAX_INTERPRETER_LINE: u64 = 256;
 struct Invocation<'a> {
     name: &'a str,
     user: Option<&'a str>,
+    /// Whether the program is refused if it runs as root and other users can change it.
     protects_root: bool,
 }
 
+/// Checks each distinct program once. `status` is `None` if the daemon could not be queried.
 pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
     // Thousands of real servers can share one program.
     let mut programs: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
@@ -44,7 +46,7 @@ pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for (program, sections) in &programs {
-        if let Err(finding) = check_program(program.name, program.user, program.protects_root) {
+        if let Err(finding) = check_program(program) {
             let message = format!("{}: {}", abbreviate(sections), finding.message);
             findings.push(Finding { message, ..finding });
         }
@@ -66,68 +68,32 @@ pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
 
 /// Returns every command with the section that configures it.
 fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
-    fn check_command(check: &Check) -> Option<&ScriptCommand> {
-        if let Probe::Script { command, .. } = &check.probe {
-            Some(command)
-        } else {
-            None
-        }
-    }
-
     let mut commands = Vec::new();
-    for (name, script) in &config.scripts {
-        commands.push((format!("track_script.{name}"), &script.command));
-    }
-
-    for (name, instance) in &config.instances {
-        if instance.priority.is_none() {
-            continue;
-        }
-
-        for command in instance.notify.scripts.values() {
-            commands.push((format!("vip.{name}"), command));
-        }
-    }
-
-    for (name, group) in &config.sync_groups {
-        for command in group.notify.scripts.values() {
-            commands.push((format!("sync.{name}"), command));
-        }
-    }
-
-    for (name, service) in &config.services {
-        let servers = service.servers.iter().flat_map(|server| {
-            server
-                .checks
-                .iter()
-                .filter_map(check_command)
-                .chain(server.notify_scripts())
-        });
-        let all = servers
-            .chain(&service.quorum_up)
-            .chain(&service.quorum_down);
-        commands.extend(all.map(|command| (format!("service.{name}"), command)));
-    }
-
-    let lifecycle = config
-        .notify
-        .startup
-        .iter()
-        .chain(&config.notify.shutdown)
-        .map(|script| &script.command);
-    let readers = config
-        .notify
-        .fifos
-        .iter()
-        .filter_map(|fifo| fifo.script.as_ref());
-    for command in lifecycle.chain(readers) {
-        commands.push(("notify".to_owned(), command));
+    for script in config.all_scripts() {
+        let section = match script.origin {
+            ScriptOrigin::Tracked(name) => format!("track_script.{name}"),
+            // This node never runs the scripts of an instance for which it has no priority.
+            ScriptOrigin::Instance(name) if config.local_instance(name).is_none() => continue,
+            ScriptOrigin::Instance(name) => format!("vip.{name}"),
+            ScriptOrigin::SyncGroup(name) => format!("sync.{name}"),
+            ScriptOrigin::Service(name) => format!("service.{name}"),
+            ScriptOrigin::Lifecycle | ScriptOrigin::FifoReader => "notify".to_owned(),
+            ScriptOrigin::PowerFencing => continue,
+        };
+        commands.push((section, script.command));
     }
 
     commands
 }
 
-fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<(), Finding> {
+/// Checks that the daemon could start the program, and that doing so is safe.
+fn check_program(invocation: &Invocation<'_>) -> Result<(), Finding> {
+    let Invocation {
+        name,
+        user,
+        protects_root,
+    } = *invocation;
+
     let is_root = Uid::effective().is_root();
     // Another user has neither the daemon's PATH nor its access to directories.
     let is_visible = |path: &Path| {
@@ -147,9 +113,14 @@ fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<
         .check_executable()
         .map_err(|error| describe(&error))?;
     check_interpreter(&program.path)?;
+    check_path_security(name, user)
+}
 
-    // Without keepalived's `enable_script_security`, an insecure script does run.
-    match Program::resolve(name, user, true) {
+/// Warns if other users can change a program that runs as root. Such a program does run if a
+/// `keepalived.conf` lacks `enable_script_security`.
+fn check_path_security(name: &str, user: Option<&str>) -> Result<(), Finding> {
+    let protects_root = true;
+    match Program::resolve(name, user, protects_root) {
         Err(ProgramError::InsecurePath(part)) => {
             let message = format!(
                 "{name} runs as root, but other users can change {}",
@@ -162,6 +133,7 @@ fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<
     }
 }
 
+/// Turns the reason why a program cannot start into a finding with a fix.
 fn describe(error: &ProgramError) -> Finding {
     match error {
         ProgramError::InsecurePath(part) => {
@@ -197,10 +169,12 @@ fn describe(error: &ProgramError) -> Finding {
     }
 }
 
+/// The shell command after which only root can change `path`.
 fn restrict_to_root(path: &Path) -> String {
     format!("chown root {0} && chmod go-w {0}", quote(path.display()))
 }
 
+/// Checks the `#!` line of `script`, if it has one.
 fn check_interpreter(script: &Path) -> Result<(), Finding> {
     let name = script.display();
     let mut start = Vec::new();
@@ -241,11 +215,16 @@ fn check_interpreter(script: &Path) -> Result<(), Finding> {
     ))
 }
 
+/// One finding for each tracked script that the daemon reports as failing.
 fn failing_trackers(config: &Config, status: &Status) -> Vec<Finding> {
-    let findings = config.scripts.iter().filter_map(|(name, script)| {
+    let mut findings = Vec::new();
+    for (name, script) in &config.scripts {
         let object = format!("script {name}");
         let mut trackers = status.vips.iter().flat_map(|vip| &vip.track);
-        let tracker = trackers.find(|tracker| tracker.object == object && tracker.failing)?;
+        let Some(tracker) = trackers.find(|tracker| tracker.object == object && tracker.failing)
+        else {
+            continue;
+        };
 
         let message = format!(
             "track_script.{name} is failing: {}",
@@ -255,11 +234,11 @@ fn failing_trackers(config: &Config, status: &Status) -> Vec<Finding> {
         let command = words.join(" ");
         let fix = format!("Repair the service that it tests. To see its output, run `{command}`");
 
-        Some(if tracker.fault {
+        findings.push(if tracker.fault {
             Finding::failed(message, fix)
         } else {
             Finding::warning(message, fix)
-        })
-    });
-    findings.collect()
+        });
+    }
+    findings
 }

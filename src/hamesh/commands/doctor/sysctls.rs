@@ -1,5 +1,5 @@
-//! The sysctls that keep a VIP or its services from working. Those that hamesh sets itself are not
-//! checked.
+//! Checks for sysctls that keep a VIP or its services from working. Those that hamesh sets itself
+//! are not checked.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::commands::setup::host::source_address;
@@ -19,7 +19,18 @@ const PROXY_CONFIGS: [&str; 5] = [
     "/etc/nginx/conf.d",
     "/etc/nginx/sites-enabled",
 ];
+/// The fix of every finding here.
 const PERSIST: &str = "Change the setting, and add it to a file in /etc/sysctl.d";
+
+// Values of the IPv4 settings; see the kernel's `ip-sysctl.rst`.
+const RP_FILTER_STRICT: u32 = 1;
+const RP_FILTER_LOOSE: u32 = 2;
+/// Replies only for the addresses of the receiving interface.
+const ARP_IGNORE_OTHER_INTERFACES: u32 = 1;
+/// Also requires the sender to be in the subnet of the requested address.
+const ARP_IGNORE_OTHER_SUBNETS: u32 = 2;
+/// Never replies.
+const ARP_IGNORE_ALL: u32 = 8;
 
 pub fn check(config: &Config) -> Vec<Finding> {
     if read("ipv4/ip_forward").is_none() {
@@ -52,6 +63,8 @@ pub fn check(config: &Config) -> Vec<Finding> {
     )
 }
 
+/// Checks the settings of `interface` for the `instances` on it. `fixed` are the host's addresses
+/// other than VIPs.
 fn check_interface(
     interface: &str,
     instances: &[&InstanceConfig],
@@ -66,7 +79,8 @@ fn check_interface(
         .collect();
     if !v4.is_empty() {
         findings.extend(check_reverse_path(interface, fixed));
-        findings.extend(check_arp(interface, &v4));
+        findings.extend(check_arp_ignore(interface, &v4));
+        findings.extend(check_arp_filter(&v4));
     }
 
     let has_ipv6 = instances.iter().any(|instance| {
@@ -81,6 +95,7 @@ fn check_interface(
     findings
 }
 
+/// Checks that IP forwarding is enabled for each family in which a service uses NAT.
 fn check_forwarding(config: &Config) -> Vec<Finding> {
     let settings = [
         (Family::V4, "ipv4/ip_forward"),
@@ -108,10 +123,10 @@ fn check_forwarding(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// Strict filtering drops a neighbour's packets if another interface in the same subnet has the
-/// route to it.
+/// Checks for strict `rp_filter` on an interface that shares a subnet with another one. The filter
+/// drops a neighbour's packets if the route to that neighbour uses the other interface.
 fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Finding> {
-    if effective(interface, "rp_filter") != 1 {
+    if effective(interface, "rp_filter") != RP_FILTER_STRICT {
         return None;
     }
 
@@ -121,6 +136,7 @@ fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Fin
         .filter(|own| own.interface == interface && own.address.addr().is_ipv4());
 
     subnets.find_map(|own| {
+        // Find the interface through which the kernel would reach some other host of the subnet.
         let neighbour = own.address.hosts().find(|host| !is_own(*host))?;
         let source = source_address(SocketAddr::new(neighbour, 1))?;
         let route = fixed
@@ -135,54 +151,67 @@ fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Fin
         let message = format!(
             "strict rp_filter drops packets from {subnet} on {interface}: its route uses {other}"
         );
-        let command = set(&[&format!("ipv4/conf/{interface}/rp_filter")], 2);
+        let command = set(
+            &[&format!("ipv4/conf/{interface}/rp_filter")],
+            RP_FILTER_LOOSE,
+        );
         Some(Finding::failed(message, PERSIST).with_command(command))
     })
 }
 
-fn check_arp(interface: &str, instances: &[&InstanceConfig]) -> Vec<Finding> {
-    let failed = |message: String, devices: &[&str], name: &str, value| {
-        let settings = ["all"]
-            .iter()
-            .chain(devices)
-            .map(|device| format!("ipv4/conf/{device}/{name}"));
-        let wrong: Vec<_> = settings
-            .filter(|setting| read(setting) > Some(value))
-            .collect();
-        Finding::failed(message, PERSIST).with_command(set(&wrong, value))
-    };
-    let mut findings = Vec::new();
-
-    let is_host_address =
-        |instance: &&InstanceConfig| instance.addresses.iter().any(|vip| vip.prefix_len() == 32);
-    // 2 replies only to senders in the subnet of the VIP, and 8 never replies.
+/// Checks that `arp_ignore` lets `interface` answer ARP requests for the VIPs of `instances`.
+fn check_arp_ignore(interface: &str, instances: &[&InstanceConfig]) -> Option<Finding> {
+    // No sender is in the subnet of a /32.
+    let has_host_address = instances
+        .iter()
+        .flat_map(|instance| &instance.addresses)
+        .any(|vip| vip.prefix_len() == 32);
     let arp_ignore = effective(interface, "arp_ignore");
-    if arp_ignore == 8 || arp_ignore == 2 && instances.iter().any(is_host_address) {
-        let message = format!(
-            "arp_ignore = {arp_ignore} suppresses the ARP replies for the VIPs on {interface}"
-        );
-        findings.push(failed(message, &[interface], "arp_ignore", 1));
+    let suppresses_replies = arp_ignore == ARP_IGNORE_ALL
+        || (arp_ignore == ARP_IGNORE_OTHER_SUBNETS && has_host_address);
+    if !suppresses_replies {
+        return None;
     }
 
-    // The route to a neighbour uses the parent, so the filter suppresses the replies of the
-    // macvlan.
+    let message =
+        format!("arp_ignore = {arp_ignore} suppresses the ARP replies for the VIPs on {interface}");
+    let command = lower(&[interface], "arp_ignore", ARP_IGNORE_OTHER_INTERFACES);
+    Some(Finding::failed(message, PERSIST).with_command(command))
+}
+
+/// Checks that `arp_filter` is off on the virtual MAC devices of `instances`. The route to a
+/// neighbour uses the parent, so the filter would suppress the device's replies.
+fn check_arp_filter(instances: &[&InstanceConfig]) -> Option<Finding> {
     let mut devices: Vec<_> = instances
         .iter()
         .filter_map(|instance| instance.virtual_mac.as_deref())
         .filter(|device| effective(device, "arp_filter") != 0)
         .collect();
-    if !devices.is_empty() {
-        let message = format!(
-            "arp_filter suppresses the ARP replies for the VIPs on {}",
-            abbreviate(&devices)
-        );
-        devices.push("default");
-        findings.push(failed(message, &devices, "arp_filter", 0));
+    if devices.is_empty() {
+        return None;
     }
 
-    findings
+    let message = format!(
+        "arp_filter suppresses the ARP replies for the VIPs on {}",
+        abbreviate(&devices)
+    );
+    devices.push("default");
+    Some(Finding::failed(message, PERSIST).with_command(lower(&devices, "arp_filter", 0)))
 }
 
+/// Returns the command that lowers the IPv4 setting `name` to `value`, on those of `all` and
+/// `devices` where it is higher.
+fn lower(devices: &[&str], name: &str, value: u32) -> String {
+    let too_high: Vec<_> = ["all"]
+        .iter()
+        .chain(devices)
+        .map(|device| format!("ipv4/conf/{device}/{name}"))
+        .filter(|setting| read(setting) > Some(value))
+        .collect();
+    set(&too_high, value)
+}
+
+/// Checks that the proxies on this host can bind their VIPs while another node holds them.
 fn check_nonlocal_bind(vips: &BTreeSet<IpAddr>) -> Vec<Finding> {
     let list = |path: &Path| match fs::read_dir(path) {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
@@ -242,7 +271,8 @@ fn listen_addresses(text: &str) -> impl Iterator<Item = IpAddr> {
         })
 }
 
-/// The kernel uses the larger of an interface's IPv4 setting and that of `all`.
+/// The IPv4 setting `name` that applies to `interface`: the larger of its own value and
+/// that of `all`.
 fn effective(interface: &str, name: &str) -> u32 {
     ["all", interface]
         .iter()
@@ -251,6 +281,7 @@ fn effective(interface: &str, name: &str) -> u32 {
         .unwrap_or(0)
 }
 
+/// Reads a numeric setting, given as a path below `/proc/sys/net`.
 fn read(setting: &str) -> Option<u32> {
     fs::read_to_string(format!("/proc/sys/net/{setting}"))
         .ok()?

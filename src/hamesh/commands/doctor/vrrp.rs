@@ -1,4 +1,7 @@
-//! Whether the standbys receive the holder's advertisements, and share its subnet.
+//! Checks that the standbys receive the holder's advertisements, and share its subnet.
+//!
+//! A *survey* collects a report from each node, with a count of the advertisements that each
+//! instance has received. The check repeats the survey, and expects the standbys' counts to rise.
 
 use super::finding::{Finding, abbreviate, or_ok};
 use crate::admin::status::survey::Survey;
@@ -9,12 +12,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const SURVEY_INTERVAL: Duration = Duration::from_millis(600);
-/// As for VRRP's master down timer.
+/// Advertisements count as missing after this many intervals, as for VRRP's master down timer.
 const MISSED_ADVERTS: u32 = 3;
 /// The counters in a report can be this old if the node is overloaded.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
-/// Instances with longer advertisement intervals are skipped, unless an advertisement happens to
-/// arrive.
+/// The longest time to wait for an advertisement. An instance with a longer timeout is skipped,
+/// unless an advertisement happens to arrive.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// The path of one instance's advertisements to one standby.
@@ -22,19 +25,25 @@ struct AdvertPath<'a> {
     vip: &'a str,
     holder: &'a str,
     standby: &'a str,
+    /// The holder's report in the first survey.
     sender: &'a InstanceReport,
+    /// The standby's report in the first survey.
     receiver: &'a InstanceReport,
 }
 
+/// The result for one [`AdvertPath`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Delivery {
     Received,
     Missing,
+    /// The standby rejects the advertisements for this reason.
     Discarded(String),
+    /// The path cannot be tested for this reason.
     Unknown(&'static str),
 }
 
-/// One finding covers all instances between the same two interfaces.
+/// Groups the paths that share a finding: those between the same nodes, on the same interface, and
+/// with the same result.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct FindingKey<'a> {
     holder: &'a str,
@@ -100,6 +109,7 @@ fn diagnose_paths(results: &[(AdvertPath<'_>, Delivery)]) -> Vec<Finding> {
     findings
 }
 
+/// Pairs each MASTER in `survey` with every node that has the same instance and is not MASTER.
 fn list_paths(survey: &Survey) -> Vec<AdvertPath<'_>> {
     let mut paths = Vec::new();
     for (holder, report) in survey.reports() {
@@ -128,7 +138,8 @@ fn list_paths(survey: &Survey) -> Vec<AdvertPath<'_>> {
 }
 
 impl AdvertPath<'_> {
-    /// Returns `None` if it is too early for a result.
+    /// Compares the `latest` survey with the first, which was taken `elapsed` ago. Returns `None`
+    /// if it is too early for a result.
     fn delivery(&self, latest: &Survey, elapsed: Duration) -> Option<Delivery> {
         let instance = |node| latest.report(node)?.instances.get(self.vip);
         let is_still_holder = instance(self.holder).is_some_and(|sender| sender.master);
@@ -163,15 +174,19 @@ impl AdvertPath<'_> {
     /// Whether the VIP is in the subnet of only one of the two nodes. A VIP outside both is routed
     /// in some other way.
     fn crosses_subnets(&self) -> bool {
-        let ours = &self.sender.subnets;
-        let theirs = &self.receiver.subnets;
+        let holder_subnets = &self.sender.subnets;
+        let standby_subnets = &self.receiver.subnets;
 
         self.sender.vip_in_subnet != self.receiver.vip_in_subnet
-            && !ours.is_empty()
-            && !theirs.is_empty()
-            && !ours.iter().any(|subnet| theirs.contains(subnet))
+            && !holder_subnets.is_empty()
+            && !standby_subnets.is_empty()
+            && !holder_subnets
+                .iter()
+                .any(|subnet| standby_subnets.contains(subnet))
     }
 
+    /// The finding for `delivery` on this path, or `None` if all is well. `vips` names the
+    /// instances that the finding covers.
     fn diagnose(&self, delivery: &Delivery, vips: &str) -> Option<Finding> {
         let Self {
             holder,
@@ -203,26 +218,7 @@ impl AdvertPath<'_> {
             Delivery::Missing if self.crosses_subnets() => {
                 Finding::failed(format!("{missing}: {subnets}"), same_lan)
             }
-            Delivery::Missing => {
-                let protocol = if sender.ah {
-                    libc::IPPROTO_AH
-                } else {
-                    i32::from(PROTOCOL)
-                };
-                let network = if sender.unicast {
-                    format!("that `unicast.peers` on {holder} lists {standby}")
-                } else {
-                    "that both are in one VLAN that passes multicast".to_owned()
-                };
-                let fix = format!(
-                    "Check {network}. Allow IP protocol {protocol} out of {holder} and into \
-                     {standby}. With nftables, on {standby}"
-                );
-
-                Finding::failed(missing, fix).with_command(format!(
-                    "nft insert rule inet filter input meta l4proto {protocol} accept"
-                ))
-            }
+            Delivery::Missing => self.blame_network(missing),
             Delivery::Discarded(reason) => Finding::failed(
                 format!("{standby} discards the advertisements for {vips} {reason}"),
                 format!(
@@ -234,5 +230,33 @@ impl AdvertPath<'_> {
                 Finding::skipped(format!("{holder} to {standby} ({vips}): {reason}"))
             }
         })
+    }
+
+    /// The finding for advertisements that are lost although the subnets do not explain it.
+    fn blame_network(&self, message: String) -> Finding {
+        let Self {
+            holder,
+            standby,
+            sender,
+            ..
+        } = self;
+        let protocol = if sender.ah {
+            libc::IPPROTO_AH
+        } else {
+            i32::from(PROTOCOL)
+        };
+        let network = if sender.unicast {
+            format!("that `unicast.peers` on {holder} lists {standby}")
+        } else {
+            "that both are in one VLAN that passes multicast".to_owned()
+        };
+
+        let fix = format!(
+            "Check {network}. Allow IP protocol {protocol} out of {holder} and into {standby}. \
+             With nftables, on {standby}"
+        );
+        Finding::failed(message, fix).with_command(format!(
+            "nft insert rule inet filter input meta l4proto {protocol} accept"
+        ))
     }
 }

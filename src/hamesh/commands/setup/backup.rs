@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, SubsecRound, Utc};
 use hamesh_config::Config;
 use hamesh_kernel::files::write_atomically;
-use hamesh_mesh::pki::identity::{self, FILES, Identity, RECORD_FILE};
+use hamesh_mesh::pki::identity::{self, FILE_MODE, FILES, Identity, RECORD_FILE};
 use hamesh_raft::Store;
 use hamesh_state::command::ClusterEpoch;
 use hamesh_state::state::State;
@@ -17,8 +17,10 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+/// The version of the file format. A file with any other version is refused.
 const FORMAT: u32 = 1;
 
+/// The contents of a backup file.
 #[derive(Serialize, Deserialize)]
 pub struct Backup {
     format: u32,
@@ -31,7 +33,7 @@ pub struct Backup {
     pub cluster_config: Option<String>,
     /// The texts of the [`FILES`] that exist, by name.
     identity: BTreeMap<String, String>,
-    /// See [`crate::admin::status::recovery::export_state`].
+    /// The replicated state, as written by [`crate::admin::status::recovery::export_state`].
     state: String,
 }
 
@@ -54,7 +56,7 @@ impl Backup {
         let node_config = read(config_file)?;
 
         let mut identity = BTreeMap::new();
-        for (name, _) in FILES {
+        for name in FILES {
             let path = config.node.data_dir.join(name);
             if path.exists() {
                 identity.insert(name.to_owned(), read(&path)?);
@@ -91,6 +93,7 @@ impl Backup {
         Ok(write_atomically(path, &json, 0o600)?)
     }
 
+    /// Reads a backup, and checks its format and its replicated state.
     pub fn read(path: &Path) -> Result<Self> {
         let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
 
@@ -119,8 +122,8 @@ impl Backup {
         Ok(members.into_values().map(|member| member.name).collect())
     }
 
-    /// Creates the node in `data_dir` as the only voter of a new epoch. An interrupted call can be
-    /// repeated.
+    /// Creates the node in `data_dir` as the only voter of a new epoch, without the `excluded`
+    /// members. An interrupted call can be repeated.
     pub fn restore(&self, data_dir: &Path, excluded: &BTreeSet<String>) -> Result<ClusterEpoch> {
         identity::ensure_not_member(data_dir)?;
         ensure!(
@@ -130,22 +133,9 @@ impl Backup {
             self.created
         );
 
-        // The identity is validated in a subdirectory, so that `node.toml` never appears here with
-        // the old epoch.
-        let staging = data_dir.join("restoring");
-        let created = DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&staging);
-        created.with_context(|| format!("cannot create {}", staging.display()))?;
+        let record = self.validate_identity(data_dir)?;
 
-        let record = self
-            .write_identity(&staging, None)
-            .and_then(|()| Ok(Identity::load(&staging)?.record));
-        fs::remove_dir_all(&staging)
-            .with_context(|| format!("cannot remove {}", staging.display()))?;
-        let record = record.context("the backup is damaged")?;
-
+        // `begin_epoch` writes the record, with the new epoch.
         self.write_identity(data_dir, Some(RECORD_FILE))?;
         let (index, state) = import_state(&self.state)?;
         let store = Store::open(data_dir)?;
@@ -158,12 +148,31 @@ impl Backup {
         Ok(import_state(&self.state)?.1)
     }
 
+    /// Loads the identity from a temporary subdirectory of `data_dir`, and returns its record. The
+    /// record file therefore never appears in `data_dir` itself with the old epoch.
+    fn validate_identity(&self, data_dir: &Path) -> Result<identity::NodeRecord> {
+        let staging = data_dir.join("restoring");
+        let created = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&staging);
+        created.with_context(|| format!("cannot create {}", staging.display()))?;
+
+        let record = self
+            .write_identity(&staging, None)
+            .and_then(|()| Ok(Identity::load(&staging)?.record));
+        fs::remove_dir_all(&staging)
+            .with_context(|| format!("cannot remove {}", staging.display()))?;
+        record.context("the backup is damaged")
+    }
+
+    /// Writes the identity's files to `directory`, other than the one named `except`.
     fn write_identity(&self, directory: &Path, except: Option<&str>) -> Result<()> {
-        for (name, mode) in FILES {
+        for name in FILES {
             if Some(name) != except
                 && let Some(text) = self.identity.get(name)
             {
-                write_atomically(&directory.join(name), text.as_bytes(), mode)?;
+                write_atomically(&directory.join(name), text.as_bytes(), FILE_MODE)?;
             }
         }
         Ok(())

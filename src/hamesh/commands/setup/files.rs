@@ -73,7 +73,13 @@ impl NodeFile {
         })
     }
 
-    /// Writes a draft.
+    /// Loads the configuration again, and adds warnings about scripts that control keepalived.
+    pub fn scan_scripts(&mut self) -> Result<()> {
+        self.config = hamesh_config::load_for_migration(&self.path, self.draft.as_deref())?;
+        Ok(())
+    }
+
+    /// Writes the file if it is a draft. An existing file is left alone.
     pub fn save(&self) -> Result<()> {
         match &self.draft {
             Some(text) => write(&self.path, text),
@@ -82,9 +88,16 @@ impl NodeFile {
     }
 }
 
+/// The `keepalived.conf` from which a node takes its VIPs.
+pub struct KeepalivedSource {
+    pub path: PathBuf,
+    /// The ID that selects the file's `@` lines.
+    pub id: Option<String>,
+}
+
 /// Returns `keepalived_config` and `keepalived_id` of the existing [`NODE_FILE`], if it uses a
 /// `keepalived.conf`.
-pub fn configured_keepalived() -> Result<Option<(PathBuf, Option<String>)>> {
+pub fn configured_keepalived() -> Result<Option<KeepalivedSource>> {
     let file: toml::Table = fs::read_to_string(NODE_FILE)
         .with_context(|| format!("cannot read {NODE_FILE}"))?
         .parse()?;
@@ -95,7 +108,7 @@ pub fn configured_keepalived() -> Result<Option<(PathBuf, Option<String>)>> {
     };
     let path = Path::new(NODE_FILE).with_file_name("").join(path);
     let id = value("keepalived_id").map(str::to_owned);
-    Ok(Some((path, id)))
+    Ok(Some(KeepalivedSource { path, id }))
 }
 
 /// Writes a world-readable file atomically, and creates its directory.
@@ -172,7 +185,8 @@ pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>) -> String {
     text
 }
 
-/// The last byte of the VIP, so that clusters in one /24 have different VRIDs.
+/// Derives a VRID from the last byte of `vip`, so that clusters in one /24 have different VRIDs. 0
+/// is not a valid VRID, and becomes 255.
 fn default_vrid(vip: IpAddr) -> u8 {
     let last = match vip {
         IpAddr::V4(v4) => v4.octets()[3],
@@ -181,9 +195,10 @@ fn default_vrid(vip: IpAddr) -> u8 {
     if last == 0 { u8::MAX } else { last }
 }
 
+/// Fails if an option on the command line contradicts `config`, which was loaded from `path`.
 fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Result<()> {
     let node = &config.node;
-    let uses = |name: &String| {
+    let uses_interface = |name: &String| {
         node.interface.as_ref() == Some(name)
             || config
                 .instances
@@ -201,7 +216,7 @@ fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Resul
     {
         format!("has the address {listen}, not {address}")
     } else if let Some(interface) = &overrides.interface
-        && !uses(interface)
+        && !uses_interface(interface)
     {
         format!("does not use the interface {interface}")
     } else {

@@ -50,6 +50,7 @@ pub struct Host {
     /// The source address of packets to the cluster, or for the first node that of the default
     /// route.
     route_source: Option<IpAddr>,
+    /// Whether the node joins an existing cluster, rather than being its first node.
     is_joining: bool,
 }
 
@@ -60,12 +61,13 @@ pub struct Detected {
     pub listen: SocketAddr,
     /// The address of a second mesh link.
     pub second_link: Option<SocketAddr>,
+    /// The interface on the LAN of the VIPs, or else the one that has `listen`.
     pub interface: String,
 }
 
 impl Host {
-    /// `members` are the addresses in the join token, and are empty for the first node. Sends no
-    /// packets.
+    /// Reads the host's name, addresses and routes, without sending any packet. `members` are the
+    /// addresses in the join token, and are empty for the first node.
     pub fn inspect(members: &[SocketAddr]) -> Self {
         let peers = if members.is_empty() {
             &[DISTANT_PEER]
@@ -139,10 +141,10 @@ impl Host {
         Ok(None)
     }
 
-    /// Completes `overrides`. The first node listens on the LAN of `vips`, and the others on their
-    /// route to it.
+    /// Detects the values that `overrides` leaves open.
     ///
-    /// `vips` are never selected as the node's address.
+    /// The first node listens on the LAN of `vips`, and a joining node on the source address of its
+    /// route to the cluster. `vips` are never selected as the node's address.
     pub fn detect(&self, overrides: &Overrides, vips: &[IpAddr]) -> Result<Detected> {
         let lan = overrides
             .interface
@@ -189,23 +191,30 @@ impl Host {
             return Ok(detected);
         }
 
-        let mut candidates = self.other_networks(detected.listen.ip(), vips);
-        let second = match token {
-            None => {
-                candidates.find(|own| is_private(own.address.addr()) && is_wired(&own.interface))
-            }
-            Some(token) => token.second_link().and_then(|director| {
-                let answers = |own: &InterfaceAddress| {
-                    self.find_any(&own.interface, &[director])
-                        .is_ok_and(|user| user.is_some())
-                };
-                candidates.find(|own| own.address.contains(&director) && answers(own))
-            }),
-        };
-
+        let second = self.select_second_link(detected.listen.ip(), vips, token);
         Ok(Detected {
             second_link: second.map(|own| SocketAddr::new(own.address.addr(), DEFAULT_PORT)),
             ..detected
+        })
+    }
+
+    /// Chooses an address for a second mesh link, on another network than `first`.
+    fn select_second_link(
+        &self,
+        first: IpAddr,
+        vips: &[IpAddr],
+        token: Option<&JoinToken>,
+    ) -> Option<&InterfaceAddress> {
+        let mut candidates = self.other_networks(first, vips);
+        let Some(token) = token else {
+            return candidates
+                .find(|own| is_private(own.address.addr()) && is_wired(&own.interface));
+        };
+
+        let director = token.second_link()?;
+        candidates.find(|own| {
+            own.address.contains(&director)
+                && matches!(self.find_any(&own.interface, &[director]), Ok(Some(_)))
         })
     }
 
@@ -225,6 +234,8 @@ impl Host {
         })
     }
 
+    /// Chooses the node's mesh address. The first node prefers an address on the interface `lan`,
+    /// then the source address of the default route, then the host's only address.
     fn select_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Result<IpAddr> {
         let routed = self.route_source.filter(|source| !vips.contains(source));
         if self.is_joining {
@@ -238,7 +249,7 @@ impl Host {
             .iter()
             .filter(|own| !vips.contains(&own.address.addr()))
             .collect();
-        let only = match fixed.as_slice() {
+        let only_address = match fixed.as_slice() {
             [own] => Some(own.address.addr()),
             _ => None,
         };
@@ -253,12 +264,16 @@ impl Host {
                 (own.address.addr().is_ipv6(), !shares_vip_subnet)
             });
 
-        let selected = on_lan.map(|own| own.address.addr()).or(routed).or(only);
+        let selected = on_lan
+            .map(|own| own.address.addr())
+            .or(routed)
+            .or(only_address);
         selected.context("cannot detect this node's address. Pass it with --address")
     }
 }
 
-/// The mesh does not listen on a further public address unless the operator lists it.
+/// Whether `address` is in a private range. Only such an address becomes a second link without the
+/// operator listing it.
 fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_private() || address.is_link_local(),
@@ -266,8 +281,8 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// Excludes tunnels, interfaces without a carrier, and bridges, which usually lead only to
-/// containers.
+/// Whether `interface` looks like a connected physical link. This excludes tunnels, interfaces
+/// without a carrier, and bridges, which usually lead only to containers.
 fn is_wired(interface: &str) -> bool {
     let mut entries = getifaddrs()
         .into_iter()
@@ -284,7 +299,8 @@ fn is_wired(interface: &str) -> bool {
     is_connected && !bridge.exists()
 }
 
-/// Connecting a UDP socket selects its source address.
+/// The address from which this host would send to `peer`, or `None` if it has no route. Connecting
+/// a UDP socket finds that out without sending a packet.
 pub fn source_address(peer: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if peer.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()

@@ -19,6 +19,7 @@ const OPTION_FILES: [(&str, &str); 2] = [
 const REQUIRED_VALUE: &str = "AbcfiprSsu";
 /// Short options that take only the rest of the word as their value.
 const OPTIONAL_VALUE: &str = "gMt";
+/// The long options that matter to hamesh, with their short names.
 const LONG_OPTIONS: [(&str, char); 6] = [
     ("use-file", 'f'),
     ("config-id", 'i'),
@@ -84,6 +85,7 @@ impl Keepalived {
         }
     }
 
+    /// Parses keepalived's arguments, without the program name. Irrelevant options are skipped.
     fn parse(arguments: impl IntoIterator<Item = String>) -> Self {
         let default = CONFIG_FILES
             .into_iter()
@@ -96,14 +98,14 @@ impl Keepalived {
 
         let mut words = arguments.into_iter();
         while let Some(word) = words.next() {
-            for (option, attached) in split_options(&word) {
+            for ShortOption { letter, attached } in split_options(&word) {
                 let value = match attached {
-                    _ if !REQUIRED_VALUE.contains(option) => None,
+                    _ if !REQUIRED_VALUE.contains(letter) => None,
                     Some(value) => Some(value.to_owned()),
                     None => words.next(),
                 };
 
-                match option {
+                match letter {
                     // The working directory of a system service is the root.
                     'f' => keepalived.config_file = Path::new("/").join(value.unwrap_or_default()),
                     'i' => keepalived.config_id = value,
@@ -120,40 +122,54 @@ impl Keepalived {
     }
 }
 
-/// Returns the options in one word by their short names, each with the value that is attached to
-/// it.
-fn split_options(word: &str) -> Vec<(char, Option<&str>)> {
+/// One option on keepalived's command line.
+struct ShortOption<'a> {
+    /// The option's short name, even if it was given by its long one.
+    letter: char,
+    /// The value in the same word, as in `-fFILE` or `--use-file=FILE`.
+    attached: Option<&'a str>,
+}
+
+/// Returns the options in one word. A long option that is not in [`LONG_OPTIONS`] is ignored.
+fn split_options(word: &str) -> Vec<ShortOption<'_>> {
     if let Some(long) = word.strip_prefix("--") {
-        let (name, value) = long
-            .split_once('=')
-            .map_or((long, None), |(name, value)| (name, Some(value)));
+        let (name, attached) = match long.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (long, None),
+        };
         return LONG_OPTIONS
             .iter()
             .filter(|(known, _)| *known == name)
-            .map(|(_, short)| (*short, value))
+            .map(|&(_, letter)| ShortOption { letter, attached })
             .collect();
     }
 
     let mut letters = word.strip_prefix('-').unwrap_or_default().chars();
     let mut options = Vec::new();
-    while let Some(option) = letters.next() {
-        if REQUIRED_VALUE.contains(option) || OPTIONAL_VALUE.contains(option) {
+    while let Some(letter) = letters.next() {
+        if REQUIRED_VALUE.contains(letter) || OPTIONAL_VALUE.contains(letter) {
             let rest = letters.as_str();
-            let value = if rest.is_empty() { None } else { Some(rest) };
-            options.push((option, value));
+            let attached = if rest.is_empty() { None } else { Some(rest) };
+            options.push(ShortOption { letter, attached });
             break;
         }
-        options.push((option, None));
+        options.push(ShortOption {
+            letter,
+            attached: None,
+        });
     }
 
     options
 }
 
+/// The options that keepalived's unit would pass, from the first of [`OPTION_FILES`] that exists.
 fn configured_options() -> Vec<String> {
-    let read = |(file, prefix): &(&str, &str)| {
-        Some(assigned_words(&fs::read_to_string(file).ok()?, prefix))
-    };
-    OPTION_FILES.iter().find_map(read).unwrap_or_default()
+    for (file, prefix) in OPTION_FILES {
+        if let Ok(text) = fs::read_to_string(file) {
+            return assigned_words(&text, prefix);
+        }
+    }
+    Vec::new()
 }
 
 /// Splits the value of the last assignment that starts with `prefix`.
@@ -169,6 +185,7 @@ fn assigned_words(text: &str, prefix: &str) -> Vec<String> {
         .collect()
 }
 
+/// A keepalived process, as listed in `/proc`.
 struct Process {
     pid: u32,
     parent: u32,

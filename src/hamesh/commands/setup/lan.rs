@@ -35,11 +35,7 @@ pub enum LanObstacle {
 ///
 /// Takes up to 300 ms per interface and address family, and needs `CAP_NET_RAW`.
 pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<LanObstacle>> {
-    let read = async { anyhow::Ok(NeighbourTables::read(&link::connect()?.0).await?) };
-    let tables = Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(read)?;
+    let tables = read_neighbour_tables()?;
     let host = Host::inspect(&[]);
     let vips = config.vips();
 
@@ -59,31 +55,9 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
             continue;
         }
 
-        let device = tables
-            .devices
-            .iter()
-            .find(|(_, device)| device.name == interface && device.uses_arp);
-        let Some((&index, _)) = device else {
+        let Some(neighbours) = list_neighbours(&tables, interface, members, &vips) else {
             continue;
         };
-
-        let gateways = tables
-            .gateways
-            .iter()
-            .filter(|(device, _)| device == interface)
-            .map(|(_, gateway)| *gateway);
-        let cached = tables
-            .neighbours
-            .iter()
-            .filter(|entry| entry.device == index)
-            .filter_map(|entry| entry.address);
-        let neighbours: Vec<_> = gateways
-            .chain(members.iter().copied())
-            .chain(cached)
-            .filter(|host| !vips.contains(host))
-            .take(MAX_NEIGHBOURS)
-            .collect();
-
         let responder = host
             .find_any(interface, &neighbours)
             .with_context(|| format!("cannot probe {interface}"))?;
@@ -93,6 +67,46 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
     }
 
     Ok(None)
+}
+
+fn read_neighbour_tables() -> Result<NeighbourTables> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let (links, _) = link::connect()?;
+        Ok(NeighbourTables::read(&links).await?)
+    })
+}
+
+/// The hosts to probe on `interface`: its gateways, the `members`, and its cached neighbours.
+/// Returns `None` if the interface does not use ARP, and so cannot be probed.
+fn list_neighbours(
+    tables: &NeighbourTables,
+    interface: &str,
+    members: &[IpAddr],
+    vips: &BTreeSet<IpAddr>,
+) -> Option<Vec<IpAddr>> {
+    let (&index, _) = tables
+        .devices
+        .iter()
+        .find(|(_, device)| device.name == interface && device.uses_arp)?;
+
+    let gateways = tables
+        .gateways
+        .iter()
+        .filter(|gateway| gateway.device == interface)
+        .map(|gateway| gateway.address);
+    let cached = tables
+        .neighbours
+        .iter()
+        .filter(|entry| entry.device == index)
+        .filter_map(|entry| entry.address);
+
+    let neighbours = gateways
+        .chain(members.iter().copied())
+        .chain(cached)
+        .filter(|host| !vips.contains(host))
+        .take(MAX_NEIGHBOURS);
+    Some(neighbours.collect())
 }
 
 /// Finds another host that answers for one of this node's VIPs. A running daemon listens for

@@ -22,6 +22,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
+/// The name of the [`Record`]'s file in the data directory.
 pub const RECORD_FILE: &str = "migration.toml";
 
 /// The state that a rollback restores. It is kept in the data directory until the rollback is
@@ -35,6 +36,7 @@ pub struct Record {
 }
 
 impl Record {
+    /// Reads the record in `data_dir`, or returns `None` if there is none.
     pub fn read(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(RECORD_FILE);
         let text = match fs::read_to_string(&path) {
@@ -53,6 +55,8 @@ impl Record {
 }
 
 /// Returns the reasons why hamesh would not do what `keepalived` does with `config`.
+///
+/// `config` must have the warnings of [`files::NodeFile::scan_scripts`].
 pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
     let mut reasons = Vec::new();
 
@@ -124,17 +128,25 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
         }
     }
 
+    // A running hamesh has bound the ports itself.
     if HAMESH.main_pid().is_none() {
-        let mesh_addresses = config.node.address.listen();
-        for address in mesh_addresses.flat_map(|mesh| [mesh, lease_address(mesh)]) {
-            if let Err(error) = UdpSocket::bind(address) {
-                reasons.push(format!(
-                    "cannot listen on {address}/udp: {error}. Use another --address"
-                ));
-            }
-        }
+        reasons.extend(port_blockers(config));
     }
 
+    reasons
+}
+
+/// Returns a reason for each mesh or lease port that cannot be bound.
+fn port_blockers(config: &Config) -> Vec<String> {
+    let mut reasons = Vec::new();
+    let mesh_addresses = config.node.address.listen();
+    for address in mesh_addresses.flat_map(|mesh| [mesh, lease_address(mesh)]) {
+        if let Err(error) = UdpSocket::bind(address) {
+            reasons.push(format!(
+                "cannot listen on {address}/udp: {error}. Use another --address"
+            ));
+        }
+    }
     reasons
 }
 
@@ -181,7 +193,7 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
 
     KEEPALIVED.start()?;
 
-    // A file that was edited belongs to the operator.
+    // Remove the generated `hamesh.toml`, unless the operator has edited it.
     if record.node_file.is_some() && fs::read_to_string(NODE_FILE).ok() == record.node_file {
         fs::remove_file(NODE_FILE).with_context(|| format!("cannot remove {NODE_FILE}"))?;
     }

@@ -31,7 +31,8 @@ fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Sets the agent in the file at `path`. An existing `delay` or `timeout` is kept.
+/// Configures `agent` as the fence agent for `peer` in the file at `path`. An existing `delay` or
+/// `timeout` is kept.
 pub fn enable(path: &Path, peer: &str, agent: &Agent) -> Result<()> {
     let inline = |pairs: &[(String, String)]| value(pairs.iter().cloned().collect::<InlineTable>());
 
@@ -50,14 +51,15 @@ pub fn enable(path: &Path, peer: &str, agent: &Agent) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the file at `path` had the section.
+/// Removes the section from the file at `path`. Returns whether it had one.
 pub fn disable(path: &Path) -> Result<bool> {
     edit(path, |document| {
         document.remove(SECTION);
     })
 }
 
-/// Replaces the file if `change` gives another valid configuration. Returns whether it has changed.
+/// Applies `change` to the file, and keeps its owner and mode. Returns whether the text has
+/// changed. Fails without writing if the result is not a valid configuration.
 fn edit(path: &Path, change: impl FnOnce(&mut DocumentMut)) -> Result<bool> {
     let before =
         fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;

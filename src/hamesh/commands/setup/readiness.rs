@@ -11,19 +11,20 @@ use std::time::Duration;
 /// How an instance in FAULT affects readiness.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Faults {
-    /// A tracked service may be installed after hamesh.
+    /// A FAULT caused by a tracker is accepted, because the tracked service may be installed later.
     Allowed,
-    /// The node must be able to hold every VIP.
+    /// No FAULT is accepted: the node must be able to hold every VIP.
     Forbidden,
 }
 
 /// Returns the time after which a VRRP daemon that has just started has run its scripts and
 /// finished its elections.
 pub fn election_time(config: &Config) -> Duration {
-    let scripts = config
-        .scripts
-        .values()
-        .map(|script| script.interval * if script.init_fail { script.rise } else { 1 });
+    let scripts = config.scripts.values().map(|script| {
+        // A script that starts as failed needs `rise` successes.
+        let runs = if script.init_fail { script.rise } else { 1 };
+        script.interval * runs
+    });
     let election = |instance: &InstanceConfig| {
         // One more interval covers Skew_Time.
         instance.timing.startup_delay
@@ -39,11 +40,27 @@ pub fn election_time(config: &Config) -> Duration {
 /// A ready node has a quorum that includes all nodes that can vote, and holds or can take over each
 /// of its VIPs.
 pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
+    if let Some(obstacle) = cluster_obstacle(status) {
+        return Some(obstacle);
+    }
+
+    status.vips.iter().find_map(|vip| {
+        let obstacle = vip_obstacle(vip, status, faults)?;
+        Some(format!("vip.{} {obstacle}", vip.name))
+    })
+}
+
+/// Returns the first problem with the quorum or the voters.
+fn cluster_obstacle(status: &Status) -> Option<String> {
     let nodes = &status.nodes;
     if !status.cluster.quorum || !nodes.iter().any(|node| node.name == status.node) {
-        let unreachable = nodes.iter().filter(|node| !node.reachable);
-        let reasons: String = unreachable
-            .filter_map(|node| Some(format!("; {}: {}", node.name, node.reason.as_ref()?)))
+        let reasons: String = nodes
+            .iter()
+            .filter(|node| !node.reachable)
+            .filter_map(|node| {
+                let reason = node.reason.as_ref()?;
+                Some(format!("; {}: {reason}", node.name))
+            })
             .collect();
         return Some(format!("it has no quorum{reasons}"));
     }
@@ -67,11 +84,7 @@ pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
     if voters + 2 <= reachable.min(MAX_VOTERS) {
         return Some("the new voters have not been promoted".to_owned());
     }
-
-    status.vips.iter().find_map(|vip| {
-        let obstacle = vip_obstacle(vip, status, faults)?;
-        Some(format!("vip.{} {obstacle}", vip.name))
-    })
+    None
 }
 
 /// Whether a peer refuses the local node as a non-member. For a moment after a join, that is
@@ -85,6 +98,8 @@ pub fn is_removed(status: &Status) -> bool {
         .any(|reason| reason.contains(&refusal))
 }
 
+/// Returns why this node neither holds `vip` nor can take it over, as a phrase that follows
+/// the VIP's name.
 fn vip_obstacle(vip: &VipStatus, status: &Status, faults: Faults) -> Option<&'static str> {
     let VipState::Running(state) = vip.state else {
         return None;
@@ -97,6 +112,7 @@ fn vip_obstacle(vip: &VipStatus, status: &Status, faults: Faults) -> Option<&'st
         return Some("has a tracker without a result");
     }
 
+    let has_tracker_fault = vip.track.iter().any(|track| track.fault);
     let local = &status.node;
     let is_drained = status
         .nodes
@@ -110,11 +126,7 @@ fn vip_obstacle(vip: &VipStatus, status: &Status, faults: Faults) -> Option<&'st
 
     match state {
         StateKind::Master => None,
-        StateKind::Fault
-            if faults == Faults::Allowed && vip.track.iter().any(|track| track.fault) =>
-        {
-            None
-        }
+        StateKind::Fault if faults == Faults::Allowed && has_tracker_fault => None,
         StateKind::Fault => Some("is in FAULT"),
         _ if vip.mode == VipMode::Anycast => {
             (!is_drained).then_some("is not announced by this node")

@@ -48,14 +48,14 @@ impl Unit<'_> {
         systemctl(&[verb, self.0]).map(drop)
     }
 
-    /// Returns when the unit has started. The error includes the end of its log.
+    /// Starts the unit, and waits until it has started. The error includes the end of its log.
     pub fn start(self) -> Result<()> {
         systemctl(&["start", self.0])
             .map(drop)
             .map_err(|_| anyhow!("{self} failed to start:\n{}", self.recent_log()))
     }
 
-    /// Returns when the unit has stopped.
+    /// Stops the unit, and waits until it has stopped.
     pub fn stop(self) -> Result<()> {
         systemctl(&["stop", self.0]).map(drop)
     }
@@ -85,13 +85,14 @@ impl Unit<'_> {
 pub fn apply_role(role: Role) -> Result<()> {
     let link = Path::new(DROP_IN_DIRECTORY).join("witness.conf");
     let is_unprivileged = role == Role::Witness && Path::new(WITNESS_DROP_IN).exists();
+    let is_linked = link.exists();
 
-    let changed = match (is_unprivileged, link.exists()) {
-        (true, false) => {
-            fs::create_dir_all(DROP_IN_DIRECTORY).and_then(|()| symlink(WITNESS_DROP_IN, &link))
-        }
-        (false, true) if role == Role::Director => fs::remove_file(&link),
-        _ => return Ok(()),
+    let changed = if is_unprivileged && !is_linked {
+        fs::create_dir_all(DROP_IN_DIRECTORY).and_then(|()| symlink(WITNESS_DROP_IN, &link))
+    } else if role == Role::Director && is_linked {
+        fs::remove_file(&link)
+    } else {
+        return Ok(());
     };
     changed.with_context(|| format!("cannot change {}", link.display()))?;
 
@@ -102,6 +103,7 @@ fn systemctl(arguments: &[&str]) -> Result<String> {
     run("systemctl", arguments)
 }
 
+/// Runs `program`, and returns its trimmed output. Fails with its error output unless it succeeds.
 fn run(program: &str, arguments: &[&str]) -> Result<String> {
     // Both services have native units. Synchronising keepalived's SysV links has no effect under
     // systemd, but can fail.

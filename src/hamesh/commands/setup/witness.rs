@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 const MAX_NAME_LENGTH: usize = 32;
-/// Each instance has two consecutive ports.
+/// The number of characters of the cluster ID that form a generated name.
+const GENERATED_NAME_LENGTH: usize = 8;
+/// The number of port pairs to try for a new instance. Each instance has two consecutive ports.
 const MAX_INSTANCES: u16 = 500;
 
 /// A witness with its own unit, files and ports. The name consists of letters, digits, `-` and `_`.
@@ -48,25 +50,31 @@ impl WitnessInstance {
             return None;
         }
 
-        Some(Self(cluster.to_string().chars().take(8).collect()))
+        Some(Self(
+            cluster
+                .to_string()
+                .chars()
+                .take(GENERATED_NAME_LENGTH)
+                .collect(),
+        ))
     }
 
+    /// The instances that have a configuration file on this host.
     fn list() -> Vec<Self> {
         let directory = Path::new(NODE_FILE).with_file_name("");
-        let names = fs::read_dir(directory)
-            .into_iter()
+        let Ok(entries) = fs::read_dir(directory) else {
+            return Vec::new();
+        };
+        entries
             .flatten()
-            .flatten()
-            .map(|entry| entry.file_name());
-        names
-            .filter_map(|name| {
-                name.to_str()?
-                    .strip_prefix("witness-")?
-                    .strip_suffix(".toml")?
-                    .parse()
-                    .ok()
-            })
+            .filter_map(|entry| Self::from_file_name(entry.file_name().to_str()?))
             .collect()
+    }
+
+    /// The inverse of [`Self::file`].
+    fn from_file_name(file_name: &str) -> Option<Self> {
+        let name = file_name.strip_prefix("witness-")?.strip_suffix(".toml")?;
+        name.parse().ok()
     }
 
     /// The name of its systemd unit.
@@ -93,7 +101,7 @@ impl WitnessInstance {
             "# The settings of {unit}.\n\
              [node]\nname = {name}\nrole = \"witness\"\nlisten = \"{listen}\"\n\
              data_dir = \"/var/lib/hamesh-witness-{self}\"\n\n\
-             [admin]\nsocket = \"/run/hamesh-witness-{self}/hamesh.sock\"\nmetrics = false\n",
+             [admin]\nsocket = \"/run/hamesh-witness-{self}/hamesh.sock\"\nlisten = false\n",
             unit = self.unit(),
         );
 
@@ -101,12 +109,16 @@ impl WitnessInstance {
     }
 }
 
+/// The cluster of the node that `file` configures, or `None` if it has not joined one.
 fn cluster_of(file: &Path) -> Option<ClusterId> {
     let config = hamesh_config::load_for_join(file).ok()?;
     Some(Identity::load(&config.node.data_dir).ok()?.record.cluster)
 }
 
-/// Leaves the default ports to the main node, and skips those of nodes that are merely stopped.
+/// Finds a mesh address on `ip` whose mesh and lease ports are both free.
+///
+/// The default ports are left to the main node. Ports in the configuration of a stopped node
+/// count as taken.
 fn find_free_ports(ip: IpAddr) -> Result<SocketAddr> {
     let mut files: Vec<_> = WitnessInstance::list()
         .iter()

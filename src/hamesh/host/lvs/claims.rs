@@ -6,11 +6,28 @@ use tokio::sync::oneshot;
 
 /// The claims that wait for their services to be programmed, in order of arrival.
 #[derive(Default)]
-pub(super) struct PendingClaims(VecDeque<(ServiceGroup, oneshot::Sender<()>)>);
+pub(super) struct PendingClaims(VecDeque<Claim>);
+
+/// A request to program the services of a group that this node is taking over.
+struct Claim {
+    group: ServiceGroup,
+    /// Signalled once the changes for these services have been applied.
+    done: oneshot::Sender<()>,
+}
+
+/// The urgency of a change. Lesser ranks are applied first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// Its service is being removed.
+    Removal,
+    /// The claim at this position in the queue waits for it.
+    Claimed(usize),
+    Unclaimed,
+}
 
 impl PendingClaims {
     pub(super) fn add(&mut self, group: ServiceGroup, done: oneshot::Sender<()>) {
-        self.0.push_back((group, done));
+        self.0.push_back(Claim { group, done });
     }
 
     /// Sorts `changes`: service removals, then the services of each pending claim, then the rest.
@@ -19,7 +36,7 @@ impl PendingClaims {
     /// complete.
     pub(super) fn prioritise(
         &self,
-        changes: Vec<Change>,
+        mut changes: Vec<Change>,
         desired: Option<&DesiredServices>,
         target: &Table,
     ) -> (Vec<Change>, VecDeque<usize>) {
@@ -31,34 +48,31 @@ impl PendingClaims {
         let rank = |change: &Change| {
             let key = change.key();
             if target.contains_key(key) {
-                ranks.get(key).copied().unwrap_or(usize::MAX)
+                ranks.get(key).copied().unwrap_or(Rank::Unclaimed)
             } else {
-                0
+                Rank::Removal
             }
         };
 
-        let mut changes: Vec<(usize, Change)> = changes
-            .into_iter()
-            .map(|change| (rank(&change), change))
-            .collect();
-        changes.sort_by_key(|(rank, _)| *rank);
+        changes.sort_by_cached_key(rank);
 
-        let milestones = (1..=self.0.len())
-            .map(|last| changes.partition_point(|(rank, _)| *rank <= last))
+        let milestones = (0..self.0.len())
+            .map(|position| {
+                changes.partition_point(|change| rank(change) <= Rank::Claimed(position))
+            })
             .collect();
-        let changes = changes.into_iter().map(|(_, change)| change).collect();
         (changes, milestones)
     }
 
-    /// Maps each claimed service to the position of its first claim, counted from 1.
-    fn rank_services(&self, desired: Option<&DesiredServices>) -> BTreeMap<ServiceKey, usize> {
+    /// Ranks each claimed service by the first claim that waits for it.
+    fn rank_services(&self, desired: Option<&DesiredServices>) -> BTreeMap<ServiceKey, Rank> {
         let mut ranks = BTreeMap::new();
-        for (rank, (group, _)) in self.0.iter().enumerate() {
-            let Some(table) = desired.and_then(|desired| desired.get(group)) else {
+        for (position, claim) in self.0.iter().enumerate() {
+            let Some(table) = desired.and_then(|desired| desired.get(&claim.group)) else {
                 continue;
             };
             for key in table.keys() {
-                ranks.entry(*key).or_insert(rank + 1);
+                ranks.entry(*key).or_insert(Rank::Claimed(position));
             }
         }
 
@@ -71,8 +85,8 @@ impl PendingClaims {
             && milestone <= applied
         {
             milestones.pop_front();
-            if let Some((_, done)) = self.0.pop_front() {
-                done.send(()).ok();
+            if let Some(claim) = self.0.pop_front() {
+                claim.done.send(()).ok();
             }
         }
     }

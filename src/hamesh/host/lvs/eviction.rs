@@ -14,12 +14,16 @@ use hamesh_kernel::sysctl;
 use hamesh_model::ipvs::{Change, ServiceKey, Table};
 use std::collections::BTreeSet;
 
+/// A *template* is the IPVS entry that binds a persistent client to its server. A server with
+/// weight 0 is *quiescent*.
 const TEMPLATE_SYSCTL: &str = "expire_quiescent_template";
 
 /// The persistent services that have servers with weight 0. This type performs no I/O.
 #[derive(Default)]
 pub(super) struct QuiescentServers {
+    /// The services in which a server has weight 0 because it has failed.
     with_failed: BTreeSet<ServiceKey>,
+    /// The services in which a server has weight 0 because it is being drained.
     with_drained: BTreeSet<ServiceKey>,
 }
 
@@ -34,8 +38,8 @@ impl QuiescentServers {
         }
     }
 
-    /// Whether some servers with weight 0 must keep their persistent clients, and others must lose
-    /// them.
+    /// Whether failed and drained servers exist at once. The former must lose their persistent
+    /// clients and the latter must keep them, which one sysctl cannot express.
     pub(super) fn has_conflict(&self) -> bool {
         !self.with_failed.is_empty() && !self.with_drained.is_empty()
     }
@@ -74,9 +78,10 @@ fn set_member(set: &mut BTreeSet<ServiceKey>, key: ServiceKey, is_member: bool) 
     }
 }
 
-/// Changes the kernel's settings. A failure is only logged, because the services work without them.
+/// Sets the two sysctls. A failure is only logged, because the services work without them.
 #[derive(Default)]
 pub(super) struct Evictor {
+    /// The last value passed to [`Self::set_template_expiry`].
     expires_templates: Option<bool>,
     /// The host's value of `expire_quiescent_template`, while hamesh overrides it.
     host_value: Option<bool>,
@@ -85,7 +90,8 @@ pub(super) struct Evictor {
 }
 
 impl Evictor {
-    /// Sets `expire_quiescent_template`, or restores the host's value.
+    /// Sets `expire_quiescent_template` to `required`, or restores the host's value if
+    /// that is `None`.
     pub(super) fn set_template_expiry(&mut self, required: Option<bool>) {
         if required == self.expires_templates {
             return;
@@ -96,6 +102,7 @@ impl Evictor {
             return;
         };
         match sysctl::replace_ipvs_flag(TEMPLATE_SYSCTL, value) {
+            // Only the first override has replaced the host's own value.
             Ok(previous) if required.is_some() => {
                 self.host_value = self.host_value.or(Some(previous));
             }
@@ -122,8 +129,10 @@ impl Evictor {
         }
     }
 
-    /// Call this only when the table is complete. The connections of any server that is missing are
-    /// expired.
+    /// Ends the flows of removed servers, if [`Self::record_changes`] has noted any.
+    ///
+    /// Call this only when all changes have been applied, because it expires the connections of
+    /// every server that is missing from the kernel's table.
     pub(super) fn expire_flows(&mut self, ipvs: &mut Ipvs) {
         let Some(scheduler) = self.pending_expiry.take() else {
             return;

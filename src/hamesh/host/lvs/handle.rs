@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-/// How long a claim waits for a single kernel request. A batch takes about 10 ms, or 100 ms on a
-/// slow, busy machine.
+/// How long the takeover of a VIP waits for a single kernel request. A batch takes about 10 ms, or
+/// 100 ms on a slow, busy machine.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a claim waits in total. This is enough for about 100,000 real servers on a slow
-/// machine.
+/// How long the takeover of a VIP waits for its services in total. This is enough for about 100,000
+/// real servers on a slow machine.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +42,9 @@ pub struct Lvs(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     mode: IpvsMode,
+    /// The services kept from the previous run, until [`Lvs::take_resumed_services`] takes them.
     resumed_services: Mutex<Table>,
+    /// The channel to the thread. It is set once the thread has started.
     commands: OnceLock<Sender<Command>>,
     progress: Arc<Progress>,
     status: watch::Sender<IpvsStatus>,
@@ -82,6 +84,7 @@ impl Lvs {
         Ok(())
     }
 
+    /// Starts the thread if `config` needs it, or makes the running one load the schedulers.
     fn prepare_reconciler(
         &self,
         config: &Config,
@@ -174,13 +177,7 @@ impl Lvs {
                     } else {
                         "the table is very large"
                     };
-                    let names: Vec<_> = groups.iter().map(ToString::to_string).collect();
-                    let groups = names.join(", ");
-                    tracing::warn!(
-                        groups,
-                        reason,
-                        "serving before all IPVS services are programmed"
-                    );
+                    warn_incomplete(&groups, reason);
                     return;
                 }
 
@@ -248,6 +245,17 @@ impl Lvs {
             commands.send(command).ok();
         }
     }
+}
+
+/// Logs that the VIPs of `groups` no longer wait for their services.
+fn warn_incomplete(groups: &[ServiceGroup], reason: &str) {
+    let names: Vec<_> = groups.iter().map(ToString::to_string).collect();
+    let groups = names.join(", ");
+    tracing::warn!(
+        groups,
+        reason,
+        "serving before all IPVS services are programmed"
+    );
 }
 
 #[cfg(test)]

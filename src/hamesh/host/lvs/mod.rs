@@ -2,6 +2,10 @@
 //!
 //! The reconciler has its own thread, because programming a large table takes longer than a lease
 //! renewal can wait.
+//!
+//! Other threads send commands through [`Lvs`]: the health monitor sets the desired services, and
+//! the director enables and disables them by group. `tables` computes the difference from the
+//! kernel's table, `claims` orders it, and `reconciler` applies it.
 
 mod claims;
 mod eviction;

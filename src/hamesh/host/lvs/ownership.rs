@@ -1,8 +1,8 @@
-//! Tracks which IPVS services belong to hamesh.
+//! Tracks which IPVS services belong to hamesh. The set of their keys is the *scope*.
 //!
-//! Services outlive a killed process, and the kernel records no owner. The managed scope is
-//! therefore saved before any service is added, so the next run can remove services that are no
-//! longer configured. The file needs no fsync, because a reboot also clears the table.
+//! Services outlive a killed process, and the kernel records no owner. The scope is therefore saved
+//! before any service is added, so the next run can remove services that are no longer configured.
+//! The file needs no fsync, because a reboot also clears the table.
 
 use hamesh_config::Config;
 use hamesh_kernel::KernelError;
@@ -36,7 +36,7 @@ pub fn find_taken_service(old: &Config, new: &Config) -> Option<ServiceKey> {
     let existing = Ipvs::open().and_then(|mut ipvs| ipvs.services()).ok()?;
     existing
         .into_iter()
-        .map(|(key, ..)| key)
+        .map(|service| service.key)
         .find(|key| added.contains(key) && !recorded.contains(key))
 }
 
@@ -88,9 +88,10 @@ impl Ownership {
     /// removal succeeds.
     pub(super) fn set_scope(&mut self, scope: &Scope, ipvs: &mut Ipvs) -> Result<(), KernelError> {
         let previous = self.scope.clone();
+        // Record both scopes first, so that a crash in between forgets no service.
         self.record(previous.union(scope));
 
-        let keys = ipvs.services()?.into_iter().map(|(key, ..)| key);
+        let keys = ipvs.services()?.into_iter().map(|service| service.key);
         let removals: Vec<_> = keys
             .filter(|key| previous.contains(key) && !scope.contains(key))
             .map(Change::RemoveService)
@@ -104,6 +105,7 @@ impl Ownership {
         Ok(())
     }
 
+    /// Sets the scope, and saves it if it has changed. A failure to save is logged.
     fn record(&mut self, scope: Scope) {
         if scope == self.scope {
             return;

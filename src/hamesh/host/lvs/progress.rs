@@ -18,15 +18,18 @@ impl Progress {
 
     /// Records progress within a tracked call that consists of several requests.
     pub(super) fn advance(&self) {
+        // Adding two keeps the counter odd.
         self.0.fetch_add(2, Ordering::Relaxed);
     }
 
+    /// The current count, for a later call of [`Self::is_stalled_since`].
     pub(super) fn snapshot(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
     /// Whether the same request has been running since `snapshot` was taken.
     pub(super) fn is_stalled_since(&self, snapshot: u64) -> bool {
-        snapshot % 2 == 1 && self.snapshot() == snapshot
+        let was_in_call = snapshot % 2 == 1;
+        was_in_call && self.snapshot() == snapshot
     }
 }

@@ -1,4 +1,8 @@
 //! The thread that programs IPVS and reverts changes made by other programs.
+//!
+//! After each burst of commands it *reconciles*: it applies the difference between the desired
+//! services and its copy of the kernel's table. While idle it periodically *audits*: it reads the
+//! kernel's table again, and reconciles any deviation.
 
 use super::claims::PendingClaims;
 use super::eviction::Evictor;
@@ -6,13 +10,13 @@ use super::ownership::{Ownership, scope};
 use super::progress::Progress;
 use super::replay::{ReplayRequest, Replayer};
 use super::settings::GlobalSettings;
-use super::tables::Tables;
+use super::tables::{Comparison, Tables};
 use chrono::Utc;
 use hamesh_config::{Config, IpvsConfig};
 use hamesh_kernel::KernelError;
 use hamesh_kernel::ipvs::{BATCH_SIZE, Ipvs};
 use hamesh_model::ipvs::{
-    DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff,
+    Change, DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff,
 };
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -113,6 +117,7 @@ impl StartOptions {
     }
 }
 
+/// The state of the IPVS thread.
 pub(super) struct Reconciler {
     ipvs: Ipvs,
     tables: Tables,
@@ -124,6 +129,7 @@ pub(super) struct Reconciler {
     /// Commands received but not yet handled.
     backlog: VecDeque<Command>,
     claims: PendingClaims,
+    /// The callers to answer once all services have been removed.
     shutdown_waiters: Vec<oneshot::Sender<()>>,
     status: watch::Sender<IpvsStatus>,
     progress: Arc<Progress>,
@@ -189,6 +195,7 @@ impl Reconciler {
         }
     }
 
+    /// The services in the kernel, as far as this thread knows.
     pub(super) fn programmed(&self) -> &Table {
         self.tables.programmed()
     }
@@ -200,7 +207,7 @@ impl Reconciler {
             match self.next_command(next_audit) {
                 Ok(command) => {
                     self.handle(command);
-                    // Claims arrive in bursts, and each one causes a comparison of the whole table.
+                    // Claims arrive in bursts. Let them share one comparison of the whole table.
                     while let Some(command) = self.take_queued_command() {
                         self.handle(command);
                     }
@@ -220,6 +227,7 @@ impl Reconciler {
         }
     }
 
+    /// Waits for a command until the next audit, or until a running resync needs to be polled.
     fn next_command(&mut self, next_audit: Instant) -> Result<Command, RecvTimeoutError> {
         let until_audit = next_audit.saturating_duration_since(Instant::now());
         if let Some(command) = self.backlog.pop_front() {
@@ -227,15 +235,17 @@ impl Reconciler {
         } else if self.settings.is_resyncing() {
             self.commands
                 .recv_timeout(until_audit.min(RESYNC_POLL_INTERVAL))
-        } else if *self.tables.scope() == Scope::default()
-            && self.programmed().is_empty()
-            && self.settings.is_empty()
-        {
-            // There is nothing to audit.
+        } else if self.has_nothing_to_audit() {
             Ok(self.commands.recv()?)
         } else {
             self.commands.recv_timeout(until_audit)
         }
+    }
+
+    fn has_nothing_to_audit(&self) -> bool {
+        *self.tables.scope() == Scope::default()
+            && self.programmed().is_empty()
+            && self.settings.is_empty()
     }
 
     fn take_queued_command(&mut self) -> Option<Command> {
@@ -297,11 +307,11 @@ impl Reconciler {
     /// Programs the target table. Returns early if a command arrives, so that releasing one VIP
     /// does not wait for thousands of servers of another.
     fn reconcile(&mut self) {
-        let (changes, target) = self.tables.take_changes();
+        let Comparison { changes, target } = self.tables.take_changes();
         self.evictor.record_changes(&changes, &target);
 
-        // A drained server must not have weight 0 while templates expire, so this comes before the
-        // changes.
+        // Disable the expiry of persistence before a drained server gets weight 0. Otherwise that
+        // server would lose its persistent clients.
         if self.tables.expires_templates() == Some(false) {
             self.evictor.set_template_expiry(Some(false));
         }
@@ -314,21 +324,13 @@ impl Reconciler {
         self.claims.complete(applied, &mut milestones);
 
         for batch in changes.chunks(BATCH_SIZE) {
-            let errors = self.progress.track(|| self.ipvs.apply(batch));
-            if errors.is_empty() {
-                self.tables.record_applied(batch);
-            } else {
-                self.tables.request_full_comparison();
-                self.read_table(|_| true);
-            }
-            for error in errors {
-                tracing::error!(%error, "cannot update IPVS; will retry");
+            if let Err(error) = self.apply_batch(batch) {
                 last_error = Some(Arc::new(error));
             }
-
             applied += batch.len();
             self.claims.complete(applied, &mut milestones);
 
+            // A short batch is the last one, so there is nothing left to interrupt.
             self.backlog.extend(self.commands.try_iter());
             if !self.backlog.is_empty() && batch.len() == BATCH_SIZE {
                 self.tables.request_full_comparison();
@@ -349,6 +351,26 @@ impl Reconciler {
         }
     }
 
+    /// Sends `batch` to the kernel, and updates the copy of its table. Logs all failures, and
+    /// returns the last.
+    fn apply_batch(&mut self, batch: &[Change]) -> Result<(), KernelError> {
+        let errors = self.progress.track(|| self.ipvs.apply(batch));
+        if errors.is_empty() {
+            self.tables.record_applied(batch);
+        } else {
+            self.tables.request_full_comparison();
+            self.read_table(|_| true);
+        }
+
+        let mut result = Ok(());
+        for error in errors {
+            tracing::error!(%error, "cannot update IPVS; will retry");
+            result = Err(error);
+        }
+        result
+    }
+
+    /// Gives up the managed scope, and answers the callers that wait for the shutdown.
     fn finish_shutdown(&mut self) {
         // After a clean stop, a service with the same key belongs to another program.
         if let Err(error) = self.ownership.set_scope(&Scope::default(), &mut self.ipvs) {
@@ -360,6 +382,8 @@ impl Reconciler {
         }
     }
 
+    /// Applies the timeouts and sync daemons, and publishes the result. A persistent error is
+    /// logged only once.
     fn reconcile_settings(&mut self) {
         let result = self.settings.reconcile(
             &mut self.ipvs,
@@ -389,8 +413,9 @@ impl Reconciler {
         });
     }
 
-    /// Refreshes the copy of the kernel's table. Returns false on an error, or if a command arrives
-    /// that cannot wait.
+    /// Refreshes the copy of the kernel's table, and the statistics. Returns whether it finished.
+    ///
+    /// It stops after an error, or when a command arrives for which `can_wait` returns false.
     fn read_table(&mut self, can_wait: impl Fn(&Command) -> bool) -> bool {
         let mut table = Table::new();
         let mut stats = TableStats::new();
@@ -453,12 +478,14 @@ impl Reconciler {
                 .send_modify(|status| status.repaired += repairs.len() as u64);
         }
 
+        // Resumed services stay unchanged until the health monitor has first reported.
         if self.tables.desired().is_some() || self.tables.enabled().is_empty() {
             self.reconcile();
         }
     }
 }
 
+/// The names of the IPVS schedulers that the services of `config` use.
 pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
     config
         .services
@@ -467,8 +494,8 @@ pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
         .collect()
 }
 
-/// Detects a missing kernel module in advance. Otherwise it would only be noticed during a
-/// failover.
+/// Makes the kernel load `schedulers` now. A missing kernel module would otherwise only be noticed
+/// during a failover.
 fn load_schedulers(ipvs: &mut Ipvs, schedulers: &BTreeSet<&'static str>) -> Result<(), LvsError> {
     for name in schedulers {
         ipvs.load_scheduler(name)

@@ -8,18 +8,21 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::Builder;
 use tokio::sync::oneshot;
 
+/// A request to send the connections of `services`.
 pub(super) struct ReplayRequest {
+    /// The settings of connection sync, which determine where the connections are sent.
     pub(super) master: SyncDaemon,
     pub(super) services: Table,
     /// Dropped when the connections have been sent, or cannot be.
     pub(super) done: oneshot::Sender<()>,
 }
 
-/// Starts the thread with the first request.
+/// The handle of the replay thread, which is started by the first request.
 #[derive(Default)]
 pub(super) struct Replayer(Option<Sender<ReplayRequest>>);
 
 impl Replayer {
+    /// Queues `request`. It is dropped if the thread cannot be started.
     pub(super) fn send(&mut self, request: ReplayRequest) {
         if self.0.is_none() {
             let (sender, requests) = channel();
@@ -40,7 +43,8 @@ impl Replayer {
     }
 }
 
-/// All queued requests share one pass over the connection table.
+/// Serves requests until the handle is dropped. All queued requests share one pass over
+/// the connection table.
 fn run(requests: &Receiver<ReplayRequest>) {
     for first in requests {
         let mut master = first.master;

@@ -1,4 +1,8 @@
 //! Reconciles the IPVS settings that apply to all services: connection timeouts and sync daemons.
+//!
+//! The kernel's *master* sync daemon sends connections to other directors, and its *backup* daemon
+//! receives them. After a takeover, a *resync* binds the received connections to the real servers
+//! that have just been added.
 
 use hamesh_config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use hamesh_kernel::KernelError;
@@ -8,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
+/// The configured timeouts and connection sync, and the state of the sync daemons.
 pub(super) struct GlobalSettings {
     sync: Option<IpvsSyncConfig>,
     timeouts: IpvsTimeouts,
@@ -55,6 +60,7 @@ impl GlobalSettings {
             return Ok(repaired);
         };
 
+        // Any difference from the previous reconciliation is an external change.
         let running = ipvs.sync_daemons()?;
         let (stopped, started) = diff_daemons(&self.daemons, &running);
         repaired += u64::try_from(stopped.len() + started.len()).unwrap_or(u64::MAX);
@@ -73,21 +79,31 @@ impl GlobalSettings {
             .filter(|daemon| !stop.contains(&daemon.role))
             .collect();
 
-        // A failure of one daemon must not affect the other.
-        let mut last_error = None;
+        self.switch_daemons(ipvs, stop, start)?;
+        Ok(repaired)
+    }
+
+    /// Stops and starts daemons. Attempts all, so that one cannot affect the other, and returns the
+    /// last failure.
+    fn switch_daemons(
+        &mut self,
+        ipvs: &mut Ipvs,
+        stop: Vec<SyncRole>,
+        start: Vec<SyncDaemon>,
+    ) -> Result<(), KernelError> {
+        let mut result = Ok(());
         for role in stop {
             if let Err(error) = ipvs.stop_sync(role) {
-                last_error = Some(error);
+                result = Err(error);
             }
         }
         for daemon in start {
             match ipvs.start_sync(&daemon) {
                 Ok(()) => self.daemons.push(daemon),
-                Err(error) => last_error = Some(error),
+                Err(error) => result = Err(error),
             }
         }
-
-        last_error.map_or(Ok(repaired), Err)
+        result
     }
 
     /// Whether neither a sync daemon nor a timeout is configured.
@@ -120,11 +136,12 @@ impl GlobalSettings {
         self.sync.clone_from(&config.sync);
         self.timeouts = config.timeouts;
 
-        // Otherwise `reconcile` would count new timeouts as a repair. It still retries and reports
-        // a failure.
+        // Apply the timeouts now, or `reconcile` would count them as a repair. If this fails,
+        // `reconcile` retries and reports the error.
         self.apply_timeouts(ipvs).ok();
     }
 
+    /// Stops the sync daemons, and keeps them stopped until the next [`Self::configure`].
     pub(super) fn stop_sync(&mut self, ipvs: &mut Ipvs) {
         for daemon in self.daemons.drain(..) {
             ipvs.stop_sync(daemon.role).ok();
@@ -132,7 +149,7 @@ impl GlobalSettings {
         self.sync = None;
     }
 
-    /// Returns whether the kernel's timeouts had to be changed.
+    /// Sets the configured timeouts. Returns whether the kernel had different ones.
     fn apply_timeouts(&self, ipvs: &mut Ipvs) -> Result<bool, KernelError> {
         let differ = self.timeouts != IpvsTimeouts::default()
             && timeouts_differ(ipvs.timeouts()?, self.timeouts);
@@ -143,7 +160,7 @@ impl GlobalSettings {
     }
 }
 
-/// A desired timeout of zero is not configured and matches any value.
+/// Whether any configured timeout differs from `current`. Zero means not configured.
 fn timeouts_differ(current: IpvsTimeouts, desired: IpvsTimeouts) -> bool {
     let pairs = [
         (current.tcp, desired.tcp),
@@ -155,17 +172,21 @@ fn timeouts_differ(current: IpvsTimeouts, desired: IpvsTimeouts) -> bool {
         .any(|(current, desired)| !desired.is_zero() && current != desired)
 }
 
+/// The persistence timeout of each persistent service that listens on an address.
 fn persistence_timeouts(table: &Table) -> BTreeMap<Endpoint, Duration> {
-    let timeouts = table.iter().filter_map(|(key, service)| match key {
-        ServiceKey::Address(_, endpoint) => {
-            Some((*endpoint, service.settings.persistence.as_ref()?.timeout))
+    let mut timeouts = BTreeMap::new();
+    for (key, service) in table {
+        if let ServiceKey::Address(_, endpoint) = key
+            && let Some(persistence) = &service.settings.persistence
+        {
+            timeouts.insert(*endpoint, persistence.timeout);
         }
-        ServiceKey::Mark(..) => None,
-    });
-    timeouts.collect()
+    }
+    timeouts
 }
 
-/// Returns `None` if no backup daemon is running, or the thread cannot be started.
+/// Starts a resync on its own thread, so that a large connection table does not delay the removal
+/// of services. Returns `None` if no backup daemon is running, or the thread cannot be started.
 fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>> {
     let backup = running
         .iter()
@@ -179,7 +200,7 @@ fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>>
         .ok()
 }
 
-/// Runs on its own thread, so that a large connection table does not delay the removal of services.
+/// Performs a resync, and logs its result.
 fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
     match resync_connections(backup, timeouts) {
         Ok(connections) => tracing::info!(connections, "synchronised IPVS connections taken over"),
@@ -192,8 +213,8 @@ fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
     }
 }
 
-/// A node sends connections while it holds `sync.vip`, and receives them otherwise. Without a VIP
-/// it does both.
+/// The sync daemons that should run. A node sends connections while it holds `sync.vip`, and
+/// receives them otherwise. Without a VIP it does both.
 fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<ServiceGroup>) -> Vec<SyncDaemon> {
     let roles: &[SyncRole] = match &sync.vip {
         None => &[SyncRole::Master, SyncRole::Backup],
@@ -229,23 +250,24 @@ fn diff_daemons(
     running: &[SyncDaemon],
     desired: &[SyncDaemon],
 ) -> (Vec<SyncRole>, Vec<SyncDaemon>) {
-    // The kernel clamps the other fields or fills in defaults, so they cannot be compared.
-    let is_same = |daemon: &SyncDaemon, other: &SyncDaemon| {
-        (daemon.role, &daemon.interface, daemon.id) == (other.role, &other.interface, other.id)
-    };
-    let without = |daemons: &[SyncDaemon], others: &[SyncDaemon]| {
-        let missing = daemons
-            .iter()
-            .filter(|daemon| !others.iter().any(|other| is_same(daemon, other)));
-        missing.cloned().collect::<Vec<_>>()
-    };
+    let stop = missing_from(running, desired).map(|daemon| daemon.role);
+    let start = missing_from(desired, running).cloned();
+    (stop.collect(), start.collect())
+}
 
-    let stop = without(running, desired)
+/// The `daemons` that have no equivalent in `others`.
+fn missing_from<'a>(
+    daemons: &'a [SyncDaemon],
+    others: &'a [SyncDaemon],
+) -> impl Iterator<Item = &'a SyncDaemon> {
+    daemons
         .iter()
-        .map(|daemon| daemon.role)
-        .collect();
-    let start = without(desired, running);
-    (stop, start)
+        .filter(|daemon| !others.iter().any(|other| is_same_daemon(daemon, other)))
+}
+
+/// Compares role, interface and ID. The kernel clamps the other fields or fills in defaults.
+fn is_same_daemon(left: &SyncDaemon, right: &SyncDaemon) -> bool {
+    left.role == right.role && left.interface == right.interface && left.id == right.id
 }
 
 #[cfg(test)]

@@ -6,10 +6,12 @@ use std::collections::BTreeSet;
 
 /// The desired and the programmed services.
 pub(super) struct Tables {
+    /// The service keys that hamesh manages.
     scope: Scope,
-    /// `None` until the health monitor first reports. Until then, resumed services are left
-    /// unchanged.
+    /// The services of all groups, or `None` until the health monitor first reports. Until then,
+    /// the services resumed from the previous run are left unchanged.
     desired: Option<DesiredServices>,
+    /// The groups that this node serves. Only their services are programmed.
     enabled: BTreeSet<ServiceGroup>,
     /// A copy of the kernel's table, limited to `scope`.
     programmed: Table,
@@ -17,9 +19,18 @@ pub(super) struct Tables {
     quiescent: QuiescentServers,
 }
 
+/// The result of [`Tables::take_changes`].
+pub(super) struct Comparison {
+    /// The changes that the kernel needs.
+    pub(super) changes: Vec<Change>,
+    /// The desired state of the services that were compared.
+    pub(super) target: Table,
+}
+
 /// The services that can differ from the kernel's table.
 enum Pending {
     All,
+    /// Only these services, given in their desired state.
     Only(Table),
 }
 
@@ -112,23 +123,22 @@ impl Tables {
         self.pending = Pending::All;
     }
 
-    /// Returns the changes that the kernel needs, and the desired state of the services that were
-    /// compared.
+    /// Compares the services that may have changed with the copy of the kernel's table.
     ///
-    /// Call [`Self::request_full_comparison`] unless all changes are then applied.
-    pub(super) fn take_changes(&mut self) -> (Vec<Change>, Table) {
+    /// Call [`Self::request_full_comparison`] unless all resulting changes are then applied.
+    pub(super) fn take_changes(&mut self) -> Comparison {
         let pending = std::mem::replace(&mut self.pending, Pending::Only(Table::new()));
         if let Pending::Only(mut target) = pending {
             let had_conflict = self.quiescent.has_conflict();
             self.quiescent.update(&target);
 
-            // The start or end of a conflict affects other services too.
+            // The start or end of a conflict between failed and drained servers affects other
+            // services too, and needs the full comparison below.
             if self.quiescent.has_conflict() == had_conflict {
                 self.quiescent.resolve_conflict(&mut target);
-                let current = target
-                    .keys()
-                    .filter_map(|key| Some((*key, self.programmed.get(key)?.clone())));
-                return (diff(&current.collect(), &target), target);
+                let current = self.programmed_subset(&target);
+                let changes = diff(&current, &target);
+                return Comparison { changes, target };
             }
         }
 
@@ -136,7 +146,8 @@ impl Tables {
         self.quiescent = QuiescentServers::default();
         self.quiescent.update(&target);
         self.quiescent.resolve_conflict(&mut target);
-        (diff(&self.programmed, &target), target)
+        let changes = diff(&self.programmed, &target);
+        Comparison { changes, target }
     }
 
     /// The value of `expire_quiescent_template` that the latest [`Self::take_changes`] requires, if
@@ -152,7 +163,7 @@ impl Tables {
         }
     }
 
-    /// Frees the copies of the servers that equal those in `target`.
+    /// Saves memory by making the programmed services share equal server lists with `target`.
     pub(super) fn share_servers(&mut self, target: &Table) {
         for (key, service) in target {
             if let Some(programmed) = self.programmed.get_mut(key) {
@@ -161,6 +172,18 @@ impl Tables {
         }
     }
 
+    /// The programmed services that have a key in `services`.
+    fn programmed_subset(&self, services: &Table) -> Table {
+        let mut subset = Table::new();
+        for key in services.keys() {
+            if let Some(service) = self.programmed.get(key) {
+                subset.insert(*key, service.clone());
+            }
+        }
+        subset
+    }
+
+    /// The complete table that the kernel should have: the desired services of the enabled groups.
     fn target_table(&self) -> Table {
         let Some(desired) = &self.desired else {
             return if self.enabled.is_empty() {
@@ -228,7 +251,7 @@ mod tests {
             )
         };
         let reconcile = |tables: &mut Tables| {
-            let (changes, _) = tables.take_changes();
+            let changes = tables.take_changes().changes;
             tables.record_applied(&changes);
             (
                 tables.programmed()[&key(80)].servers.contains_key(&server),
@@ -285,7 +308,7 @@ mod tests {
                 }
                 if reconcile {
                     let complete = tables.target_table();
-                    let (changes, target) = tables.take_changes();
+                    let Comparison { changes, target } = tables.take_changes();
                     prop_assert_eq!(&changes, &diff(tables.programmed(), &complete));
                     tables.record_applied(&changes);
                     tables.share_servers(&target);

@@ -1,5 +1,7 @@
-//! The daemon's side of notifications. The supervisor delivers them, but returns mail, because SMTP
-//! is network input.
+//! The daemon's side of notifications.
+//!
+//! The daemon sends its notices to the supervisor, which runs the scripts and writes to the FIFOs.
+//! The supervisor hands mail back to the daemon, so that SMTP replies are not parsed as root.
 
 use super::notifier::ServiceChange;
 use crate::host::privsep::{self, Connection, Request};
@@ -11,9 +13,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// Any number of real servers can fail at once.
+/// The most notices that wait to be sent. It is large because many real servers can fail at once.
 const QUEUE_CAPACITY: usize = 8192;
-/// Longer than the supervisor waits for the queued scripts.
+/// How long to wait for the reply to the last notice. This is longer than the supervisor waits for
+/// the queued scripts.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A message that follows [`Request::Notifications`]. The lease thread sends its events as reports
@@ -87,11 +90,21 @@ impl NotifyClient {
         self.send(Notice::Service(change)).await;
     }
 
-    /// Waits a few seconds for queued scripts. If `is_stopped` is set, STOP is reported first.
-    pub async fn finish(&self, is_stopped: bool) {
+    /// Ends the notifications, and waits a few seconds for the queued scripts.
+    pub async fn finish(&self) {
+        self.send_last(Notice::Finish { is_stopped: false }).await;
+    }
+
+    /// Like [`Self::finish`], but first reports STOP for all instances and sync groups.
+    pub async fn finish_with_stop(&self) {
+        self.send_last(Notice::Finish { is_stopped: true }).await;
+    }
+
+    /// Sends the last notice, and waits for the supervisor's reply.
+    async fn send_last(&self, notice: Notice) {
         let (done, finished) = oneshot::channel();
         let last = QueuedNotice {
-            notice: Notice::Finish { is_stopped },
+            notice,
             done: Some(done),
         };
         let finish = async {
@@ -114,6 +127,7 @@ impl NotifyClient {
     }
 }
 
+/// Writes the queued notices to `connection`, until the last one has been answered.
 async fn forward_notices(
     mut notices: mpsc::Receiver<QueuedNotice>,
     mut connection: Connection,

@@ -69,18 +69,24 @@ impl Fifo {
     }
 }
 
-fn open_pipe(config: &FifoConfig) -> io::Result<File> {
-    let FifoConfig {
-        path, user, script, ..
-    } = config;
-    let user = user.as_deref().or_else(|| script.as_ref()?.user.as_deref());
-    let owner = match user {
-        Some(user) => {
-            let (uid, _) = find_user(user).map_err(io::Error::other)?;
-            Some(uid.as_raw())
-        }
-        None => None,
+/// The ID of the FIFO's configured user, or else of the user who runs its reader script.
+fn find_owner(config: &FifoConfig) -> io::Result<Option<u32>> {
+    let script_user = config
+        .script
+        .as_ref()
+        .and_then(|script| script.user.as_deref());
+    let Some(user) = config.user.as_deref().or(script_user) else {
+        return Ok(None);
     };
+
+    let (uid, _) = find_user(user).map_err(io::Error::other)?;
+    Ok(Some(uid.as_raw()))
+}
+
+/// Creates the FIFO if it is missing, and opens it in non-blocking mode.
+fn open_pipe(config: &FifoConfig) -> io::Result<File> {
+    let path = &config.path;
+    let owner = find_owner(config)?;
 
     match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
         Ok(()) => std::os::unix::fs::lchown(path, owner, None)?,

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 /// How often an overdue lease is checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Limits the length of the channel while there are no notifications.
+/// How often events are read without a notification, so that they do not pile up in the channel.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The lease that this node must hold when a notification is delivered.
@@ -26,18 +26,21 @@ pub struct RequiredLease {
     pub token: Option<u64>,
 }
 
-/// The receiving end of the channel, shared by the tasks of the notification thread.
+/// Tracks this node's leases from the lease thread's reports. It is shared by the tasks of
+/// the notification thread.
 #[derive(Clone)]
 pub struct LeaseTracker(Arc<Mutex<Reader>>);
 
 struct Reader {
     events: mpsc::Receiver<LeaseEvent>,
+    /// Moves all reports that have arrived into `events`.
     fetch: Box<dyn Fn() + Send>,
     table: LeaseTable,
 }
 
 impl LeaseTracker {
-    /// When `fetch` returns, `events` must contain everything that the lease thread has reported.
+    /// Creates a tracker that reads `events`. It calls `fetch` first, which must put everything
+    /// that the lease thread has reported into that channel.
     pub fn new(events: mpsc::Receiver<LeaseEvent>, fetch: impl Fn() + Send + 'static) -> Self {
         let reader = Reader {
             events,
@@ -69,6 +72,7 @@ impl LeaseTracker {
         }
     }
 
+    /// Applies all reported events, and returns the locked state.
     fn drain(&self) -> MutexGuard<'_, Reader> {
         let mut reader = lock(&self.0);
         (reader.fetch)();
@@ -95,7 +99,9 @@ enum Validity {
 /// The leases of this node, according to the events applied so far.
 #[derive(Debug, Default)]
 struct LeaseTable {
+    /// The fencing token of each held lease.
     tokens: BTreeMap<Subject, u64>,
+    /// When all leases expire, unless they are renewed.
     deadline: LeaseInstant,
 }
 

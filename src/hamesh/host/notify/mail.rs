@@ -50,9 +50,21 @@ async fn send(
     mail: &Mail,
     extra_root: Option<Certificate>,
 ) -> Result<(), MailError> {
+    let transport = build_transport(config, node, extra_root)?;
+    transport.send(build_message(config, node, mail)?).await?;
+    Ok(())
+}
+
+/// Configures an SMTP client for `config.server`, without connecting yet.
+fn build_transport(
+    config: &MailConfig,
+    node: &str,
+    extra_root: Option<Certificate>,
+) -> Result<AsyncSmtpTransport<Tokio1Executor>, MailError> {
     let (host, port) = config.server.rsplit_once(':').ok_or(MailError::Server)?;
     let host = host.trim_matches(['[', ']']);
     let port = port.parse().map_err(|_| MailError::Server)?;
+
     let hello_name = config.helo.as_deref().unwrap_or(node);
     let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host)
         .port(port)
@@ -69,9 +81,7 @@ async fn send(
         builder = builder.credentials(read_credentials(login)?);
     }
 
-    let transport = builder.build::<Tokio1Executor>();
-    transport.send(build_message(config, node, mail)?).await?;
-    Ok(())
+    Ok(builder.build())
 }
 
 fn read_credentials(login: &MailLogin) -> Result<Credentials, MailError> {
@@ -105,7 +115,8 @@ fn build_message(config: &MailConfig, node: &str, mail: &Mail) -> Result<Message
     Ok(builder.body(mail.body.clone())?)
 }
 
-/// keepalived configurations often give only a user name, but SMTP requires a domain.
+/// Parses a mail address, and adds `default_domain` if it has none. keepalived configurations often
+/// give only a user name, but SMTP requires a domain.
 fn parse_address(text: &str, default_domain: &str) -> Result<Address, MailError> {
     let (user, domain) = text.rsplit_once('@').unwrap_or((text, default_domain));
     Address::new(user, domain).map_err(|error| MailError::Address(text.to_owned(), error))

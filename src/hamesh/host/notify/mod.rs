@@ -3,6 +3,10 @@
 //!
 //! The formats are those of keepalived. Delivery has its own thread in the supervisor, so it never
 //! delays a failover and survives a crash of the daemon.
+//!
+//! `client` is the daemon's side. In the supervisor, `notifier` turns events into actions, and
+//! `task` performs them through `scripts` and `fifo`, once `leases` has confirmed that a MASTER
+//! notification is still true. Mail goes back to the daemon, where `mail` sends it.
 
 mod client;
 mod fifo;

@@ -1,7 +1,8 @@
 //! Turns events into script runs, FIFO lines and mail in keepalived's formats, without I/O.
 //!
-//! The scripts of one instance, sync group, service or real server run in order, one at a time. A
-//! full queue drops its oldest entry, so that the latest state is always delivered.
+//! A *subject* is an instance or a sync group. The scripts of one subject, service or real
+//! server run in order, one at a time. A full queue drops its oldest entry, so that the latest
+//! state is always delivered.
 
 use super::leases::RequiredLease;
 use hamesh_config::{FifoTopic, InstanceNotify, NotifyConfig, NotifyTrigger, ScriptCommand};
@@ -9,7 +10,9 @@ use hamesh_model::event::{Event, EventKind, Subject};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
+/// The most scripts that wait in one queue.
 pub(super) const MAX_QUEUED_SCRIPTS: usize = 32;
+/// The most events that wait for a reload to configure their subject.
 const MAX_EARLY_EVENTS: usize = 8192;
 
 /// A service or one of its real servers went up or down on this director.
@@ -27,6 +30,7 @@ pub struct ServiceChange {
     pub mail: Option<String>,
 }
 
+/// An input of [`Notifier::handle`].
 #[derive(Debug)]
 pub(super) enum Input {
     Vrrp(Event),
@@ -37,6 +41,7 @@ pub(super) enum Input {
     Stopped,
 }
 
+/// An effect that the [`Notifier`] requests from its caller.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Run the script, then send [`Input::ScriptFinished`].
@@ -57,6 +62,7 @@ pub(super) enum QueueId {
     Service(String, Option<String>),
 }
 
+/// One invocation of a notify script.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ScriptRun {
     pub command: ScriptCommand,
@@ -75,11 +81,13 @@ pub struct Mail {
     pub body: String,
 }
 
+/// The settings of one instance or sync group, and its latest notifications.
 #[derive(Debug, Default)]
 struct SubjectState {
     config: InstanceNotify,
     /// The last transition, updated with the current priority and token.
     last_event: Option<Event>,
+    /// The state that was last mailed. It is not mailed twice in a row.
     last_mailed: Option<EventKind>,
     /// A reload removed the subject. Its entry stays, because its final events can arrive after the
     /// reload.
@@ -109,6 +117,7 @@ impl SubjectState {
     }
 }
 
+/// The state machine that decides which notifications an event causes.
 #[derive(Debug, Default)]
 pub(super) struct Notifier {
     node: String,
@@ -119,6 +128,7 @@ pub(super) struct Notifier {
     early_events: Vec<Event>,
     /// The waiting scripts. A queue exists exactly while one of its scripts is running.
     queues: BTreeMap<QueueId, VecDeque<ScriptRun>>,
+    /// The actions collected during the current call.
     actions: Vec<Action>,
 }
 
@@ -167,6 +177,7 @@ impl Notifier {
         for event in std::mem::take(&mut self.early_events) {
             self.handle_vrrp(event);
         }
+        // Drop the events whose subject is still not configured.
         self.early_events.clear();
 
         std::mem::take(&mut self.actions)
@@ -189,19 +200,23 @@ impl Notifier {
                     });
                 }
             }
-            Input::ScriptFinished(queue) => {
-                match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
-                    Some(run) => self.actions.push(Action::Run(queue, run)),
-                    None => {
-                        self.queues.remove(&queue);
-                    }
-                }
-            }
+            Input::ScriptFinished(queue) => self.start_next_script(queue),
         }
 
         std::mem::take(&mut self.actions)
     }
 
+    /// Starts the next script of `queue`, or removes the queue if it is empty.
+    fn start_next_script(&mut self, queue: QueueId) {
+        match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
+            Some(run) => self.actions.push(Action::Run(queue, run)),
+            None => {
+                self.queues.remove(&queue);
+            }
+        }
+    }
+
+    /// The last event of each configured subject.
     fn current_states(&self) -> Vec<Event> {
         self.subjects
             .values()
@@ -219,6 +234,7 @@ impl Notifier {
         };
 
         let trigger = script_trigger(event.kind);
+
         // Without `notify_deleted`, keepalived reports a removal as FAULT, but does not run
         // `notify_fault`.
         if event.kind == EventKind::Deleted
@@ -327,6 +343,7 @@ impl Notifier {
         self.write(FifoTopic::Vips, line, required_lease(event));
     }
 
+    /// Emits `line` if any FIFO accepts `topic`. A FIFO without a topic accepts all.
     fn write(&mut self, topic: FifoTopic, line: String, lease: Option<RequiredLease>) {
         let mut topics = self.config.fifos.iter().map(|fifo| fifo.topic);
         if topics.any(|wanted| wanted.is_none_or(|wanted| wanted == topic)) {
@@ -334,6 +351,7 @@ impl Notifier {
         }
     }
 
+    /// Emits a mail with keepalived's decorations, if mail is configured.
     fn mail(&mut self, Mail { subject, body }: Mail) {
         let Some(config) = &self.config.mail else {
             return;
@@ -346,6 +364,7 @@ impl Notifier {
         }));
     }
 
+    /// Starts `run` if `queue` is idle, and otherwise appends it.
     fn enqueue(&mut self, queue: QueueId, run: ScriptRun) {
         let Some(waiting) = self.queues.get_mut(&queue) else {
             self.queues.insert(queue.clone(), VecDeque::new());
@@ -362,7 +381,7 @@ impl Notifier {
     }
 }
 
-/// Returns `None` for priority changes, which are only written to FIFOs.
+/// The kind of script that an event runs. Priority changes have none, and only go to FIFOs.
 fn script_trigger(kind: EventKind) -> Option<NotifyTrigger> {
     match kind {
         EventKind::Master => Some(NotifyTrigger::Master),
@@ -375,6 +394,7 @@ fn script_trigger(kind: EventKind) -> Option<NotifyTrigger> {
     }
 }
 
+/// The lease that must still be held when `event` is delivered. Only events of a MASTER need one.
 fn required_lease(event: &Event) -> Option<RequiredLease> {
     match event.kind {
         EventKind::Master | EventKind::MasterRxLowerPri | EventKind::MasterPriority => {
@@ -406,6 +426,7 @@ fn script_arguments(event: &Event) -> [String; 4] {
     ]
 }
 
+/// The mail for a change of state, in keepalived's wording.
 fn transition_mail(Event { subject, kind, .. }: &Event) -> Mail {
     let body = match (subject, kind) {
         (Subject::Instance(_), EventKind::Deleted) => "VRRP Deleted at reload".to_owned(),

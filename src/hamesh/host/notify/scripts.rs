@@ -1,4 +1,7 @@
 //! Runs notify scripts, and the `startup` and `shutdown` scripts.
+//!
+//! A notify script blocks its queue until it exits or reaches its time limit. It then continues in
+//! the *background*, while the next script of the queue starts.
 
 use super::leases::LeaseTracker;
 use super::notifier::{QueueId, ScriptRun};
@@ -22,8 +25,8 @@ pub(super) const STOP_GRACE: Duration = Duration::from_secs(1);
 const MAX_SERVICE_SCRIPTS: usize = 32;
 /// Limits the scripts that keep running after their timeout.
 const MAX_OVERDUE_SCRIPTS: u16 = 32;
-/// keepalived starts notify scripts without waiting. This short wait still keeps quick scripts in
-/// order.
+/// How long a script of a `keepalived.conf` blocks its queue. keepalived does not wait at all, but
+/// this short wait keeps quick scripts in order.
 const CONCURRENT_SCRIPT_HEAD_START: Duration = Duration::from_millis(100);
 /// Limits the scripts of a `keepalived.conf` that run at once. Thousands of instances can change
 /// state together.
@@ -32,10 +35,15 @@ const MAX_CONCURRENT_SCRIPTS: u16 = 4096;
 /// The running notify scripts.
 pub(super) struct ScriptRunner {
     leases: LeaseTracker,
+    /// One task per blocked queue. Each returns its queue when the next script may start.
     tasks: JoinSet<QueueId>,
+    /// Set by [`Self::begin_stop`].
     stopping: watch::Sender<bool>,
+    /// Enforces [`MAX_SERVICE_SCRIPTS`].
     service_slots: Arc<Semaphore>,
+    /// Enforces [`MAX_OVERDUE_SCRIPTS`].
     overdue_slots: Arc<Semaphore>,
+    /// Enforces [`MAX_CONCURRENT_SCRIPTS`].
     concurrent_slots: Arc<Semaphore>,
 }
 
@@ -139,6 +147,8 @@ fn move_to_background(
     });
 }
 
+/// Runs a script unless its lease has ended, and logs the result. Once `stopping` is set, the
+/// script is killed after [`STOP_GRACE`].
 async fn run_script(
     queue: QueueId,
     run: ScriptRun,

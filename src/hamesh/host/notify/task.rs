@@ -15,10 +15,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// Thousands of instances can change state at once.
+/// The most requests that wait for the thread. Thousands of instances can change state at once.
 const QUEUE_CAPACITY: usize = 8192;
+/// How long [`NotifyHandle::finish`] waits for the queued scripts.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// A message from a [`NotifyHandle`] to the thread.
 enum Request {
     Notify(Input),
     Reload(Arc<Config>, Vec<Fifo>),
@@ -114,13 +116,16 @@ fn local_subjects(config: &Config) -> impl Iterator<Item = (Subject, InstanceNot
     instances.chain(groups)
 }
 
+/// The state of the notification thread.
 struct NotifyTask {
     config: Arc<Config>,
     notifier: Notifier,
     scripts: ScriptRunner,
     leases: LeaseTracker,
     fifos: Vec<Fifo>,
+    /// The running scripts that are configured to read a FIFO.
     fifo_readers: Vec<RunningCommand>,
+    /// The mail that the daemon is to send, each with the settings in effect when it was queued.
     mail_queue: mpsc::Sender<(MailConfig, Mail)>,
 }
 
@@ -129,20 +134,26 @@ impl NotifyTask {
         tokio::spawn(self.leases.clone().drain_periodically());
         self.start_fifo_readers().await;
 
-        let (stopped, done) = loop {
+        loop {
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(Request::Notify(input)) => self.handle(input).await,
                     Some(Request::Reload(config, fifos)) => self.reload(config, fifos).await,
-                    Some(Request::Finish { stopped, done }) => break (stopped, done),
+                    Some(Request::Finish { stopped, done }) => {
+                        return self.finish(stopped, done).await;
+                    }
                     None => return,
                 },
                 Some(queue) = self.scripts.next_finished() => {
                     self.handle(Input::ScriptFinished(queue)).await;
                 }
             }
-        };
+        }
+    }
 
+    /// Reports STOP if `stopped` is set, waits for the scripts, ends the FIFO readers, and signals
+    /// `done`.
+    async fn finish(mut self, stopped: bool, done: oneshot::Sender<()>) {
         if stopped {
             self.scripts.begin_stop();
             self.handle(Input::Stopped).await;
@@ -213,6 +224,7 @@ impl NotifyTask {
         }
     }
 
+    /// Writes `line` to the FIFOs for `topic`, unless `lease` has ended.
     async fn write_line(&mut self, topic: FifoTopic, line: &str, lease: Option<&RequiredLease>) {
         if !self.leases.permits(lease).await {
             tracing::warn!(

@@ -1,4 +1,4 @@
-//! The daemon's side of the requests.
+//! Functions with which the daemon sends requests to its supervisor.
 
 use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
 use super::protocol::Request;
@@ -17,18 +17,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How long to wait while the supervisor has a few hundred connections that it has not accepted
-/// yet.
+/// The pause before connecting again if the socket to the supervisor is full. That happens when a
+/// few hundred connections wait to be accepted.
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The supervisor may need this long, beyond a script's own time limits, to report its result.
 const SCRIPT_REPLY_MARGIN: Duration = Duration::from_secs(3);
+/// The time between a heartbeat's reply and the next heartbeat.
 const HEARTBEAT_PAUSE: Duration = Duration::from_secs(1);
+/// The supervisor counts as unresponsive if a heartbeat's reply takes longer than this.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The socket over which connections are passed to the supervisor. Set by [`attach`].
 static SUPERVISOR: OnceLock<OwnedFd> = OnceLock::new();
 static IS_RESPONSIVE: AtomicBool = AtomicBool::new(true);
 
-/// Sends this process's requests to the supervisor that has started it. Fails if there is none.
+/// Adopts standard input as the socket to the supervisor. Fails if it is not a socket.
 pub fn attach() -> io::Result<()> {
     let socket = io::stdin().as_fd().try_clone_to_owned()?;
     rustix::net::sockopt::socket_type(&socket)?;
@@ -49,11 +52,11 @@ fn is_supervised() -> bool {
 
 /// Opens a connection, on which the caller sends a [`Request`].
 pub async fn connect() -> io::Result<Connection> {
-    let (own, other) = UnixStream::pair()?;
+    let (daemon_end, supervisor_end) = UnixStream::pair()?;
     loop {
-        match send_descriptor(supervisor()?, other.as_fd(), SendFlags::DONTWAIT) {
+        match send_descriptor(supervisor()?, supervisor_end.as_fd(), SendFlags::DONTWAIT) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => sleep(BUSY_RETRY_INTERVAL).await,
-            result => return result.and_then(|()| Connection::new(own)),
+            result => return result.and_then(|()| Connection::new(daemon_end)),
         }
     }
 }
@@ -65,13 +68,13 @@ pub async fn call<T: DeserializeOwned>(request: &Request) -> io::Result<T> {
 
 /// Like [`call`], but blocks. Also returns the connection.
 pub fn call_blocking<T: DeserializeOwned>(request: &Request) -> io::Result<(T, UnixStream)> {
-    let (mut own, other) = UnixStream::pair()?;
-    send_descriptor(supervisor()?, other.as_fd(), SendFlags::empty())?;
-    drop(other);
+    let (mut daemon_end, supervisor_end) = UnixStream::pair()?;
+    send_descriptor(supervisor()?, supervisor_end.as_fd(), SendFlags::empty())?;
+    drop(supervisor_end);
 
-    own.write_all(&encode(request)?)?;
-    let reply = read_reply(&own)?;
-    Ok((reply, own))
+    daemon_end.write_all(&encode(request)?)?;
+    let reply = read_reply(&daemon_end)?;
+    Ok((reply, daemon_end))
 }
 
 /// Like [`call_blocking`], for a request whose reply is a file descriptor.
@@ -81,8 +84,8 @@ pub fn request_descriptor(request: &Request) -> io::Result<(OwnedFd, UnixStream)
     Ok((descriptor, connection))
 }
 
-/// Shows the supervisor that the current runtime makes progress. The lease thread has its own
-/// heartbeats.
+/// Sends heartbeats until the connection fails, to show the supervisor that the current runtime
+/// makes progress. The lease thread has its own heartbeats.
 pub async fn exchange_heartbeats() -> io::Result<()> {
     let mut connection = connect().await?;
     connection.send(&Request::Heartbeats).await?;

@@ -27,7 +27,42 @@ const USER_NAME: &str = "hamesh";
 const FALLBACK_ID: u32 = 65_521;
 
 /// Directories that the daemon's user cannot reach by their paths, each with an open descriptor.
-static HIDDEN_DIRECTORIES: OnceLock<Vec<(PathBuf, OwnedFd)>> = OnceLock::new();
+static HIDDEN_DIRECTORIES: OnceLock<Vec<OpenDirectory>> = OnceLock::new();
+
+/// A directory that was opened while the process was still privileged.
+struct OpenDirectory {
+    path: PathBuf,
+    descriptor: OwnedFd,
+}
+
+impl OpenDirectory {
+    /// Whether this process can reach the directory by its path.
+    fn is_reachable(&self) -> bool {
+        accessat(CWD, &self.path, Access::EXISTS, AtFlags::EACCESS).is_ok()
+    }
+
+    /// A path that leads to the directory through its descriptor.
+    fn alias(&self) -> String {
+        format!("/proc/self/fd/{}", self.descriptor.as_raw_fd())
+    }
+}
+
+/// The user and group that the daemon runs as.
+#[derive(Clone, Copy)]
+struct Account {
+    user: Uid,
+    group: Gid,
+}
+
+impl Account {
+    /// The account for a host without [`USER_NAME`].
+    fn fallback() -> Self {
+        Self {
+            user: Uid::from_raw(FALLBACK_ID),
+            group: Gid::from_raw(FALLBACK_ID),
+        }
+    }
+}
 
 /// The result of [`confine`].
 #[derive(Debug, PartialEq, Eq)]
@@ -54,7 +89,7 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
     set_dumpable_behavior(DumpableBehavior::Dumpable)?;
     set_parent_process_death_signal(Some(Signal::KILL))?;
 
-    opened.retain(|(path, _)| accessat(CWD, path, Access::EXISTS, AtFlags::EACCESS).is_err());
+    opened.retain(|directory| !directory.is_reachable());
     HIDDEN_DIRECTORIES.get_or_init(|| opened);
 
     if Uid::effective().is_root() {
@@ -69,10 +104,13 @@ fn prepare_directories(
     role: Role,
     data_dir: &Path,
     runtime_dir: &Path,
-    account: Option<(Uid, Gid)>,
-) -> io::Result<Vec<(PathBuf, OwnedFd)>> {
+    account: Option<Account>,
+) -> io::Result<Vec<OpenDirectory>> {
     let prepare = |path: &Path, flags| match prepare_directory(path, flags, account) {
-        Ok(directory) => Ok((path.to_owned(), directory)),
+        Ok(descriptor) => Ok(OpenDirectory {
+            path: path.to_owned(),
+            descriptor,
+        }),
         Err(error) => {
             let path = path.display();
             let message = format!("cannot give {path} to the daemon's user: {error}");
@@ -82,8 +120,8 @@ fn prepare_directories(
 
     let mut opened = vec![prepare(data_dir, OFlags::empty())?];
     if role == Role::Director {
-        // Any failure shows when the directory is opened. Its parent may be writable by everyone,
-        // as /tmp is.
+        // A failure to create the directory shows when it is opened. Its parent may be writable by
+        // everyone, as /tmp is, so a symbolic link in its place is refused.
         if let Some(parent) = runtime_dir.parent() {
             fs::create_dir_all(parent).ok();
         }
@@ -98,7 +136,7 @@ fn prepare_directories(
 fn drop_privileges(
     role: Role,
     permitted: CapabilitySet,
-    account: Option<(Uid, Gid)>,
+    account: Option<Account>,
 ) -> io::Result<()> {
     let mut kept = CapabilitySet::NET_BIND_SERVICE;
     if role == Role::Director {
@@ -110,7 +148,7 @@ fn drop_privileges(
         remove_capability_from_bounding_set(capability).ok();
     }
 
-    if let Some((user, group)) = account {
+    if let Some(Account { user, group }) = account {
         set_keep_capabilities(true)?;
         setgroups(&[])?;
         setresgid(group, group, group)?;
@@ -134,9 +172,9 @@ fn drop_privileges(
 /// Returns a path by which the daemon can reach one of its directories or a file in it, even below
 /// a directory that it may not enter. Other paths are returned unchanged.
 pub fn reachable_path(path: &Path) -> PathBuf {
-    for (directory, alias) in aliases() {
-        if let Ok(rest) = path.strip_prefix(directory) {
-            return Path::new(&alias).iter().chain(rest).collect();
+    for directory in hidden_directories() {
+        if let Ok(rest) = path.strip_prefix(&directory.path) {
+            return Path::new(&directory.alias()).iter().chain(rest).collect();
         }
     }
 
@@ -144,20 +182,22 @@ pub fn reachable_path(path: &Path) -> PathBuf {
 }
 
 /// Replaces the results of [`reachable_path`] in a message by the configured paths.
-pub fn restore_paths(message: String) -> String {
-    aliases().fold(message, |message, (path, alias)| {
-        message.replace(&alias, &path.to_string_lossy())
-    })
+pub fn restore_paths(mut message: String) -> String {
+    for directory in hidden_directories() {
+        message = message.replace(&directory.alias(), &directory.path.to_string_lossy());
+    }
+    message
 }
 
-fn aliases() -> impl Iterator<Item = (&'static PathBuf, String)> {
-    let hidden = HIDDEN_DIRECTORIES.get().into_iter().flatten();
-    hidden.map(|(path, directory)| (path, format!("/proc/self/fd/{}", directory.as_raw_fd())))
+fn hidden_directories() -> impl Iterator<Item = &'static OpenDirectory> {
+    HIDDEN_DIRECTORIES.get().into_iter().flatten()
 }
 
-/// Returns `None` if this process is not root, or is root in a container or user namespace with no
-/// other user.
-fn select_account(permitted: CapabilitySet) -> io::Result<Option<(Uid, Gid)>> {
+/// Chooses the account to switch to.
+///
+/// Returns `None` if this process cannot switch: it is not root, lacks a capability, or runs in a
+/// user namespace that does not map the account.
+fn select_account(permitted: CapabilitySet) -> io::Result<Option<Account>> {
     // The supervisor must still be able to signal the daemon and to access its files.
     let needed = CapabilitySet::SETUID
         | CapabilitySet::SETGID
@@ -168,15 +208,18 @@ fn select_account(permitted: CapabilitySet) -> io::Result<Option<(Uid, Gid)>> {
         return Ok(None);
     }
 
-    let fallback = (Uid::from_raw(FALLBACK_ID), Gid::from_raw(FALLBACK_ID));
-    // A static binary or a container may have no user database.
-    let (user, group) = User::from_name(USER_NAME)
-        .ok()
-        .flatten()
-        .map_or(fallback, |user| (user.uid, user.gid));
+    let account = match User::from_name(USER_NAME) {
+        Ok(Some(user)) => Account {
+            user: user.uid,
+            group: user.gid,
+        },
+        // A static binary or a container may have no user database.
+        Ok(None) | Err(_) => Account::fallback(),
+    };
 
-    let is_usable = is_mapped("uid_map", user.as_raw())? && is_mapped("gid_map", group.as_raw())?;
-    Ok(is_usable.then_some((user, group)))
+    let is_usable = is_mapped("uid_map", account.user.as_raw())?
+        && is_mapped("gid_map", account.group.as_raw())?;
+    Ok(is_usable.then_some(account))
 }
 
 /// Whether this user namespace has `id`; see user_namespaces(7).
@@ -201,14 +244,10 @@ fn is_mapped(map: &str, id: u32) -> io::Result<bool> {
 
 /// Opens a directory, and transfers it and its files to `account`. Commands such as `hamesh join`
 /// create them as root.
-fn prepare_directory(
-    path: &Path,
-    flags: OFlags,
-    account: Option<(Uid, Gid)>,
-) -> io::Result<OwnedFd> {
+fn prepare_directory(path: &Path, flags: OFlags, account: Option<Account>) -> io::Result<OwnedFd> {
     let flags = flags | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = openat(CWD, path, flags, Mode::empty())?;
-    let Some((user, group)) = account else {
+    let Some(Account { user, group }) = account else {
         return Ok(directory);
     };
 
@@ -248,12 +287,7 @@ mod tests {
         }
         symlink(path("first"), path("data/symbolic")).unwrap();
         fs::hard_link(path("second"), path("data/hard")).unwrap();
-        prepare_directory(
-            &path("data"),
-            OFlags::empty(),
-            Some((Uid::from_raw(FALLBACK_ID), Gid::from_raw(FALLBACK_ID))),
-        )
-        .unwrap();
+        prepare_directory(&path("data"), OFlags::empty(), Some(Account::fallback())).unwrap();
         let owners = ["data", "data/own", "first", "second", ""]
             .map(|name| path(name).metadata().unwrap().uid());
         assert_eq!(owners, [FALLBACK_ID, FALLBACK_ID, 0, 0, 0]);

@@ -21,16 +21,17 @@ use tokio::net::UnixStream;
 pub struct Listener(UnixStream);
 
 impl Listener {
-    /// Also returns the other end, which becomes the daemon's standard input.
+    /// Creates a socket pair. Returns the listener and the other end, which becomes the
+    /// daemon's standard input.
     pub fn new() -> io::Result<(Self, OwnedFd)> {
-        let (own, other) = socketpair(
+        let (supervisor_end, daemon_end) = socketpair(
             AddressFamily::UNIX,
             SocketType::STREAM,
             SocketFlags::CLOEXEC,
             None,
         )?;
-        let connection = Connection::new(own.into())?;
-        Ok((Self(connection.0), other))
+        let connection = Connection::new(supervisor_end.into())?;
+        Ok((Self(connection.0), daemon_end))
     }
 
     /// Waits for a connection. Fails with `UnexpectedEof` once the daemon has exited. Cancel safe.
@@ -105,12 +106,14 @@ impl Connection {
     }
 }
 
+/// Serializes `message`, with its length in front.
 pub(super) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let body = encode_unversioned(message).map_err(io::Error::other)?;
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
     Ok([&length.to_le_bytes()[..], &body].concat())
 }
 
+/// Deserializes a message whose length prefix has been removed.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
     decode_unversioned(body).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
@@ -127,6 +130,7 @@ pub(super) fn read_reply<T: DeserializeOwned>(mut stream: &BlockingStream) -> io
     Ok(decode::<Result<T, SerialError>>(&body)??)
 }
 
+/// Gives an `UnexpectedEof` a message that names the connection. Other errors are unchanged.
 fn explain_closure(error: io::Error) -> io::Error {
     if error.kind() == ErrorKind::UnexpectedEof {
         io::Error::new(
@@ -138,7 +142,8 @@ fn explain_closure(error: io::Error) -> io::Error {
     }
 }
 
-/// A descriptor travels with one byte of data, so concurrent senders do not interleave.
+/// Passes `descriptor` over `socket`. It travels with a single byte of data, so concurrent senders
+/// do not interleave.
 pub(super) fn send_descriptor(
     socket: BorrowedFd<'_>,
     descriptor: BorrowedFd<'_>,
@@ -153,6 +158,7 @@ pub(super) fn send_descriptor(
     Ok(())
 }
 
+/// Receives a descriptor from [`send_descriptor`].
 pub(super) fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

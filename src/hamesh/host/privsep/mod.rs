@@ -20,5 +20,5 @@ pub use client::{
 };
 pub use confinement::{Confinement, confine, reachable_path, restore_paths};
 pub use connection::{Connection, Listener};
-pub use protocol::{ReloadStep, Request, Startup};
+pub use protocol::{FailedCheck, ReloadStep, Request, Startup};
 pub use reports::{HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

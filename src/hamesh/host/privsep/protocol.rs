@@ -1,5 +1,9 @@
-//! The daemon's requests. The supervisor trusts none of them, and checks each against its own
-//! configuration.
+//! The daemon's requests to the supervisor.
+//!
+//! The supervisor starts only the scripts, and opens only the files, that its own copy of the
+//! configuration names. On a director, however, the daemon can replace that configuration:
+//! [`Request::LoadConfig`] and [`Request::WriteClusterFile`] accept any text, which may add a
+//! script that runs as root. The supervisor refuses a new text if `cluster.toml` is read-only.
 
 use hamesh_config::ConfigSnapshot;
 use hamesh_kernel::process::Job;
@@ -14,17 +18,17 @@ use std::path::PathBuf;
 /// given.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Returns [`Startup`].
+    /// Returns the [`Startup`] parameters of the daemon.
     Start,
-    /// Ends the daemon that a restart in place replaces. The connection then carries
-    /// [`Report`](super::Report)s.
+    /// Opens the stream of the lease thread's [`Report`](super::Report)s. During a restart in
+    /// place, the supervisor first ends the previous daemon.
     Reports,
     /// Starts notifications and initializes the tracked files. The connection then carries notices.
     Notifications,
     /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
     NextMail,
-    /// Has no reply itself. Each `()` that follows shows that Raft and the mesh are making
-    /// progress, and is answered.
+    /// Opens the stream of heartbeats, and has no reply itself. Each `()` that follows shows that
+    /// Raft and the mesh are making progress, and is answered.
     Heartbeats,
     /// The node participates in the cluster, or has stopped waiting for a quorum.
     Ready,
@@ -67,8 +71,8 @@ pub enum Request {
         /// For `SCHED_FIFO`.
         priority: i32,
     },
-    /// Runs `hamesh config check` with the binary on disk, which must support this level. If that
-    /// fails, returns its status and its error output, as `Option<(String, String)>`.
+    /// Runs `hamesh config check` with the binary on disk, which must support this level. Returns
+    /// a [`FailedCheck`], or `None` if the check succeeds.
     CheckUpgrade(FormatLevel),
     /// Makes the supervisor execute the binary on disk. The daemon then waits to be killed.
     RestartInPlace,
@@ -77,14 +81,14 @@ pub enum Request {
 /// An operation on the configuration that [`Request::LoadConfig`] has read.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ReloadStep {
-    /// Fails unless its `admin.socket` can be bound.
+    /// Fails unless the new `admin.socket` can be bound.
     CheckAdminSocket,
     /// Runs these tracking scripts once. The reply has the outcome of each that has finished in
     /// time, by name.
     RunTrackScripts(BTreeSet<String>),
-    /// Opens its FIFOs. This is the last step that can fail.
+    /// Opens the FIFOs of the new configuration. This is the last step that can fail.
     Prepare,
-    /// Makes it the configuration in effect.
+    /// Puts the new configuration into effect.
     Commit,
 }
 
@@ -97,8 +101,17 @@ pub struct Startup {
     pub data_dir: OsString,
     /// The directory of the lease record.
     pub runtime_dir: OsString,
-    /// After a crash, this is the configuration that was in effect.
+    /// The configuration to run. After a crash, this is the one that was in effect.
     pub config: ConfigSnapshot,
     /// Whether the previous daemon of this supervisor ended without its shutdown sequence.
     pub follows_crash: bool,
+}
+
+/// The reply to [`Request::CheckUpgrade`] if `hamesh config check` has failed.
+#[derive(Serialize, Deserialize)]
+pub struct FailedCheck {
+    /// The exit status, as text.
+    pub status: String,
+    /// The error output, which can quote the configuration.
+    pub stderr: String,
 }

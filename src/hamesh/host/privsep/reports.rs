@@ -19,12 +19,13 @@ use std::time::Duration;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A heartbeat is sent up to this much early if the thread is awake anyway.
 const HEARTBEAT_SLACK: Duration = Duration::from_millis(60);
-/// The kernel charges about 1 KiB for each report, and thousands of instances can change state at
-/// once.
+/// The size of the socket's send buffer. The kernel charges about 1 KiB for each report, and
+/// thousands of instances can change state at once.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
+/// How often a write is retried while the socket is full.
 const BACKLOG_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Beyond this, [`Report::Event`]s are dropped. A flood of advertisements can cause any number of
-/// them.
+/// The backlog beyond which [`Report::Event`]s are dropped. A flood of advertisements can cause any
+/// number of them.
 const MAX_BACKLOG_BYTES: usize = 4 << 20;
 
 /// A message from the lease thread.
@@ -48,10 +49,11 @@ pub struct ReportWriter {
 }
 
 impl ReportWriter {
-    /// Blocks until the previous daemon of this node, if any, has exited.
+    /// Opens the stream to the supervisor. Blocks until any previous daemon of this
+    /// node has exited.
     pub fn connect() -> io::Result<Self> {
         let ((), socket) = call_blocking(&Request::Reports)?;
-        // A witness lacks the capability, but also has nothing to report.
+        // A witness lacks the capability, but reports little besides heartbeats.
         set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).ok();
         Self::new(socket)
     }
@@ -94,6 +96,7 @@ impl ReportWriter {
         }
     }
 
+    /// Writes as much of the backlog as the socket accepts.
     fn flush(&mut self) {
         while !self.backlog.is_empty() {
             match self.socket.write(self.backlog.as_slices().0) {
@@ -117,7 +120,7 @@ pub struct ReportReader {
 }
 
 impl ReportReader {
-    /// `socket` must be non-blocking.
+    /// Wraps the supervisor's end of the stream, which must be non-blocking.
     pub fn new(socket: UnixStream) -> Self {
         Self {
             socket,
@@ -131,9 +134,7 @@ impl ReportReader {
         let result = self.socket.read_to_end(&mut self.partial);
 
         let mut rest = self.partial.as_slice();
-        while let Some((length, tail)) = rest.split_first_chunk()
-            && let Some((body, tail)) = tail.split_at_checked(u32::from_le_bytes(*length) as usize)
-        {
+        while let Some((body, tail)) = split_message(rest) {
             if let Ok(report) = decode(body) {
                 deliver(report);
             }
@@ -143,6 +144,12 @@ impl ReportReader {
 
         result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
+}
+
+/// Splits `bytes` into the body of the first message and the rest, if that message is complete.
+fn split_message(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }
 
 #[cfg(test)]

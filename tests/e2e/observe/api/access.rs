@@ -271,6 +271,6 @@ pub fn busy_port(dir: &Path) -> Result<()> {
     bed.cluster.restart(LB1)?;
     ensure_contains(
         &fs::read_to_string(bed.cluster.log(LB1))?,
-        &["free the port or set admin.metrics"],
+        &["free the port or set admin.listen"],
     )
 }

@@ -1,26 +1,31 @@
-//! The web dashboard: static files that are embedded in the binary. `assets/app.js` is the entry
-//! point.
+//! The web dashboard: static files, embedded in the binary. The entry point is `assets/app.js`.
 
 use axum::Router;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::routing::get;
 
-/// Allows only the daemon's own files and API. Trusted Types make the browser reject `innerHTML`
-/// and similar sinks.
+/// The Content Security Policy, which allows only the daemon's own files and API. Trusted Types
+/// make the browser reject `innerHTML` and similar sinks.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-/// The URL path, media type and content of a file.
-type Asset = (&'static str, &'static str, &'static str);
+/// An embedded file.
+struct Asset {
+    /// The path of its URL.
+    path: &'static str,
+    media_type: &'static str,
+    content: &'static str,
+}
 
+/// Embeds a file from `assets/`. The media type defaults to JavaScript.
 macro_rules! asset {
     ($name:literal, $media_type:literal) => {
-        (
-            concat!("/assets/", $name),
-            $media_type,
-            include_str!(concat!("assets/", $name)),
-        )
+        Asset {
+            path: concat!("/assets/", $name),
+            media_type: $media_type,
+            content: include_str!(concat!("assets/", $name)),
+        }
     };
     ($script:literal) => {
         asset!($script, "text/javascript; charset=utf-8")
@@ -28,7 +33,11 @@ macro_rules! asset {
 }
 
 const ASSETS: &[Asset] = &[
-    ("/", "text/html; charset=utf-8", include_str!("index.html")),
+    Asset {
+        path: "/",
+        media_type: "text/html; charset=utf-8",
+        content: include_str!("index.html"),
+    },
     asset!("icon.svg", "image/svg+xml"),
     asset!("style.css", "text/css; charset=utf-8"),
     asset!("api.js"),
@@ -53,7 +62,12 @@ const ASSETS: &[Asset] = &[
 /// Serves `/` and `/assets/*`.
 pub(super) fn routes() -> Router {
     let mut router = Router::new();
-    for &(path, media_type, content) in ASSETS {
+    for &Asset {
+        path,
+        media_type,
+        content,
+    } in ASSETS
+    {
         let headers = [
             (CONTENT_TYPE, media_type),
             (CONTENT_SECURITY_POLICY, POLICY),
@@ -75,13 +89,13 @@ mod tests {
         let reference = Regex::new(r#""(?:\./|assets/)([^"]+)""#).unwrap();
         let captures = ASSETS
             .iter()
-            .flat_map(|(_, _, content)| reference.captures_iter(content));
+            .flat_map(|asset| reference.captures_iter(asset.content));
         let referenced: BTreeSet<_> = captures
             .map(|capture| capture.extract::<1>().1[0])
             .collect();
         let served: BTreeSet<_> = ASSETS
             .iter()
-            .filter_map(|(path, ..)| path.strip_prefix("/assets/"))
+            .filter_map(|asset| asset.path.strip_prefix("/assets/"))
             .collect();
         assert_eq!(served, referenced);
     }

@@ -14,6 +14,7 @@ use std::fmt::Display;
 /// The values of a sample's labels, in the order of their names.
 type LabelValues<'a, const N: usize> = [&'a dyn Display; N];
 
+/// A response in the Prometheus text format, built one metric family at a time.
 #[derive(Default)]
 pub(super) struct Page(String);
 
@@ -26,6 +27,7 @@ pub(super) struct Family<'a, const N: usize> {
 }
 
 impl Page {
+    /// Starts a gauge whose samples have the given `labels`.
     pub fn gauge<const N: usize>(
         &mut self,
         name: &'static str,
@@ -35,6 +37,7 @@ impl Page {
         self.family("gauge", name, labels, help)
     }
 
+    /// Starts a counter whose samples have the given `labels`.
     pub fn counter<const N: usize>(
         &mut self,
         name: &'static str,
@@ -44,7 +47,7 @@ impl Page {
         self.family("counter", name, labels, help)
     }
 
-    /// Add its samples with [`Family::add_histogram`].
+    /// Starts a histogram. Add its samples with [`Family::add_histogram`].
     pub fn histogram<const N: usize>(
         &mut self,
         name: &'static str,
@@ -77,15 +80,17 @@ impl Page {
 }
 
 impl<const N: usize> Family<'_, N> {
-    /// `value` must print as a number.
+    /// Adds one sample. `value` must print as a number.
     pub fn add(&mut self, labels: LabelValues<'_, N>, value: impl Display) {
         self.write(None, &self.label_set(labels), None, &value);
     }
 
+    /// Adds a sample of 1 for true, or 0 for false.
     pub fn add_flag(&mut self, labels: LabelValues<'_, N>, value: bool) {
         self.add(labels, u8::from(value));
     }
 
+    /// Adds the buckets, the sum and the count of `histogram`.
     pub fn add_histogram(&mut self, labels: LabelValues<'_, N>, histogram: &Histogram) {
         let labels = self.label_set(labels);
         for (bound, count) in histogram.cumulative_counts() {
@@ -107,6 +112,7 @@ impl<const N: usize> Family<'_, N> {
         LabelSet::from_key_and_global(&key, &Default::default())
     }
 
+    /// Writes one line. `suffix` extends the metric's name, and `bound` is a bucket's `le` label.
     fn write(
         &mut self,
         suffix: Option<&'static str>,

@@ -1,5 +1,7 @@
-//! Renders a [`Status`] as Prometheus metrics. All metrics are defined here, and listed in the
-//! manual's `monitoring.md`.
+//! Renders a [`Status`] as Prometheus metrics.
+//!
+//! All metrics are defined here, and listed in the manual's `monitoring.md`. Each `add_*` function
+//! writes the metrics of one topic.
 
 mod exposition;
 
@@ -21,11 +23,14 @@ pub(super) fn render(status: &Status) -> Bytes {
     add_cluster(&mut page, status);
     add_members(&mut page, status);
     add_vips(&mut page, status);
+    add_failover_durations(&mut page, status);
     add_candidates(&mut page, status);
     add_vrrp_states(&mut page, status);
     add_vrrp_packets(&mut page, status);
     add_trackers(&mut page, status);
+    add_bfd_sessions(&mut page, status);
     add_services(&mut page, status);
+    add_traffic(&mut page, status);
     add_servers(&mut page, status);
 
     page.finish().into()
@@ -130,24 +135,29 @@ fn add_members(page: &mut Page, status: &Status) {
             family.add_flag([&node.name], value(node));
         }
     };
+
     per_node(
         "hamesh_node_reachable",
         "1 if the member is connected on the mesh port.",
         |node| node.reachable,
     );
+
     per_node(
         "hamesh_node_lease_port_reachable",
         "1 if the member is also connected on the lease port.",
         |node| node.lease_port_reachable,
     );
+
     per_node(
         "hamesh_node_lagging",
         "1 if the member does not follow the Raft log.",
         |node| node.lagging,
     );
+
     per_node("hamesh_node_voter", "1 if the member is a voter.", |node| {
         node.voter
     });
+
     per_node(
         "hamesh_node_drained",
         "1 if the member is drained.",
@@ -176,6 +186,7 @@ fn add_vips(page: &mut Page, status: &Status) {
         info.add([&vip.name, &vip.mode], 1);
     }
 
+    // Adds a gauge with one sample for each VIP for which `value` returns a number.
     let mut per_vip = |name, help, value: &dyn Fn(&VipStatus) -> Option<f64>| {
         let mut family = page.gauge(name, ["vip"], help);
         for vip in &status.vips {
@@ -185,50 +196,61 @@ fn add_vips(page: &mut Page, status: &Status) {
         }
     };
     let flag = |value: bool| Some(f64::from(value));
+
     per_vip(
         "hamesh_vip_health",
         "Health of the VIP: 0 ok, 1 degraded, 2 critical.",
         &|vip| Some(health_level(vip.health).into()),
     );
+
     per_vip(
         "hamesh_vip_held",
         "1 if there is a quorum and a member holds the lease.",
         &|vip| flag(!vip.holders().is_empty() && status.cluster.quorum),
     );
+
     per_vip(
         "hamesh_vip_standbys",
         "Number of nodes that could take over.",
         &|vip| Some(vip.spare_nodes() as f64),
     );
+
     per_vip(
         "hamesh_vip_announcers",
         "Number of nodes that announce the host route; absent with VRRP.",
         &|vip| (vip.mode != VipMode::Vrrp).then_some(vip.announced_by.len() as f64),
     );
+
     per_vip(
         "hamesh_vip_fencing_token",
         "Fencing token of the holder; absent without a holder.",
         &|vip| vip.token.map(|token| token as f64),
     );
+
     per_vip("hamesh_vip_master", "1 if this node is MASTER.", &|vip| {
         flag(vip.state == VipState::Running(StateKind::Master))
     });
+
     per_vip(
         "hamesh_vip_gate_open",
         "1 if this node serves the VIP.",
         &|vip| flag(vip.gate == GateState::Open),
     );
+
     per_vip(
         "hamesh_vip_external_master",
         "1 if this node follows a MASTER outside the cluster.",
         &|vip| flag(vip.external_master.is_some()),
     );
+
     per_vip(
         "hamesh_lease_remaining_seconds",
         "Remaining lease; 0 on a standby.",
         &|vip| Some(vip.lease_remaining_ms.unwrap_or(0) as f64 / 1e3),
     );
+}
 
+fn add_failover_durations(page: &mut Page, status: &Status) {
     let mut durations = page.histogram(
         "hamesh_failover_duration_seconds",
         ["previous_holder"],
@@ -240,7 +262,7 @@ fn add_vips(page: &mut Page, status: &Status) {
 }
 
 fn add_candidates(page: &mut Page, status: &Status) {
-    // A node that has just restarted can be a candidate with two sessions.
+    // A restarted node can be a candidate with two sessions, but must appear only once.
     let mut candidates = BTreeMap::new();
     for vip in &status.vips {
         for candidate in &vip.candidates {
@@ -320,16 +342,19 @@ fn add_vrrp_packets(page: &mut Page, status: &Status) {
             family.add([vip], value(instance));
         }
     };
+
     per_instance(
         "hamesh_vip_conflicts_total",
         "Address conflicts detected.",
         |instance| instance.conflict.map_or(0, |conflict| conflict.count),
     );
+
     per_instance(
         "hamesh_vrrp_adverts_sent_total",
         "Advertisements sent.",
         |instance| instance.vrrp.sent,
     );
+
     per_instance(
         "hamesh_vrrp_adverts_received_total",
         "Valid advertisements received.",
@@ -362,7 +387,7 @@ fn add_vrrp_packets(page: &mut Page, status: &Status) {
 }
 
 fn add_trackers(page: &mut Page, status: &Status) {
-    // Two trackers can have the same name, for example two checks of one address.
+    // Trackers with the same name, such as two checks of one address, share one sample.
     let mut trackers = BTreeMap::<_, Vec<_>>::new();
     for vip in &status.vips {
         for track in &vip.track {
@@ -379,22 +404,27 @@ fn add_trackers(page: &mut Page, status: &Status) {
             family.add([vip, tracker], value(tracks));
         }
     };
+
     per_tracker(
         "hamesh_tracker_up",
         "0 if the tracker causes FAULT or a lower priority, otherwise 1.",
         |tracks| tracks.iter().all(|track| !track.failing).into(),
     );
+
     per_tracker(
         "hamesh_tracker_fault",
         "1 if the tracker puts the VIP into FAULT on this node.",
         |tracks| tracks.iter().any(|track| track.fault).into(),
     );
+
     per_tracker(
         "hamesh_tracker_priority_delta",
         "Amount that the tracker adds to the priority.",
         |tracks| tracks.iter().map(|track| track.priority_delta).sum(),
     );
+}
 
+fn add_bfd_sessions(page: &mut Page, status: &Status) {
     let mut bfd = page.gauge(
         "hamesh_bfd_up",
         ["session", "neighbour"],
@@ -433,7 +463,9 @@ fn add_services(page: &mut Page, status: &Status) {
             servers.add([&service.name, &state], count);
         }
     }
+}
 
+fn add_traffic(page: &mut Page, status: &Status) {
     // The kernel's counters restart at 0 each time this node takes over the service.
     let mut traffic = |name, help, value: fn(Traffic) -> u64| {
         let mut family = page.counter(name, ["service"], help);
@@ -441,26 +473,31 @@ fn add_services(page: &mut Page, status: &Status) {
             family.add([&service.name], service.traffic.map_or(0, value));
         }
     };
+
     traffic(
         "hamesh_service_connections_total",
         "Connections scheduled by IPVS.",
         |traffic| traffic.connections,
     );
+
     traffic(
         "hamesh_service_received_packets_total",
         "Packets from clients.",
         |traffic| traffic.packets_in,
     );
+
     traffic(
         "hamesh_service_sent_packets_total",
         "Packets to clients; only NAT counts them.",
         |traffic| traffic.packets_out,
     );
+
     traffic(
         "hamesh_service_received_bytes_total",
         "Bytes from clients.",
         |traffic| traffic.bytes_in,
     );
+
     traffic(
         "hamesh_service_sent_bytes_total",
         "Bytes to clients; only NAT counts them.",
@@ -484,16 +521,19 @@ fn add_servers(page: &mut Page, status: &Status) {
             }
         }
     };
+
     per_server(
         "hamesh_server_up",
         "0 if the real server is down, otherwise 1.",
         |server| (server.state != ServerState::Down).into(),
     );
+
     per_server(
         "hamesh_server_active_connections",
         "Active IPVS connections.",
         |server| server.connections.unwrap_or_default().active,
     );
+
     per_server(
         "hamesh_server_inactive_connections",
         "Inactive IPVS connections.",
@@ -514,7 +554,7 @@ fn local_node(status: &Status) -> Option<&NodeStatus> {
     status.nodes.iter().find(|node| node.name == status.node)
 }
 
-/// A witness runs no checks, and would report every real server as up.
+/// The services to report. A witness has none: it runs no checks, so all servers would seem up.
 fn checked_services(status: &Status) -> &[ServiceStatus] {
     if local_node(status).is_some_and(|node| node.role == Role::Director) {
         &status.services

@@ -1,4 +1,5 @@
-//! The route that changes the cluster, and the record of its use.
+//! The routes that execute commands and report who may send them. Each command is recorded
+//! in the history.
 
 use super::context::{Api, NoParameters};
 use crate::admin::api::access::Peer;
@@ -47,7 +48,7 @@ pub(super) async fn get_access(
     })
 }
 
-/// A client that may send commands. The request is rejected before its body is read otherwise.
+/// Extracts a client that may send commands, and rejects any other before the body is read.
 pub(super) struct Operator(pub(super) Peer);
 
 impl FromRequestParts<Api> for Operator {
@@ -97,6 +98,7 @@ pub(super) async fn send_command(
     }
 }
 
+/// Executes `command`, and records its sender and result in the history.
 async fn execute_and_record(
     api: Api,
     peer: Peer,
@@ -115,6 +117,7 @@ async fn execute_and_record(
     result
 }
 
+/// Builds the history event for an executed command.
 fn describe(
     command: &AdminCommand,
     sender: &str,
@@ -126,7 +129,7 @@ fn describe(
         Err(_) => ("command_failed", Severity::Warning),
     };
     let outcome = match result {
-        // The output is the secret.
+        // The output of these two commands must not enter the history.
         Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => {
             "created a join token".to_owned()
         }

@@ -22,11 +22,14 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use utoipa::IntoParams;
 
-/// JSON escapes can double the size of a valid text. The rest leaves room for the other fields.
+/// The size limit for the body of `POST /v1/config`. JSON escapes can double the size of a valid
+/// text, and the rest leaves room for the other fields.
 const MAX_CHANGE_BYTES: usize = 3 * MAX_TEXT_BYTES;
 
-/// An operator on the admin socket. `cluster.toml` can contain secrets, and names scripts that run
-/// as root.
+/// Extracts an operator on the admin socket, and rejects any other client.
+///
+/// These routes are not served over TCP, because `cluster.toml` can contain secrets, and names
+/// scripts that run as root.
 pub(super) struct LocalOperator(Peer);
 
 impl FromRequestParts<Api> for LocalOperator {
@@ -43,6 +46,7 @@ impl FromRequestParts<Api> for LocalOperator {
 }
 
 impl LocalOperator {
+    /// Looks up the operator's user name, which can block.
     async fn name(self) -> String {
         spawn_blocking(move || self.0.look_up_name())
             .await

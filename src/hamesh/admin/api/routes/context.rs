@@ -13,11 +13,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
+/// The state that every handler receives. Each of the two listeners has its own instance.
 #[derive(Clone)]
 pub(in crate::admin::api) struct Api {
     pub collector: Arc<StatusCollector>,
     pub commands: Arc<CommandHandler>,
-    /// Renders the two pages that list every real server. The listeners share it.
+    /// Renders the full status and the metrics, which list every real server. Shared by listeners.
     pub listings: Renderer,
     /// Renders only `/readyz`, which thus never waits for another page. The listeners share it.
     pub readiness: Renderer,
@@ -39,42 +40,40 @@ impl Api {
         &self.collector.history
     }
 
-    /// Succeeds if this node or another one has a VIP of this name. This is much cheaper than a
-    /// status.
+    /// Checks that this node or another has a VIP called `name`, without building a whole status.
     pub(super) fn find_vip(&self, name: &str) -> Result<(), NotFound> {
         let config = self.config();
         let state = self.collector.cluster.state();
 
-        let leased = state.groups.keys().map(|group| public_name(group));
-        let remote = leased.filter(|name| !config.sync_groups.contains_key(*name));
-        let is_gossiped = || {
-            self.collector
-                .cluster
-                .gossip
-                .facts()
-                .borrow()
-                .values()
-                .any(|facts| LINK_STATES.read(&facts.values, name).is_some())
-        };
-
+        // The lease of a sync group is not a VIP.
+        let leased = state
+            .groups
+            .keys()
+            .map(|group| public_name(group))
+            .filter(|name| !config.sync_groups.contains_key(*name));
         if config.instances.contains_key(name)
-            || remote.clone().any(|vip| vip == name)
-            || is_gossiped()
+            || leased.clone().any(|vip| vip == name)
+            || self.is_gossiped(name)
         {
             return Ok(());
         }
 
-        let names: BTreeSet<_> = config
-            .instances
-            .keys()
-            .map(String::as_str)
-            .chain(remote)
-            .collect();
+        let configured = config.instances.keys().map(String::as_str);
+        let names: BTreeSet<_> = configured.chain(leased).collect();
         Err(NotFound::new("VIP", name, names.into_iter()))
+    }
+
+    /// Whether any node has published a link state for `vip`.
+    fn is_gossiped(&self, vip: &str) -> bool {
+        let nodes = self.collector.cluster.gossip.facts();
+        nodes
+            .borrow()
+            .values()
+            .any(|facts| LINK_STATES.read(&facts.values, vip).is_some())
     }
 }
 
-/// As the query of a handler, this rejects all parameters.
+/// The query of a handler that takes no parameters. Extracting it rejects any that are given.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoParameters {}

@@ -19,9 +19,10 @@ use futures_util::{Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use utoipa::{IntoParams, ToSchema};
 
-/// Lets clients and proxies tell an idle stream from a dead one.
+/// How often an idle stream sends a comment, so that clients and proxies know that it is alive.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The response to `GET /v1/events`.
@@ -49,8 +50,9 @@ pub(super) struct EventParameters {
 }
 
 impl EventParameters {
-    /// Fails if `vip` is neither a VIP, nor a sync group, nor a removed VIP that is still in the
-    /// history.
+    /// Converts the parameters to a filter.
+    ///
+    /// Fails if `vip` names no VIP, no sync group, and no removed VIP that is still in the history.
     fn into_filter(self, api: &Api) -> Result<EventFilter, ApiError> {
         let Self {
             since,
@@ -149,6 +151,7 @@ pub(super) async fn stream_events(
             "too many event streams are open; close one or poll /v1/events",
         )
     })?;
+    // The stream owns both guards, so they last until the client disconnects.
     let reservation = (permit, connection.exempt());
 
     let (start, events) = follow(api.history().clone(), filter);
@@ -159,7 +162,7 @@ pub(super) async fn stream_events(
             .json_data(&*event)
     });
 
-    // With this ID, a client that reconnects before its first event also misses nothing.
+    // Send an ID first, so that a client that reconnects before its first event misses nothing.
     let messages = stream::iter([Ok(sse::Event::default().id(start.to_string()))]).chain(events);
     let messages = messages.take_until(connection.wait_for_shutdown());
     Ok(Sse::new(messages)
@@ -167,8 +170,10 @@ pub(super) async fn stream_events(
         .into_response())
 }
 
-/// Returns the sequence after which the stream starts, and the stream. A slow client needs no
-/// queue: the stream reads the history when it is polled.
+/// Streams the events that match `filter`, and also returns the sequence number after which
+/// the stream starts.
+///
+/// A slow client needs no queue, because the stream reads the history when it is polled.
 fn follow(history: History, mut filter: EventFilter) -> (u64, impl Stream<Item = Arc<Event>>) {
     let mut sequences = history.subscribe();
     let newest = *sequences.borrow();
@@ -185,23 +190,44 @@ fn follow(history: History, mut filter: EventFilter) -> (u64, impl Stream<Item =
     }
 
     sequences.mark_changed();
-    let batches = stream::unfold(
-        (history, sequences, filter),
-        |(history, mut sequences, mut filter)| async move {
-            sequences.changed().await.ok()?;
-            let examined = *sequences.borrow_and_update();
-            let events = history.query(&filter);
-
-            let after = events
-                .last()
-                .map_or(examined, |event| event.sequence.max(examined));
-            filter.after = Some(after);
-            filter.limit = None;
-            Some((stream::iter(events), (history, sequences, filter)))
-        },
-    );
+    let cursor = Cursor {
+        history,
+        sequences,
+        filter,
+    };
+    let batches = stream::unfold(cursor, |mut cursor| async move {
+        let events = cursor.next_batch().await?;
+        Some((stream::iter(events), cursor))
+    });
 
     (start, batches.flatten())
+}
+
+/// The position of one stream in the history.
+struct Cursor {
+    history: History,
+    /// The sequence number of the newest event.
+    sequences: watch::Receiver<u64>,
+    /// Its `after` advances with each batch.
+    filter: EventFilter,
+}
+
+impl Cursor {
+    /// Waits for the history to grow, and returns the new events that match.
+    async fn next_batch(&mut self) -> Option<Vec<Arc<Event>>> {
+        self.sequences.changed().await.ok()?;
+        let examined = *self.sequences.borrow_and_update();
+        let events = self.history.query(&self.filter);
+
+        // The query may also have returned events that arrived after `examined` was read.
+        let after = events
+            .last()
+            .map_or(examined, |event| event.sequence.max(examined));
+        self.filter.after = Some(after);
+        // The limit applies only to past events.
+        self.filter.limit = None;
+        Some(events)
+    }
 }
 
 #[cfg(test)]

@@ -46,6 +46,7 @@ use utoipa_axum::routes;
 )]
 struct Document;
 
+/// All routes except the dashboard's, together with their OpenAPI descriptions.
 fn documented_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::with_openapi(Document::openapi())
         .routes(routes!(status::get_status))
@@ -68,12 +69,13 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(get_openapi))
 }
 
+/// Builds the router of one listener.
 pub(super) fn router(api: Api) -> Router {
     let api_routes = Router::from(documented_routes().with_state(api));
     with_common_rules(api_routes.merge(dashboard::routes()))
 }
 
-/// Adds the behaviour that does not depend on the route.
+/// Adds the behaviour that all routes share: the `Host` check, JSON errors and default headers.
 fn with_common_rules(router: Router) -> Router {
     let unknown_path = async |uri: Uri| {
         ApiError::new(
@@ -120,6 +122,7 @@ async fn get_openapi(_: Query<NoParameters>) -> Json<utoipa::openapi::OpenApi> {
     Json(openapi_document())
 }
 
+/// Generates the OpenAPI document, and adds the token scheme and every operation's error response.
 fn openapi_document() -> utoipa::openapi::OpenApi {
     let mut document = documented_routes().into_openapi();
     let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));

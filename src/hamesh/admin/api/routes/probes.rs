@@ -1,5 +1,6 @@
-//! The health URLs for load balancers and supervisors. They never wait for the pages of other
-//! clients.
+//! The health URLs for load balancers and supervisors.
+//!
+//! They never queue behind the expensive responses of other routes.
 
 use super::context::{Api, NoParameters};
 use crate::admin::api::error::{ApiError, ErrorResponse};
@@ -22,7 +23,8 @@ pub(super) struct ProbeResponse {
 
 type ProbeResult = Result<Json<ProbeResponse>, ApiError>;
 
-fn conclude(api: &Api, failure: Option<String>) -> ProbeResult {
+/// Responds with status 503 and the reason if there is a `failure`, or else with this node's name.
+fn respond(api: &Api, failure: Option<String>) -> ProbeResult {
     match failure {
         Some(reason) => Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)),
         None => Ok(Json(ProbeResponse {
@@ -31,7 +33,7 @@ fn conclude(api: &Api, failure: Option<String>) -> ProbeResult {
     }
 }
 
-/// Returns a snapshot that is newer than this call.
+/// Requests a fresh status from the lease thread, and fails if that thread does not respond.
 async fn query_lease_thread(api: &Api) -> Result<Arc<FailoverStatus>, ApiError> {
     let status = api.collector.failover.current_status().await;
     status.ok_or_else(|| {
@@ -49,7 +51,7 @@ async fn query_lease_thread(api: &Api) -> Result<Arc<FailoverStatus>, ApiError> 
 ))]
 pub(super) async fn check_liveness(State(api): State<Api>, _: Query<NoParameters>) -> ProbeResult {
     query_lease_thread(&api).await?;
-    conclude(&api, None)
+    respond(&api, None)
 }
 
 /// Checks that this node has a quorum, and that all VIPs of the cluster are served.
@@ -69,7 +71,7 @@ pub(super) async fn check_readiness(
     let check = async move {
         query_lease_thread(&api).await?;
         let failure = api.collector.check_readiness().await.err();
-        let Json(response) = conclude(&api, failure)?;
+        let Json(response) = respond(&api, failure)?;
         Ok(response)
     };
     renderer.json(String::new(), check).await
@@ -102,5 +104,5 @@ pub(super) async fn check_master(
         Some(vip) if !vip.gate_open => Some(format!("this node has no valid lease for {name}")),
         Some(_) => None,
     };
-    conclude(&api, failure)
+    respond(&api, failure)
 }

@@ -10,13 +10,14 @@ use crate::admin::api::error::{ApiError, NotFound};
 use crate::admin::api::metrics;
 use crate::admin::status::explain::Explanation;
 use crate::admin::status::report::Status;
-use crate::checks::health::{ServerQuery, ServerState, ServicePage};
+use crate::checks::health::{ServerDetail, ServerQuery, ServerState, ServicePage};
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+/// The number of real servers on a page, if the request has no `limit`.
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1000;
 
@@ -40,9 +41,11 @@ pub(super) async fn get_status(
     State(api): State<Api>,
     Query(parameters): Query<StatusParameters>,
 ) -> Result<Response, ApiError> {
-    let servers = parameters.servers.unwrap_or(true);
-    let renderer = if servers { api.listings } else { api.summaries };
-    let collect = async move { Ok(api.collector.collect(servers).await) };
+    let (detail, renderer) = match parameters.servers {
+        Some(true) | None => (ServerDetail::Full, api.listings),
+        Some(false) => (ServerDetail::Counts, api.summaries),
+    };
+    let collect = async move { Ok(api.collector.collect(detail).await) };
     renderer.json("status".to_owned(), collect).await
 }
 
@@ -145,7 +148,10 @@ pub(super) async fn get_metrics(
     State(api): State<Api>,
     _: Query<NoParameters>,
 ) -> Result<Response, ApiError> {
-    let render = async move { Ok(metrics::render(&api.collector.collect(true).await).into()) };
+    let render = async move {
+        let status = api.collector.collect(ServerDetail::Full).await;
+        Ok(metrics::render(&status).into())
+    };
     api.listings
         .respond(
             "metrics".to_owned(),

@@ -6,8 +6,10 @@ use crate::admin::status::counters;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use futures_util::future::join_all;
+use hamesh_config::{Config, ServiceConfig};
 use hamesh_model::ipvs::ServiceCounters;
-use hamesh_state::command::{Role, anycast_group};
+use hamesh_state::command::{NodeId, Role, anycast_group};
+use hamesh_state::state::State as ClusterState;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -49,40 +51,43 @@ pub(super) async fn get_traffic(
         .get(&name)
         .ok_or_else(|| NotFound::new("service", &name, config.services.keys()))?;
 
-    let serving: Vec<_> = state
-        .members
-        .iter()
-        .filter(|(node, member)| match &service.vip {
-            Some(vip) => [config.group_of(vip), &anycast_group(vip, &member.name)]
-                .iter()
-                .any(|group| state.holder_node(group) == Some(**node)),
-            None => member.role == Role::Director,
-        })
-        .map(|(node, _)| *node)
-        .collect();
-
+    let serving = serving_nodes(&config, &state, service);
     let requests = serving
         .iter()
         .map(|node| counters::read(&api.collector, *node, &name, service));
     let results = join_all(requests).await;
 
-    let nodes = serving.into_iter().zip(results).map(|(node, result)| {
-        let (counters, error) = match result {
-            Ok(Some(counters)) => (Some(counters), None),
-            Ok(None) => (
-                None,
-                Some("the service is not programmed in IPVS".to_owned()),
-            ),
-            Err(error) => (None, Some(error)),
-        };
-        NodeTraffic {
+    let mut nodes = Vec::new();
+    for (node, result) in serving.into_iter().zip(results) {
+        let mut traffic = NodeTraffic {
             node: state.node_name(node),
-            counters,
-            error,
+            counters: None,
+            error: None,
+        };
+        match result {
+            Ok(Some(counters)) => traffic.counters = Some(counters),
+            Ok(None) => traffic.error = Some("the service is not programmed in IPVS".to_owned()),
+            Err(error) => traffic.error = Some(error),
         }
-    });
+        nodes.push(traffic);
+    }
 
-    Ok(Json(ServiceTraffic {
-        nodes: nodes.collect(),
-    }))
+    Ok(Json(ServiceTraffic { nodes }))
+}
+
+/// Returns the holders of the service's VIP, or every director if it has no VIP.
+fn serving_nodes(config: &Config, state: &ClusterState, service: &ServiceConfig) -> Vec<NodeId> {
+    let mut nodes = Vec::new();
+    for (&node, member) in &state.members {
+        let holds = |group: &str| state.holder_node(group) == Some(node);
+        let is_serving = match &service.vip {
+            Some(vip) => holds(config.group_of(vip)) || holds(&anycast_group(vip, &member.name)),
+            None => member.role == Role::Director,
+        };
+
+        if is_serving {
+            nodes.push(node);
+        }
+    }
+    nodes
 }

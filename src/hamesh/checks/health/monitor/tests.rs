@@ -205,7 +205,8 @@ impl Cluster {
     /// Servers are numbered from 1.
     fn server_status(&self, node: u64, server: usize) -> ServerStatus {
         let names = (1..=9).map(|id| (NodeId(id), format!("lb{id}"))).collect();
-        self.monitors[&NodeId(node)].status(&names, &BTreeMap::new(), true)[0].servers[server - 1]
+        self.monitors[&NodeId(node)].status(&names, &BTreeMap::new(), ServerDetail::Full)[0].servers
+            [server - 1]
             .clone()
     }
 }
@@ -652,7 +653,7 @@ fn observations_of_dead_or_hung_director_expire() {
         Event::Gossip([(NodeId(4), last.clone().into())].into()),
         &|_, _| true,
     );
-    assert_eq!(cluster.monitors[&NodeId(4)].peers.nodes().count(), 0);
+    assert_eq!(cluster.monitors[&NodeId(4)].remote.peers.nodes().count(), 0);
     // They return, but their heartbeats do not advance.
     let mut hung = cluster.facts.clone();
     hung.insert(NodeId(4), last);
@@ -663,7 +664,7 @@ fn observations_of_dead_or_hung_director_expire() {
             .catalog
             .targets()
             .iter()
-            .flat_map(|entry| monitor.peers.observations(entry.id));
+            .flat_map(|entry| monitor.remote.peers.observations(entry.id));
         observations
             .map(|(node, _)| node)
             .collect::<BTreeSet<_>>()
@@ -689,7 +690,11 @@ fn drained_server_is_removed_after_timeout() {
     assert_eq!(cluster.weight(1, 2), Some(0));
     cluster.run_for(2 * SECOND, |_, _| true);
     assert_eq!(cluster.weight(1, 2), None, "the drain timeout has passed");
-    let status = cluster.monitors[&NodeId(1)].status(&NodeNames::new(), &BTreeMap::new(), true);
+    let status = cluster.monitors[&NodeId(1)].status(
+        &NodeNames::new(),
+        &BTreeMap::new(),
+        ServerDetail::Full,
+    );
     assert_eq!(
         status[0].servers[1].admin_override.as_deref(),
         Some("drained")
@@ -851,7 +856,7 @@ fn status_lists_result_of_each_director() {
     let mut cluster = Cluster::new(3, 2, 0);
     cluster.run_for(6 * SECOND, |node, server| node != NodeId(1) || server != 2);
     let names = [(NodeId(1), "lb1".to_owned()), (NodeId(2), "lb2".to_owned())].into();
-    let status = cluster.monitors[&NodeId(1)].status(&names, &BTreeMap::new(), true);
+    let status = cluster.monitors[&NodeId(1)].status(&names, &BTreeMap::new(), ServerDetail::Full);
     let server = &status[0].servers[1];
     assert_eq!(
         (server.state, server.reason.as_deref()),
@@ -928,7 +933,8 @@ fn bfd_result_applies_immediately_without_probe() {
     );
     handle(&mut monitor, 10, session("one", true));
     assert_eq!(handle(&mut monitor, 500, session("two", false)), 1);
-    let status = &monitor.status(&NodeNames::new(), &BTreeMap::new(), true)[0].servers;
+    let status =
+        &monitor.status(&NodeNames::new(), &BTreeMap::new(), ServerDetail::Full)[0].servers;
     assert_eq!(
         (status[0].state, status[1].state),
         (ServerState::Up, ServerState::Down)
@@ -1019,7 +1025,9 @@ fn page_lists_failed_servers_first_and_counts_all() {
         NodeNames::new(),
         BTreeMap::new(),
     );
-    let summary = monitor.status(&names, &stats, false).remove(0);
+    let summary = monitor
+        .status(&names, &stats, ServerDetail::Counts)
+        .remove(0);
     assert_eq!(
         (
             summary.servers.len(),

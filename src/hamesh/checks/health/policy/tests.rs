@@ -525,7 +525,7 @@ fn anycast_layout_is_unchanged_by_failures_and_drains() {
         let layout = &table[&service.listen[0]].layout.as_ref().unwrap().0;
         let layout: Vec<_> = layout
             .iter()
-            .map(|(endpoint, weight)| (last_octet(endpoint.ip), *weight))
+            .map(|entry| (last_octet(entry.endpoint.ip), entry.last_weight))
             .collect();
         assert_eq!(layout, [(1, 1), (2, 2), (3, 3), (9, 3)]);
     }

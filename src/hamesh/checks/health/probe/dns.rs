@@ -8,7 +8,19 @@ use hamesh_config::{ConnectOptions, DnsRecordType};
 use std::net::SocketAddr;
 
 const HEADER_LEN: usize = 12;
+/// The largest UDP message without EDNS.
+const MAX_MESSAGE_LEN: usize = 512;
+/// The QR bit, which marks a response, in the first byte of the flags.
+const FLAG_RESPONSE: u8 = 0x80;
+/// The RD bit in the first byte of the flags.
+const FLAG_RECURSION_DESIRED: u8 = 0x01;
+/// The RCODE field in the second byte of the flags.
+const RESPONSE_CODE_MASK: u8 = 0x0f;
+const CLASS_IN: u16 = 1;
 
+/// Queries the server at `address` for `name`, and succeeds if it reports no error.
+///
+/// Unrelated datagrams are ignored. The caller enforces the timeout.
 pub(super) async fn query(
     address: SocketAddr,
     options: &ConnectOptions,
@@ -23,7 +35,7 @@ pub(super) async fn query(
         .map_err(udp_error)?;
 
     loop {
-        let mut response = [0; 512];
+        let mut response = [0; MAX_MESSAGE_LEN];
         let length = socket.recv(&mut response).await.map_err(udp_error)?;
         if let Some(result) = parse_response(id, &response[..length]) {
             return result;
@@ -33,14 +45,17 @@ pub(super) async fn query(
 
 /// Checks the response code. Returns `None` if the datagram is not a response to query `id`.
 pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), ProbeError>> {
-    let [first, second, flags, code, ..] = *response else {
+    let [id_high, id_low, flags, code, ..] = *response else {
         return None;
     };
-    if response.len() < HEADER_LEN || [first, second] != id.to_be_bytes() || flags & 0x80 == 0 {
+    if response.len() < HEADER_LEN
+        || [id_high, id_low] != id.to_be_bytes()
+        || flags & FLAG_RESPONSE == 0
+    {
         return None;
     }
 
-    let code = match code & 0x0f {
+    let code = match code & RESPONSE_CODE_MASK {
         0 => return Some(Ok(())),
         2 => "SERVFAIL",
         3 => "NXDOMAIN",
@@ -50,10 +65,12 @@ pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), ProbeError>
     Some(Err(ProbeError::Failed(format!("DNS response code {code}"))))
 }
 
-/// Recursion desired, one question, class IN.
+/// Encodes a recursive query with one question of class IN.
 fn encode_query(id: u16, name: &str, record: DnsRecordType) -> Vec<u8> {
     let mut bytes = id.to_be_bytes().to_vec();
-    bytes.extend([0x01, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+    bytes.extend([FLAG_RECURSION_DESIRED, 0]);
+    bytes.extend(1_u16.to_be_bytes()); // QDCOUNT
+    bytes.resize(HEADER_LEN, 0); // The other sections are empty.
 
     for label in name.split('.').filter(|label| !label.is_empty()) {
         // The configuration rejects labels longer than 63 bytes.
@@ -61,9 +78,9 @@ fn encode_query(id: u16, name: &str, record: DnsRecordType) -> Vec<u8> {
         bytes.extend(label.as_bytes());
     }
 
-    bytes.push(0);
+    bytes.push(0); // The root label ends the name.
     bytes.extend((record as u16).to_be_bytes());
-    bytes.extend([0, 1]);
+    bytes.extend(CLASS_IN.to_be_bytes());
     bytes
 }
 

@@ -17,12 +17,14 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 
+/// The size of the read buffer, which must hold the whole response header.
 const MAX_HEADER_LEN: usize = 16 << 10;
 /// Regular expressions are matched against this many bytes at the start of the body.
 const MAX_MATCH_LEN: usize = 64 << 10;
-/// The limit for computing a digest. The body is not buffered.
+/// The longest body whose digest is computed. A longer one fails the probe.
 const MAX_BODY_LEN: usize = 16 << 20;
 
+/// Requests the configured path from `address`, over TLS if configured, and checks the response.
 pub(super) async fn get(
     address: SocketAddr,
     options: &ConnectOptions,
@@ -85,6 +87,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AbruptClose<S> {
     }
 }
 
+/// Performs the request on an established connection, and checks the response.
 async fn send_request(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     address: SocketAddr,
@@ -151,6 +154,7 @@ async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Resul
     check_body(response.into_body(), http).await
 }
 
+/// Reads as much of `body` as needed, and compares it with the configured digest and patterns.
 async fn check_body(mut body: Incoming, http: &HttpProbe) -> Result<(), ProbeError> {
     let mut hasher = md5::Context::new();
     let mut length = 0;
@@ -198,6 +202,7 @@ async fn check_body(mut body: Incoming, http: &HttpProbe) -> Result<(), ProbeErr
     Ok(())
 }
 
+/// Reduces an error of hyper to a short reason for the status output.
 fn http_error(error: hyper::Error) -> ProbeError {
     if error.is_parse() || error.is_parse_too_large() {
         return ProbeError::failed("invalid HTTP response");

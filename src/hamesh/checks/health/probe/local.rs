@@ -14,10 +14,12 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
+/// How many bytes of a file are read in search of its number.
 const MAX_FILE_LEN: u64 = 64;
 
-/// Exit status 0 is a success. With `dynamic`, statuses 2 to 255 also succeed and set the weight to
-/// 0 to 253.
+/// Runs a check script, which succeeds with exit status 0.
+///
+/// With `dynamic`, statuses 2 to 255 also succeed, and set the weight to 0 to 253.
 pub(super) async fn script(
     command: &ScriptCommand,
     time_limit: Duration,
@@ -47,12 +49,16 @@ pub(super) async fn file(
         .await
         .map_err(ProbeError::skipped)?;
 
-    match (weight, number) {
-        (0, number) if (number == 0) != reverse => Ok(WeightAdjustment::Configured),
-        (0, number) => Err(ProbeError::Failed(format!("the file contains {number}"))),
-        (weight, number) => Ok(WeightAdjustment::Relative(
-            number.saturating_mul(weight.into()),
-        )),
+    if weight != 0 {
+        let delta = number.saturating_mul(weight.into());
+        return Ok(WeightAdjustment::Relative(delta));
+    }
+
+    let passes = if reverse { number != 0 } else { number == 0 };
+    if passes {
+        Ok(WeightAdjustment::Configured)
+    } else {
+        Err(ProbeError::Failed(format!("the file contains {number}")))
     }
 }
 
@@ -72,6 +78,7 @@ async fn run_serialised<T: Send + 'static>(
     task.await?
 }
 
+/// Returns the lock for `path`, and discards the locks that are no longer in use.
 fn path_lock(path: &Path) -> Arc<Mutex<()>> {
     static LOCKS: std::sync::Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> =
         std::sync::Mutex::new(BTreeMap::new());
@@ -81,10 +88,11 @@ fn path_lock(path: &Path) -> Arc<Mutex<()>> {
     locks.entry(path.to_owned()).or_default().clone()
 }
 
-/// A missing file or invalid content counts as 0.
+/// Reads the number at the start of a file. A missing file or invalid content counts as 0.
 fn read_number(path: &Path) -> io::Result<i64> {
     let file = match privsep::open_file(path) {
         Ok(file) => file,
+        // The operating system refused to open the file.
         Err(error) if error.raw_os_error().is_some() => return Ok(0),
         Err(error) => return Err(error),
     };
@@ -140,6 +148,7 @@ pub async fn count_processes(process: &TrackProcess) -> Result<u32, ProbeError> 
         .sum())
 }
 
+/// Returns the NUL-separated command line of each process called `name`.
 async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, ProbeError> {
     let lock_key = format!("/proc/{name}");
     let name = name.to_owned();
@@ -150,6 +159,8 @@ async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, ProbeError> {
         .map_err(|error| ProbeError::Skipped(format!("cannot list processes: {error}")))
 }
 
+/// Whether the arguments in `command` match those that `process` requires.
+///
 /// `command` is a NUL-separated command line, starting with the program.
 fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
     let expected: Vec<&[u8]> = process.command[1..].iter().map(String::as_bytes).collect();
@@ -166,6 +177,7 @@ fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
         (ArgumentMatch::Partial, _) | (ArgumentMatch::Initial, None) => {
             actual.starts_with(&expected)
         }
+        // The last expected argument only has to be a prefix of the actual one.
         (ArgumentMatch::Initial, Some((last, first))) => {
             actual.starts_with(first)
                 && actual

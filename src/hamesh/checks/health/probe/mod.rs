@@ -1,5 +1,7 @@
-//! The probes behind each check type. They have a timeout, read a bounded amount of data and follow
-//! no redirects.
+//! The probes behind each check type.
+//!
+//! [`run()`] selects the probe for a check, and each protocol has its own module. Every probe has a
+//! timeout, reads a bounded amount of data and follows no redirects.
 
 pub mod dns;
 mod error;

@@ -7,12 +7,25 @@ use hamesh_vrrp::checksum;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io::Error;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use tokio::net::UdpSocket;
 
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMP_ECHO_REPLY: u8 = 0;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
+const ICMPV6_ECHO_REPLY: u8 = 129;
+
+/// The length of an echo header: type, code, checksum, identifier and sequence number.
 const HEADER_LEN: usize = 8;
-/// The payload is random, which identifies the matching reply.
+/// The position of the checksum in the header.
+const CHECKSUM: Range<usize> = 2..4;
+/// The offset of the part that a reply repeats: identifier, sequence number and payload.
+const ECHOED_OFFSET: usize = 4;
+/// The length of the random payload, which identifies the matching reply.
 const PAYLOAD_LEN: usize = 16;
 
+/// Sends an echo request to `address`, and waits for the reply. The caller applies the timeout.
+///
 /// Uses a raw socket, because `net.ipv4.ping_group_range` disables ping sockets by default.
 pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<(), ProbeError> {
     // `UdpSocket` can drive any connected datagram socket.
@@ -21,15 +34,7 @@ pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<()
         .map_err(ProbeError::skipped)?;
     socket.connect(SocketAddr::new(address, 0)).await?;
 
-    let mut message = [0; HEADER_LEN + PAYLOAD_LEN];
-    message[4..].fill_with(|| fastrand::u8(..));
-    message[0] = if address.is_ipv4() { 8 } else { 128 };
-    // The kernel computes the ICMPv6 checksum itself.
-    if address.is_ipv4() {
-        let sum = checksum::plain(&message);
-        message[2..4].copy_from_slice(&sum.to_be_bytes());
-    }
-
+    let message = build_request(address);
     socket.send(&message).await?;
 
     loop {
@@ -41,22 +46,49 @@ pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<()
     }
 }
 
-/// Whether a packet is the reply to a request.
-pub fn is_reply(is_ipv6: bool, request: &[u8], packet: &[u8]) -> bool {
-    // Raw IPv4 sockets also deliver the IP header.
-    let (header_len, reply_type) = match packet.first() {
-        Some(first) if !is_ipv6 => (usize::from(first & 0x0f) * 4, 0),
-        Some(_) => (0, 129),
-        None => return false,
-    };
+/// Builds an echo request with random contents, in the address family of `destination`.
+fn build_request(destination: IpAddr) -> [u8; HEADER_LEN + PAYLOAD_LEN] {
+    let mut message = [0; HEADER_LEN + PAYLOAD_LEN];
+    message[ECHOED_OFFSET..].fill_with(|| fastrand::u8(..));
 
-    let icmp = packet.get(header_len..).unwrap_or_default();
-    icmp.first() == Some(&reply_type)
-        && icmp
-            .get(4..)
-            .is_some_and(|icmp| request.get(4..) == Some(icmp))
+    if destination.is_ipv4() {
+        message[0] = ICMP_ECHO_REQUEST;
+        let sum = checksum::plain(&message);
+        message[CHECKSUM].copy_from_slice(&sum.to_be_bytes());
+    } else {
+        // The kernel computes the ICMPv6 checksum itself.
+        message[0] = ICMPV6_ECHO_REQUEST;
+    }
+
+    message
 }
 
+/// Whether `packet`, as received from a raw socket, is the echo reply to `request`.
+pub fn is_reply(is_ipv6: bool, request: &[u8], packet: &[u8]) -> bool {
+    let (icmp, reply_type) = if is_ipv6 {
+        (packet, ICMPV6_ECHO_REPLY)
+    } else {
+        (skip_ipv4_header(packet), ICMP_ECHO_REPLY)
+    };
+    let Some(echoed) = icmp.get(ECHOED_OFFSET..) else {
+        return false;
+    };
+
+    icmp.first() == Some(&reply_type) && request.get(ECHOED_OFFSET..) == Some(echoed)
+}
+
+/// Returns the payload of an IPv4 packet, or an empty slice if the header is truncated.
+fn skip_ipv4_header(packet: &[u8]) -> &[u8] {
+    let Some(first) = packet.first() else {
+        return &[];
+    };
+
+    // The low four bits are the header length in 32-bit words.
+    let header_len = usize::from(first & 0x0f) * 4;
+    packet.get(header_len..).unwrap_or_default()
+}
+
+/// Opens a raw ICMP socket with the interface, firewall mark and source address of `options`.
 fn open(address: IpAddr, options: &ConnectOptions) -> Result<Socket, Error> {
     let (domain, protocol) = match address {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),

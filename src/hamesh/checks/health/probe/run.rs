@@ -10,7 +10,10 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// Probes `address` once.
+/// The steps of a script probe that each get the full timeout: lookup, execution and termination.
+const SCRIPT_STEPS: u32 = 3;
+
+/// Probes `address` once, and returns the result with the response time.
 pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
     let start = Instant::now();
     let Check {
@@ -48,28 +51,28 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
         Ok(WeightAdjustment::Configured)
     };
 
-    // A script enforces the timeout itself, separately for lookup, execution and termination.
+    // A script probe enforces the timeout itself, separately for each of its steps.
     let outer_limit = if matches!(probe, Probe::Script { .. }) {
-        3 * *time_limit
+        *time_limit * SCRIPT_STEPS
     } else {
         *time_limit
     };
 
     // Moving the future into `timeout` would double the size of each of thousands of tasks.
     let future = pin!(future);
-    let result = match (timeout(outer_limit, future).await, probe) {
-        (Ok(Ok(adjustment)), _) => CheckResult::Up(adjustment),
-        (Ok(Err(ProbeError::Failed(reason))), _) => CheckResult::Down(reason),
-        (Ok(Err(ProbeError::Skipped(reason))), _) => CheckResult::Skipped(reason),
-        // If no reply is expected, the absence of an ICMP error is a success, and must not count as
-        // slow.
-        (Err(_), Probe::Udp { reply: None, .. }) => {
+    let result = match timeout(outer_limit, future).await {
+        Ok(Ok(adjustment)) => CheckResult::Up(adjustment),
+        Ok(Err(ProbeError::Failed(reason))) => CheckResult::Down(reason),
+        Ok(Err(ProbeError::Skipped(reason))) => CheckResult::Skipped(reason),
+        // A UDP probe that expects no reply succeeds if no ICMP error arrives before the timeout.
+        // That wait must not count as a slow response.
+        Err(_) if matches!(probe, Probe::Udp { reply: None, .. }) => {
             return CheckReport {
                 result: CheckResult::Up(WeightAdjustment::Configured),
                 elapsed: Duration::ZERO,
             };
         }
-        (Err(_), _) => CheckResult::Down(format!("no response within {time_limit:?}")),
+        Err(_) => CheckResult::Down(format!("no response within {time_limit:?}")),
     };
 
     CheckReport {

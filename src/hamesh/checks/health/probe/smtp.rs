@@ -9,22 +9,41 @@ use tokio::net::TcpStream;
 
 /// The limit in bytes for all lines of one reply.
 const MAX_REPLY_LEN: usize = 4096;
+/// The number of digits in a reply code.
+const CODE_LEN: usize = 3;
 
+// The reply codes of RFC 5321 section 4.2.3.
+const SERVICE_READY: u16 = 220;
+const SERVICE_CLOSING: u16 = 221;
+const ACTION_COMPLETED: u16 = 250;
+
+/// The result of parsing the bytes of a reply that have arrived so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ParsedReply {
+    /// The last line has arrived, and starts with this code.
+    Complete(u16),
+    /// The last line has not arrived yet.
+    Incomplete,
+    /// A line does not start with a three-digit code.
+    Invalid,
+}
+
+/// Runs an SMTP session without sending mail. `helo` is the host name to send with HELO.
 pub(super) async fn greet(
     address: SocketAddr,
     options: &ConnectOptions,
     helo: &str,
 ) -> Result<(), ProbeError> {
     let mut stream = connect_tcp(address, options).await?;
-    expect(&mut stream, "the greeting", 220).await?;
+    expect(&mut stream, "the greeting", SERVICE_READY).await?;
 
     stream
         .write_all(format!("HELO {helo}\r\n").as_bytes())
         .await?;
-    expect(&mut stream, "HELO", 250).await?;
+    expect(&mut stream, "HELO", ACTION_COMPLETED).await?;
 
     stream.write_all(b"QUIT\r\n").await?;
-    expect(&mut stream, "QUIT", 221).await
+    expect(&mut stream, "QUIT", SERVICE_CLOSING).await
 }
 
 /// Reads a complete reply and checks its code. `stage` names the step in errors.
@@ -39,35 +58,46 @@ async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<()
         reply.extend_from_slice(&buffer[..length]);
 
         let reason = match parse_reply_code(&reply) {
-            Some(Some(code)) if code == expected => return Ok(()),
-            Some(Some(code)) => format!("SMTP code {code} at {stage}"),
-            Some(None) => "invalid SMTP reply".to_owned(),
-            None if reply.len() > MAX_REPLY_LEN => format!("SMTP reply too long at {stage}"),
-            None => continue,
+            ParsedReply::Complete(code) if code == expected => return Ok(()),
+            ParsedReply::Complete(code) => format!("SMTP code {code} at {stage}"),
+            ParsedReply::Invalid => "invalid SMTP reply".to_owned(),
+            ParsedReply::Incomplete if reply.len() > MAX_REPLY_LEN => {
+                format!("SMTP reply too long at {stage}")
+            }
+            ParsedReply::Incomplete => continue,
         };
         return Err(ProbeError::Failed(reason));
     }
 }
 
-/// Returns the code of the last line of a reply (RFC 5321 section 4.2.1).
-///
-/// The result is `None` if the reply is incomplete, and `Some(None)` if a line has no code.
-pub fn parse_reply_code(reply: &[u8]) -> Option<Option<u16>> {
+/// Finds the code in the last line of a reply (RFC 5321 section 4.2.1).
+pub fn parse_reply_code(reply: &[u8]) -> ParsedReply {
     let complete_lines = reply
         .split_inclusive(|byte| *byte == b'\n')
         .filter(|line| line.ends_with(b"\n"));
 
     for line in complete_lines {
-        let code = line
-            .get(..3)
-            .filter(|code| code.iter().all(u8::is_ascii_digit))
-            .and_then(|code| str::from_utf8(code).ok()?.parse().ok());
-        if code.is_none() || line.get(3) != Some(&b'-') {
-            return Some(code);
+        let Some(code) = line_code(line) else {
+            return ParsedReply::Invalid;
+        };
+
+        // A hyphen after the code announces another line.
+        if line.get(CODE_LEN) != Some(&b'-') {
+            return ParsedReply::Complete(code);
         }
     }
 
-    None
+    ParsedReply::Incomplete
+}
+
+/// Parses the code at the start of `line`.
+fn line_code(line: &[u8]) -> Option<u16> {
+    let digits = line.get(..CODE_LEN)?;
+    if !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+
+    str::from_utf8(digits).ok()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -77,13 +107,13 @@ mod tests {
     #[test]
     fn reply_ends_at_first_line_without_hyphen() {
         let replies: [(&[u8], _); 7] = [
-            (b"220 a\r\n", Some(Some(220))),
-            (b"220-a\r\n250 b\r\n", Some(Some(250))),
-            (b"220\n", Some(Some(220))),
-            (b"220-a\r\n220", None),
-            (b"", None),
-            (b"22\n", Some(None)),
-            (b"\xff\xfe\n220 a\n", Some(None)),
+            (b"220 a\r\n", ParsedReply::Complete(220)),
+            (b"220-a\r\n250 b\r\n", ParsedReply::Complete(250)),
+            (b"220\n", ParsedReply::Complete(220)),
+            (b"220-a\r\n220", ParsedReply::Incomplete),
+            (b"", ParsedReply::Incomplete),
+            (b"22\n", ParsedReply::Invalid),
+            (b"\xff\xfe\n220 a\n", ParsedReply::Invalid),
         ];
         for (reply, expected) in replies {
             assert_eq!(

@@ -10,6 +10,8 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
+/// Opens a TCP connection to `address`.
+///
 /// Dropping the stream sends a reset, so neither side accumulates TIME_WAIT sockets.
 pub(super) async fn connect_tcp(
     address: SocketAddr,
@@ -29,8 +31,7 @@ pub(super) async fn test_tcp(
     let socket = start_connect(address, options)?;
     yield_now().await;
 
-    // `getpeername` succeeds only if the handshake is complete and the connection has not been
-    // reset.
+    // `getpeername` succeeds only on a connection that is established and was not reset.
     if socket.peer_addr().is_ok() {
         Ok(())
     } else {
@@ -38,7 +39,7 @@ pub(super) async fn test_tcp(
     }
 }
 
-/// Sends the SYN.
+/// Opens a socket and sends the SYN, without waiting for the reply.
 fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, ProbeError> {
     let socket = open_tcp(address, options).map_err(ProbeError::skipped)?;
     match socket.connect(&address.into()) {
@@ -61,12 +62,15 @@ fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Err
     Ok(socket)
 }
 
-/// Waits for the end of the handshake.
+/// Waits for the end of the TCP handshake, for at most the connect timeout in `options`.
 async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
     let connected = async {
         let stream = TcpStream::from_std(socket.into())?;
         stream.writable().await?;
-        stream.take_error()?.map_or(Ok(stream), Err)
+        match stream.take_error()? {
+            Some(error) => Err(error),
+            None => Ok(stream),
+        }
     };
 
     match options.timeout {
@@ -80,6 +84,7 @@ async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpS
     }
 }
 
+/// Opens a UDP socket that is connected to `address`, and therefore receives its ICMP errors.
 pub(super) async fn connect_udp(
     address: SocketAddr,
     options: &ConnectOptions,
@@ -100,6 +105,7 @@ fn open_udp(address: SocketAddr, options: &ConnectOptions) -> Result<UdpSocket, 
     UdpSocket::from_std(socket.into())
 }
 
+/// Applies `SO_BINDTODEVICE` and `SO_MARK`, if `options` has an interface or a firewall mark.
 pub(super) fn set_interface_and_mark(
     socket: SockRef<'_>,
     options: &ConnectOptions,
@@ -122,7 +128,10 @@ pub(super) fn source_address(destination: IpAddr, options: &ConnectOptions) -> S
     SocketAddr::new(options.source.unwrap_or(any), options.source_port)
 }
 
-/// A source address that is missing or in use is a local problem.
+/// Classifies an error from `connect`.
+///
+/// A source address that is missing or in use is a local problem, so the probe counts as skipped.
+/// Any other error counts against the server.
 fn connect_error(error: Error) -> ProbeError {
     let is_local = matches!(
         error.kind(),

@@ -9,21 +9,30 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::{Arc, Mutex};
 
-/// Avoids parsing the certificates and keys again for every probe.
-static CLIENT_CACHE: Mutex<Vec<(Arc<TlsMaterial>, Arc<ClientConfig>)>> = Mutex::new(Vec::new());
+/// The clients built so far, so that certificates and keys are not parsed again for every probe.
+static CLIENT_CACHE: Mutex<Vec<CachedClient>> = Mutex::new(Vec::new());
+
+/// A client, with the certificates and keys that it was built from.
+struct CachedClient {
+    material: Arc<TlsMaterial>,
+    client: Arc<ClientConfig>,
+}
 
 /// Returns a TLS 1.2 and 1.3 client. It verifies the server only if a CA is configured.
 pub(super) fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls::Error> {
     let mut cache = lock(&CLIENT_CACHE);
-    if let Some((_, client)) = cache.iter().find(|(material, _)| *material == tls.material) {
-        return Ok(client.clone());
+    if let Some(cached) = cache.iter().find(|cached| cached.material == tls.material) {
+        return Ok(cached.client.clone());
     }
 
     // Evict the entries of configurations that a reload has dropped.
-    cache.retain(|(material, _)| Arc::strong_count(material) > 1);
+    cache.retain(|cached| Arc::strong_count(&cached.material) > 1);
 
     let client = Arc::new(build_client(&tls.material)?);
-    cache.push((tls.material.clone(), client.clone()));
+    cache.push(CachedClient {
+        material: tls.material.clone(),
+        client: client.clone(),
+    });
     Ok(client)
 }
 

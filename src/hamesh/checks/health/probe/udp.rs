@@ -6,8 +6,12 @@ use hamesh_config::{ConnectOptions, UdpReply};
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 
-/// Sends `payload`, or 32 random bytes, and waits for a reply or an ICMP error. The caller applies
-/// the timeout.
+/// The length of the datagram that is sent if the check configures no payload.
+const RANDOM_PAYLOAD_LEN: usize = 32;
+
+/// Sends `payload`, or else random bytes, and waits for a reply or an ICMP error.
+///
+/// If `reply` is set, the received datagram must match it. The caller applies the timeout.
 pub(super) async fn exchange(
     address: SocketAddr,
     options: &ConnectOptions,
@@ -15,7 +19,7 @@ pub(super) async fn exchange(
     reply: Option<&UdpReply>,
 ) -> Result<(), ProbeError> {
     let socket = connect_udp(address, options).await?;
-    let random: [u8; 32] = std::array::from_fn(|_| fastrand::u8(..));
+    let random: [u8; RANDOM_PAYLOAD_LEN] = std::array::from_fn(|_| fastrand::u8(..));
     socket
         .send(payload.unwrap_or(&random))
         .await
@@ -31,21 +35,28 @@ pub(super) async fn exchange(
     Ok(())
 }
 
-/// The prefix is hexadecimal, and `X` matches any digit.
+/// Whether `datagram` has the length and the prefix that `reply` expects.
+///
+/// The prefix is a string of hexadecimal digits, in which `X` matches any digit.
 fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
     let fits = u16::try_from(datagram.len()).is_ok_and(|length| reply.length.contains(&length));
     if !fits || datagram.len() * 2 < reply.prefix.len() {
         return false;
     }
 
-    let digits = datagram.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
-    let expected = reply.prefix.chars().map(|digit| digit.to_digit(16));
-    expected
-        .zip(digits)
-        .all(|(digit, actual)| digit.is_none_or(|digit| digit == u32::from(actual)))
+    let nibbles = datagram.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
+    for (pattern, nibble) in reply.prefix.chars().zip(nibbles) {
+        if let Some(expected) = pattern.to_digit(16)
+            && expected != u32::from(nibble)
+        {
+            return false;
+        }
+    }
+
+    true
 }
 
-/// The kernel reports ICMP "port unreachable" as `ECONNREFUSED`.
+/// Converts the error of a UDP socket, on which `ECONNREFUSED` means ICMP "port unreachable".
 pub(super) fn udp_error(error: Error) -> ProbeError {
     if error.kind() == ErrorKind::ConnectionRefused {
         ProbeError::failed("port unreachable")

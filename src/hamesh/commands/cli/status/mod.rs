@@ -1,4 +1,6 @@
-//! `hamesh status`.
+//! `hamesh status`: prints the state of the cluster once, or whenever it changes.
+//!
+//! The exit code reflects the cluster's health. `render` produces the text.
 
 mod render;
 
@@ -16,12 +18,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use terminal_size::{Height, Width, terminal_size};
 
-/// A daemon that takes longer to respond is probably frozen.
+/// The time limit for a summary. A daemon that takes longer is probably frozen.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of obstacles that a timeout of `--wait` reports.
 const MAX_OBSTACLES: usize = 5;
+/// The ANSI sequences that move the cursor to the top left corner and erase the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 #[derive(clap::Args)]
@@ -56,15 +59,18 @@ impl StatusArgs {
 
         let status = self.fetch(&client)?;
         output::print(&self.format(&status)?)?;
-        Ok(self
-            .error_code(&status)
-            .map_or(ExitCode::SUCCESS, ExitCode::from))
+
+        match self.error_code(&status) {
+            Some(code) => Ok(code.into()),
+            None => Ok(ExitCode::SUCCESS),
+        }
     }
 
+    /// Requests the status. Only JSON output includes the real servers.
     fn fetch(&self, client: &Client) -> Result<Status, Failure> {
         let summary = client.summary()?;
-        // The list of all real servers can take much longer than the summary, which has shown that
-        // the daemon runs.
+        // Listing all real servers can be slow. The summary has shown that the daemon responds, so
+        // use a new client with the longer default timeout.
         if self.query.json && !summary.services.is_empty() {
             self.query.daemon.client()?.status()
         } else {
@@ -73,29 +79,39 @@ impl StatusArgs {
     }
 
     fn format(&self, status: &Status) -> Result<String, Failure> {
-        Ok(match (self.query.json, self.watch) {
-            (true, true) => serde_json::to_string(status)?,
-            (true, false) => serde_json::to_string_pretty(status)?,
-            (false, _) => render::render(status, self.all),
-        })
+        if !self.query.json {
+            return Ok(render::render(status, self.all));
+        }
+
+        // With `--watch`, each status is one line of JSON.
+        if self.watch {
+            Ok(serde_json::to_string(status)?)
+        } else {
+            Ok(serde_json::to_string_pretty(status)?)
+        }
     }
 
+    /// The exit code for `status`, or `None` for success.
     fn error_code(&self, status: &Status) -> Option<ErrorCode> {
+        if !status.cluster.quorum {
+            return Some(ErrorCode::NoQuorum);
+        }
+
         match status.health {
-            _ if !status.cluster.quorum => Some(ErrorCode::NoQuorum),
             Health::Critical => Some(ErrorCode::Failed),
             Health::Degraded => self.check.then_some(ErrorCode::Failed),
             Health::Ok => None,
         }
     }
 
+    /// Implements `--wait`: polls until the exit code would be 0, for at most `timeout`.
     fn wait(&self, client: &Client, timeout: Duration) -> Result<(), Failure> {
         let start = Instant::now();
         loop {
-            let Err(failure) = client
+            let readiness = client
                 .summary()
-                .and_then(|status| self.check_ready(&status))
-            else {
+                .and_then(|status| self.check_ready(&status));
+            let Err(failure) = readiness else {
                 return Ok(());
             };
 
@@ -131,7 +147,9 @@ impl StatusArgs {
         ))
     }
 
-    /// Keeps running while the daemon is unreachable, so that it also shows a restart.
+    /// Implements `--watch`: prints each changed status, until the output is closed.
+    ///
+    /// It keeps running while the daemon is unreachable, so that it also shows a restart.
     fn watch(&self, client: &Client) -> Result<ExitCode, Failure> {
         let redraws = stdout().is_terminal() && !self.query.json;
         let mut previous = String::new();
@@ -150,7 +168,7 @@ impl StatusArgs {
 
             if frame != previous {
                 if redraws {
-                    // `NO_COLOR` must not remove this sequence.
+                    // This bypasses `output::print`, which strips escapes under `NO_COLOR`.
                     print!("{CLEAR_SCREEN}");
                 }
                 let separator = if redraws || self.query.json { "" } else { "\n" };
@@ -165,8 +183,9 @@ impl StatusArgs {
     }
 }
 
-/// Keeps the lines that fit a terminal, so that the first line does not scroll away. The cursor
-/// needs the last row.
+/// Returns the first lines of `frame` that fit a terminal, so that the top does not scroll away.
+///
+/// Long lines wrap and take several rows, and the last row is left for the cursor.
 fn crop(frame: &str, columns: usize, rows: usize) -> String {
     let mut used = 0;
     let mut lines = Vec::new();

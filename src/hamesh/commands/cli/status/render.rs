@@ -1,5 +1,6 @@
-//! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a
-//! terminal.
+//! The text of `hamesh status`.
+//!
+//! Long reasons go below the tables, so that the tables fit a terminal.
 
 use crate::admin::status::problem_kind::NO_LEASE_QUORUM;
 use crate::admin::status::report::{
@@ -19,11 +20,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The length of each list without `--all`.
 const MAX_ROWS: usize = 20;
-/// Further standbys are only counted.
+/// The number of standbys that are named for a VIP. Further ones are only counted.
 const MAX_STANDBYS: usize = 2;
-/// Further directors that announce a VIP are only counted. `hamesh explain` lists them.
+/// The number of announcing directors that are named for a VIP. `hamesh explain` lists all.
 const MAX_ANNOUNCERS: usize = 4;
 
+/// Formats `status`. Unless `all` is set, long lists are cut to their most urgent entries.
 pub fn render(status: &Status, all: bool) -> String {
     let limit = if all { usize::MAX } else { MAX_ROWS };
 
@@ -55,6 +57,7 @@ pub fn render(status: &Status, all: bool) -> String {
     sections.join("\n\n")
 }
 
+/// The first line: the health, the quorum, the leader, and the node that reports them.
 fn headline(status: &Status) -> String {
     let Status { cluster, node, .. } = status;
     let health = paint(
@@ -64,10 +67,12 @@ fn headline(status: &Status) -> String {
 
     let is_blocked =
         |problem: &Problem| problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(node);
-    let quorum = match (cluster.quorum, status.problems.iter().any(is_blocked)) {
-        (false, _) => paint(BAD, "NO QUORUM"),
-        (true, true) => paint(BAD, "no quorum on the lease port"),
-        (true, false) => "quorum".to_owned(),
+    let quorum = if !cluster.quorum {
+        paint(BAD, "NO QUORUM")
+    } else if status.problems.iter().any(is_blocked) {
+        paint(BAD, "no quorum on the lease port")
+    } else {
+        "quorum".to_owned()
     };
 
     let leader = cluster.leader.as_deref().unwrap_or("none");
@@ -86,6 +91,7 @@ fn omitted(total: usize, limit: usize, noun: &str) -> String {
     }
 }
 
+/// Lists the first `limit` problems under a heading.
 pub fn problem_list(problems: &[Problem], limit: usize) -> String {
     let lines = problems.iter().take(limit).map(|problem| {
         let severity = paint(
@@ -100,6 +106,7 @@ pub fn problem_list(problems: &[Problem], limit: usize) -> String {
     format!("{}{lines}{rest}", paint(HEADING, "PROBLEMS"))
 }
 
+/// The table of members, followed by their notes. The `local` node is marked with `*`.
 fn node_table(nodes: &[NodeStatus], local: &str) -> String {
     let rows = nodes.iter().map(|node| {
         let (style, state) = node_state(node);
@@ -122,28 +129,37 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
     );
 
     for node in nodes {
-        let subject = if node.reachable {
-            "not a voter"
-        } else {
-            "unreachable"
-        };
-        if let Some(reason) = &node.reason {
-            text += &paint(PLAIN, format!("\n{}: {subject}, {reason}", node.name));
-        }
-
-        if let [first, others @ ..] = &node.faults[..] {
-            let more = if others.is_empty() {
-                String::new()
-            } else {
-                format!(" (and {} more)", others.len())
-            };
-            text += &paint(PLAIN, format!("\n{}: FAULT, {first}{more}", node.name));
-        }
+        text += &node_notes(node);
     }
 
     text
 }
 
+/// The lines below the table that explain why `node` is unreachable, not a voter, or in FAULT.
+fn node_notes(node: &NodeStatus) -> String {
+    let mut text = String::new();
+    let subject = if node.reachable {
+        "not a voter"
+    } else {
+        "unreachable"
+    };
+    if let Some(reason) = &node.reason {
+        text += &paint(PLAIN, format!("\n{}: {subject}, {reason}", node.name));
+    }
+
+    if let [first, others @ ..] = &node.faults[..] {
+        let more = if others.is_empty() {
+            String::new()
+        } else {
+            format!(" (and {} more)", others.len())
+        };
+        text += &paint(PLAIN, format!("\n{}: FAULT, {first}{more}", node.name));
+    }
+
+    text
+}
+
+/// The style of the row of `node`, and its most serious condition for the STATE column.
 fn node_state(node: &NodeStatus) -> (Style, &'static str) {
     if !node.reachable {
         (BAD, "unreachable")
@@ -160,6 +176,7 @@ fn node_state(node: &NodeStatus) -> (Style, &'static str) {
     }
 }
 
+/// States what prevents two nodes from serving one VIP.
 pub fn guarantee_line(cluster: &ClusterStatus) -> String {
     match cluster.guarantee {
         Guarantee::Quorum => "guarantee: quorum (never two owners)".to_owned(),
@@ -172,6 +189,7 @@ pub fn guarantee_line(cluster: &ClusterStatus) -> String {
     }
 }
 
+/// States the cluster's format level, and the versions of the formats in use.
 fn format_line(status: &Status) -> String {
     let ClusterFormats {
         level,
@@ -189,6 +207,7 @@ fn format_line(status: &Status) -> String {
     format!("format level {level}: log {log}, lease record {lease_record}, wire {wire}")
 }
 
+/// The table of the redundant links to each peer.
 fn link_table(nodes: &[NodeStatus]) -> String {
     let rows = nodes.iter().flat_map(|node| {
         node.links.iter().zip(1_usize..).map(|(link, number)| {
@@ -210,6 +229,8 @@ fn link_table(nodes: &[NodeStatus]) -> String {
 }
 
 /// One table for the VRRP VIPs, and one for those that are announced as host routes.
+///
+/// Only the `limit` least healthy VIPs are listed. If there are more, all are counted below.
 fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
     let mut sorted: Vec<_> = vips.iter().collect();
     sorted.sort_by_key(|vip| Reverse(vip.health));
@@ -228,6 +249,7 @@ fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
 
     let mut text = tables.join("\n\n");
     if vips.len() > limit {
+        // A VIP without a holder is counted under "none".
         let unheld = vips
             .iter()
             .filter(|vip| vip.holders().is_empty())
@@ -291,6 +313,7 @@ fn vip_style(vip: &VipStatus) -> Style {
     }
 }
 
+/// The cells of `vip`, in the order of the columns of [`vrrp_table`].
 fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
     let name = match &vip.sync {
         Some(sync) => format!("{} (in {sync})", vip.name),
@@ -319,6 +342,7 @@ fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
     ]
 }
 
+/// The HOLDER cell. Without a `quorum`, the holder may have changed unnoticed.
 fn holders(vip: &VipStatus, quorum: bool) -> String {
     let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
         return match vip.external_master {
@@ -327,15 +351,21 @@ fn holders(vip: &VipStatus, quorum: bool) -> String {
         };
     };
 
+    if !quorum {
+        return format!("{holders} (last known)");
+    }
+    if vip.mode == VipMode::Anycast {
+        return holders;
+    }
+
     match &vip.pinned {
-        _ if !quorum => format!("{holders} (last known)"),
-        _ if vip.mode == VipMode::Anycast => holders,
         Some(pinned) if *pinned == holders => format!("{holders} (pinned)"),
         Some(pinned) => format!("{holders} (moving to {pinned})"),
         None => with_priority(vip, &holders),
     }
 }
 
+/// Appends the priority of `node` to its name, if it is a candidate for `vip`.
 fn with_priority(vip: &VipStatus, node: &str) -> String {
     let candidate = vip
         .candidates
@@ -347,8 +377,7 @@ fn with_priority(vip: &VipStatus, node: &str) -> String {
     }
 }
 
-/// Lists `shown` items and counts the others, as in `a, b, 3 more`. Returns `None` if there are no
-/// items.
+/// Lists `shown` items and counts the others, as in `a, b, 3 more`. `None` if there are no items.
 fn shorten(items: &[impl ToString], shown: usize) -> Option<String> {
     if items.is_empty() {
         return None;
@@ -376,6 +405,8 @@ fn tally<T: Ord + std::fmt::Display>(values: impl Iterator<Item = T>) -> String 
     counts.join(", ")
 }
 
+/// The table of the first `limit` services: those without a server quorum, then those with the
+/// most servers down.
 fn service_table(services: &[ServiceStatus], limit: usize) -> String {
     let mut sorted: Vec<_> = services.iter().collect();
     sorted.sort_by_key(|service| (service.quorum, Reverse(service.server_counts.down)));
@@ -392,10 +423,12 @@ fn service_table(services: &[ServiceStatus], limit: usize) -> String {
             counts.unknown.to_string(),
             yes_no(service.quorum),
         ];
-        let style = match (service.quorum, counts.down) {
-            (false, _) => BAD,
-            (true, 1..) => WARNING,
-            (true, 0) => PLAIN,
+        let style = if !service.quorum {
+            BAD
+        } else if counts.down > 0 {
+            WARNING
+        } else {
+            PLAIN
         };
         (style, cells)
     });

@@ -80,14 +80,14 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   };
   const row = (vip) => {
     const tracks = h("div.tracks", leasesOf(vip, byVip.get(vip.name)).map(track));
-    return h("div.lane", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), tracks);
+    return h("div.timeline-row", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), tracks);
   };
   const ticks = [0, 0.25, 0.5, 0.75, 1].map((fraction) => h("span", formatTime(start + fraction * (end - start))));
   const legend = [...directors, null].map((node) =>
     h("li", h("span.swatch", { class: colourOf(node) }), node ?? "no holder"),
   );
   const chart = (page) =>
-    h("div.timeline", page.map(row), h("div.lane", h("span"), h("div.axis", ticks)), h("ul.legend", legend));
+    h("div.timeline", page.map(row), h("div.timeline-row", h("span"), h("div.axis", ticks)), h("ul.legend", legend));
 
   const lastMoved = new Map(vips.map((vip) => [vip, Date.parse(byVip.get(vip.name).at(-1)?.time) || 0]));
   const sorted = [...vips].sort((a, b) => lastMoved.get(b) - lastMoved.get(a));

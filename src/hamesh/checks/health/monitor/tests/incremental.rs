@@ -157,13 +157,13 @@ proptest! {
         for step in 0..1_000 {
             now = now + Duration::from_millis(inputs.random.u64(..150));
             let event = inputs.next_event(full.catalog.targets().iter().map(|entry| entry.id).collect());
-            full.changed = Changed::everything(&full.catalog);
-            full.local_failures.clear();
+            full.evaluation.changed = Changed::everything(&full.catalog);
+            full.paths.local_failures.clear();
             let actions = incremental.handle(now, event.clone());
             prop_assert_eq!(&actions, &full.handle(now, event), "step {}", step);
             prop_assert_eq!(incremental.next_deadline(), full.next_deadline());
-            for (entry, tally) in incremental.catalog.targets().iter().zip(&incremental.tallies) {
-                prop_assert_eq!(tally, &incremental.peers.observations(entry.id).collect::<Tally>());
+            for (entry, tally) in incremental.catalog.targets().iter().zip(&incremental.remote.tallies) {
+                prop_assert_eq!(tally, &incremental.remote.peers.observations(entry.id).collect::<Tally>());
             }
             inputs.running.extend(started_probes(&actions));
         }
