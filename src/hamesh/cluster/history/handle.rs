@@ -28,8 +28,6 @@ const MAX_REPLACED_REPORTS: usize = 8;
 pub(super) struct ProblemReport {
     /// Orders the reports of one node, which concurrent exchanges can deliver out of order.
     pub(super) version: Version,
-    /// Whether the node has begun to shut down.
-    pub(super) stopping: bool,
     pub(super) problems: Vec<Problem>,
 }
 
@@ -172,7 +170,15 @@ impl History {
 
     /// Publishes this node's problems to its peers.
     pub fn set_problems(&self, problems: Vec<Problem>) {
-        self.update_report(|report| report.problems = problems);
+        let mut state = lock(&self.0.state);
+        let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
+        if current.problems == problems {
+            return;
+        }
+
+        let version = state.next_version();
+        state.replace_report(self.0.node, ProblemReport { version, problems });
+        self.0.local_changes.send_replace(());
     }
 
     /// The problems that `node` last reported. They are out of date while it is unreachable.
@@ -213,8 +219,6 @@ impl History {
     /// Records that the daemon is about to hand over its VIPs and exit, with the fatal error if
     /// there is one.
     pub fn record_stop(&self, error: Option<String>) {
-        self.update_report(|report| report.stopping = true);
-
         match error {
             Some(error) => self.record_own(
                 STOPPING,
@@ -345,21 +349,6 @@ impl History {
         }
     }
 
-    /// Applies `update` to this node's report. A change gets a new version, and is sent
-    /// to the peers.
-    fn update_report(&self, update: impl FnOnce(&mut ProblemReport)) {
-        let mut state = lock(&self.0.state);
-        let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
-        let mut report = ProblemReport::clone(&current);
-        update(&mut report);
-
-        if report != *current {
-            report.version = state.next_version();
-            state.replace_report(self.0.node, report);
-            self.0.local_changes.send_replace(());
-        }
-    }
-
     /// Applies `change` under the lock, and notifies the subscribers if it has added an event.
     fn change_log(&self, change: impl FnOnce(&mut State)) {
         let mut state = lock(&self.0.state);
@@ -414,38 +403,36 @@ mod tests {
     fn replaced_report_is_kept_for_a_transfer_of_its_time() {
         let history = History::detached(LB1, "lb1");
         let start = Utc::now();
-        for stopping in [true, false] {
-            history.update_report(|report| report.stopping = stopping);
-        }
+        history.set_problems(vec![Problem::example()]);
+        history.set_problems(Vec::new());
 
         let since = |time| {
             history
                 .reports_since(LB1, time)
                 .iter()
-                .map(|report| report.stopping)
+                .map(|report| report.problems.len())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(since(start), [false, true]);
-        assert_eq!(since(DateTime::<Utc>::MAX_UTC), [false]);
+        assert_eq!(since(start), [0, 1]);
+        assert_eq!(since(DateTime::<Utc>::MAX_UTC), [0]);
     }
 
     #[test]
     fn delayed_report_does_not_replace_a_newer_one() {
         let history = History::detached(LB1, "lb1");
-        let report = |incarnation, number, stopping| {
+        let report = |incarnation, number, problems| {
             let report = ProblemReport {
                 version: Version {
                     incarnation,
                     number,
                 },
-                stopping,
-                problems: Vec::new(),
+                problems: vec![Problem::example(); problems],
             };
             history.accept_report(NodeId(2), "lb2", report);
-            history.report_of(NodeId(2)).stopping
+            history.report_of(NodeId(2)).problems.len()
         };
-        assert!(report(1, 5, true));
-        assert!(report(1, 4, false));
-        assert!(!report(2, 0, false));
+        assert_eq!(report(1, 5, 1), 1);
+        assert_eq!(report(1, 4, 0), 1);
+        assert_eq!(report(2, 0, 0), 0);
     }
 }

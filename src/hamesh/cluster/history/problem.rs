@@ -61,6 +61,21 @@ impl Problem {
     }
 }
 
+#[cfg(test)]
+impl Problem {
+    pub(super) fn example() -> Self {
+        Self {
+            code: Self::TRACKER_DOWN.to_owned(),
+            severity: Severity::Warning,
+            node: None,
+            vips: Vec::new(),
+            fault: false,
+            message: "script check is down".to_owned(),
+            advice: None,
+        }
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(node) = &self.node {

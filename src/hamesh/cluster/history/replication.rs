@@ -245,6 +245,7 @@ mod tests {
     use super::*;
     use crate::cluster::history::event::{EventFilter, EventKind, NewEvent, Severity};
     use crate::cluster::history::log::tests::record;
+    use crate::cluster::history::problem::Problem;
     use futures_util::FutureExt;
     use std::cell::Cell;
 
@@ -304,10 +305,11 @@ mod tests {
     #[test]
     fn exchange_carries_both_reports() {
         let (first, second) = (node(1, 0), node(2, 0));
-        first.record_stop(None);
-        second.record_stop(None);
+        first.set_problems(vec![Problem::example()]);
+        second.set_problems(vec![Problem::example()]);
         exchange(&first, &second);
-        assert!(first.report_of(NodeId(2)).stopping && second.report_of(NodeId(1)).stopping);
+        assert_eq!(first.problems_of(NodeId(2)).len(), 1);
+        assert_eq!(second.problems_of(NodeId(1)).len(), 1);
     }
 
     #[test]
