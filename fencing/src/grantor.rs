@@ -109,6 +109,7 @@ pub struct Grantor {
     /// successor.
     latest_grants: BTreeMap<SessionId, u64>,
     losses: LossHistory,
+    /// The highest [`Suspect::round`] so far.
     round: u64,
     schedule: Schedule,
 }
@@ -124,16 +125,34 @@ enum Scope {
     All,
 }
 
+/// A value, and the time at which this leader first saw it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Seen<T> {
+    value: T,
+    at: LeaseInstant,
+}
+
+impl<T: PartialEq> Seen<T> {
+    /// Sets `slot` to `value`. The time is kept if the value has not changed.
+    fn update(slot: &mut Option<Self>, value: Option<T>, now: LeaseInstant) {
+        if slot.as_ref().map(|seen| &seen.value) != value.as_ref() {
+            *slot = value.map(|value| Self { value, at: now });
+        }
+    }
+}
+
 /// A session that is fenced, or that the local voter sees as idle or lagging.
 #[derive(Clone, Debug, Default, Hash)]
 struct Suspect {
+    /// Identifies this suspicion in queries and reports, so that late reports about an earlier one
+    /// are ignored.
     round: u64,
     queried_at: Option<LeaseInstant>,
     retry: Retry,
     /// Whether `retry` refers to the Expire rather than the Fence.
     expiring: bool,
     /// Each voter's latest report and its arrival time.
-    reports: BTreeMap<NodeId, (LeaseInstant, SessionActivity)>,
+    reports: BTreeMap<NodeId, Seen<SessionActivity>>,
 }
 
 impl Suspect {
@@ -144,7 +163,7 @@ impl Suspect {
     ) -> BTreeSet<NodeId> {
         self.reports
             .iter()
-            .filter(|(_, (at, activity))| matches(*at, activity))
+            .filter(|(_, report)| matches(report.at, &report.value))
             .map(|(node, _)| *node)
             .collect()
     }
@@ -201,13 +220,13 @@ struct GroupTimers {
     retry: Retry,
     grantee: Option<SessionId>,
     transfer_proposed_at: Option<LeaseInstant>,
-    /// The index of the entry that granted or last amended the group, and when this leader first
-    /// saw it.
-    granted: Option<(u64, LeaseInstant)>,
-    /// The index of the entry that named the successor, and when this leader first saw it.
-    successor_named: Option<(u64, LeaseInstant)>,
-    /// The candidate that outranks the holder, and since when.
-    preemptor: Option<(SessionId, LeaseInstant)>,
+    /// The index of the entry that granted or last amended the group.
+    granted: Option<Seen<u64>>,
+    /// The index of the entry that named the successor.
+    successor_named: Option<Seen<u64>>,
+    /// The best candidate that outranks the holder.
+    preemptor: Option<Seen<SessionId>>,
+    /// When LAN reports last caused a transfer.
     lan_transfer_at: Option<LeaseInstant>,
 }
 
@@ -216,7 +235,7 @@ impl GroupTimers {
         let timers = [
             (self.retry.proposed_at, self.retry.interval),
             (self.transfer_proposed_at, TRANSFER_RETRY_INTERVAL),
-            (self.preemptor.map(|(_, since)| since), PREEMPT_DELAY),
+            (self.preemptor.map(|preemptor| preemptor.at), PREEMPT_DELAY),
             (self.lan_transfer_at, LAN_TRANSFER_INTERVAL),
         ];
         timers
@@ -226,28 +245,21 @@ impl GroupTimers {
 
     /// Records when this leader first saw the group's current holder and successor.
     fn observe_group(&mut self, now: LeaseInstant, group: &Group) {
-        self.successor_named = match (&group.successor, self.successor_named) {
-            (Some(successor), Some((index, at))) if index == successor.since => Some((index, at)),
-            (Some(successor), Some(_) | None) => Some((successor.since, now)),
-            (None, Some(_) | None) => None,
-        };
+        let named_in = group.successor.as_ref().map(|successor| successor.since);
+        Seen::update(&mut self.successor_named, named_in, now);
 
         if let Some(holder) = &group.holder
-            && self.granted.is_none_or(|(since, _)| since != holder.since)
+            && self
+                .granted
+                .is_none_or(|granted| granted.value != holder.since)
         {
-            self.granted = Some((holder.since, now));
+            self.granted = Some(Seen {
+                value: holder.since,
+                at: now,
+            });
             self.grantee = None;
             self.transfer_proposed_at = None;
         }
-    }
-
-    /// Restarts the preemption delay if `preemptor` differs from the previous one.
-    fn observe_preemptor(&mut self, now: LeaseInstant, preemptor: Option<SessionId>) {
-        self.preemptor = match (preemptor, self.preemptor) {
-            (Some(sid), Some((same, since))) if sid == same => Some((sid, since)),
-            (Some(sid), Some(_) | None) => Some((sid, now)),
-            (None, Some(_) | None) => None,
-        };
     }
 
     /// Returns the challenger to transfer the group to now.
@@ -260,7 +272,11 @@ impl GroupTimers {
         challengers: &[Challenger],
     ) -> Option<Challenger> {
         let preemptor = challengers.iter().find(|challenger| challenger.preempts());
-        self.observe_preemptor(now, preemptor.map(|preemptor| preemptor.sid));
+        Seen::update(
+            &mut self.preemptor,
+            preemptor.map(|preemptor| preemptor.sid),
+            now,
+        );
         if self.is_transferring(now) {
             return None;
         }
@@ -269,8 +285,7 @@ impl GroupTimers {
             return Some(*urgent);
         }
 
-        let (_, since) = self.preemptor?;
-        if now.since(since) < PREEMPT_DELAY {
+        if now.since(self.preemptor?.at) < PREEMPT_DELAY {
             return None;
         }
         preemptor.copied()
@@ -393,7 +408,11 @@ impl Grantor {
                 if let Some(suspect) = self.suspects.get_mut(&report.sid)
                     && suspect.round == report.round
                 {
-                    suspect.reports.insert(from, (now, report.activity));
+                    let report = Seen {
+                        value: report.activity,
+                        at: now,
+                    };
+                    suspect.reports.insert(from, report);
                 }
                 return Some(Scope::Free);
             }
@@ -407,6 +426,7 @@ impl Grantor {
         None
     }
 
+    /// Adopts a new applied state, and returns the groups to examine.
     fn apply_state(
         &mut self,
         now: LeaseInstant,
@@ -531,8 +551,8 @@ impl Grantor {
                 if let Some(at) = suspect.queried_at {
                     timers.push(at + QUERY_INTERVAL);
                 }
-                for (at, activity) in suspect.reports.values() {
-                    timers.push(*at + session.promise.saturating_sub(activity.idle_time));
+                for report in suspect.reports.values() {
+                    timers.push(report.at + session.promise.saturating_sub(report.value.idle_time));
                 }
             }
         }
@@ -540,6 +560,7 @@ impl Grantor {
         now.next_expiry(timers)
     }
 
+    /// The earliest time at which the decision about a group may change without an event.
     fn next_group_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
         let grace_periods = self
             .groups
@@ -717,7 +738,7 @@ impl Grantor {
         };
 
         let local = self.local_activity.get(sid);
-        let is_idle = local.is_none_or(|activity| activity.idle_time >= idle_limit(session));
+        let is_idle = self.is_idle(*sid, session);
         let is_lagging =
             overdue.is_some_and(|index| local.is_none_or(|activity| activity.acted_index < index));
         let fenced = session.fenced.is_some();
@@ -746,40 +767,18 @@ impl Grantor {
         }
 
         let command = if fenced {
-            let promise = session.promise;
-            let elapsed = suspect.elapsed_voters(now, promise);
-            let voters_are_stable =
-                now.since(self.voters_since) >= promise && now.since(self.started_at) >= promise;
-            // Each voter set is checked separately, because voters may acknowledge under an
-            // uncommitted change.
-            let may_expire =
-                voters_are_stable && self.membership.intersects_every_majority(&elapsed);
-            if !may_expire {
-                return;
-            }
-
-            Command::Expire {
-                sid: *sid,
-                measured_by: leadership,
-                grants: Vec::new(),
-            }
+            self.may_expire(now, *sid, session)
+                .then_some(Command::Expire {
+                    sid: *sid,
+                    measured_by: leadership,
+                    grants: Vec::new(),
+                })
         } else {
-            let idle_voters = suspect.idle_voters(now, session);
-            let is_dead = is_idle && self.membership.intersects_every_quorum(&idle_voters);
-            let is_unresponsive = overdue.is_some_and(|index| {
-                let lagging_voters = suspect.lagging_voters(now, session, index);
-                self.membership.intersects_every_quorum(&lagging_voters)
-            });
-            if !is_dead && !is_unresponsive {
-                return;
-            }
-
-            let cause = if is_dead {
-                FenceCause::Idle
-            } else {
-                FenceCause::Lagging
-            };
-            Command::Fence { sid: *sid, cause }
+            self.fence_cause(now, *sid, session, overdue)
+                .map(|cause| Command::Fence { sid: *sid, cause })
+        };
+        let (Some(command), Some(suspect)) = (command, self.suspects.get_mut(sid)) else {
+            return;
         };
 
         // The Fence and the Expire each start with a fresh backoff.
@@ -794,13 +793,61 @@ impl Grantor {
         }
     }
 
+    /// Whether the local voter has received no renewal of the session for a whole lease.
+    fn is_idle(&self, sid: SessionId, session: &Session) -> bool {
+        self.local_activity
+            .get(&sid)
+            .is_none_or(|activity| activity.idle_time >= idle_limit(session))
+    }
+
+    /// The cause for which the voters' reports justify a Fence, if they do. `overdue` is an entry
+    /// that the session should have acted on.
+    fn fence_cause(
+        &self,
+        now: LeaseInstant,
+        sid: SessionId,
+        session: &Session,
+        overdue: Option<u64>,
+    ) -> Option<FenceCause> {
+        let suspect = self.suspects.get(&sid)?;
+
+        let idle_voters = suspect.idle_voters(now, session);
+        if self.is_idle(sid, session) && self.membership.intersects_every_quorum(&idle_voters) {
+            return Some(FenceCause::Idle);
+        }
+
+        let lagging_voters = suspect.lagging_voters(now, session, overdue?);
+        self.membership
+            .intersects_every_quorum(&lagging_voters)
+            .then_some(FenceCause::Lagging)
+    }
+
+    /// Whether the voters' reports prove that the lease of a fenced session has run out.
+    fn may_expire(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> bool {
+        let Some(suspect) = self.suspects.get(&sid) else {
+            return false;
+        };
+
+        let promise = session.promise;
+        let elapsed = suspect.elapsed_voters(now, promise);
+        let voters_are_stable =
+            now.since(self.voters_since) >= promise && now.since(self.started_at) >= promise;
+
+        // Each voter set is checked separately, because voters may acknowledge under an
+        // uncommitted change.
+        voters_are_stable && self.membership.intersects_every_majority(&elapsed)
+    }
+
     /// The index of the latest grant that `sid` should have acted on by now.
     fn overdue_grant(&self, now: LeaseInstant, sid: SessionId, ttl: Duration) -> Option<u64> {
-        let held = self.state.held_by(sid).filter_map(|(group, holder)| {
-            let (since, seen) = self.groups.get(group)?.granted?;
-            (since == holder.since && now.since(seen) >= ttl.max(MIN_ACT_TIMEOUT)).then_some(since)
+        let timeout = ttl.max(MIN_ACT_TIMEOUT);
+        let overdue = self.state.held_by(sid).filter_map(|(group, holder)| {
+            let granted = self.groups.get(group)?.granted?;
+            let is_overdue = granted.value == holder.since && now.since(granted.at) >= timeout;
+            is_overdue.then_some(granted.value)
         });
-        held.max()
+
+        overdue.max()
     }
 
     /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's
@@ -875,16 +922,18 @@ impl Grantor {
                 .held_by(sid)
                 .filter_map(|(group, _)| self.groups.get(group)?.successor_named);
             named
-                .filter(|(_, at)| now.since(*at) >= timeout)
-                .map(|(index, _)| index)
+                .filter(|named| now.since(named.at) >= timeout)
+                .map(|named| named.value)
                 .max()?
         };
 
         self.is_worth_fencing(now, sid).then_some(index)
     }
 
-    /// A Fence ends all grants of a session. A planned move must not take down a VIP that no other
-    /// node can serve.
+    /// Whether to fence a session that blocks a transfer.
+    ///
+    /// A Fence ends all grants of the session, so each of its groups needs a standby. The exception
+    /// is a holder that is already unreachable on a LAN.
     fn is_worth_fencing(&self, now: LeaseInstant, sid: SessionId) -> bool {
         let held_addresses = OnceCell::new();
         let candidates = |group| self.candidates(group, &self.state, &held_addresses);

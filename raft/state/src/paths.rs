@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a link stays up without a datagram. Keep-alives are sent at least every 250 ms.
+/// How long a link stays up without a datagram. Keep-alives are sent every 500 ms.
 const LINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of the last successful lookup of each link that advertises a host name.

@@ -34,11 +34,13 @@ use std::time::Duration;
 /// How long a planned move waits for the replay of the IPVS connections, at most.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Limits the writes that a peer with a changing address list can cause.
+/// The time from a changed address list to its write. It limits the writes that a peer can cause.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
+/// The lower bound of [`Instances::min_pass_interval`], and its growth per instance.
 const MIN_PASS_INTERVAL: Duration = Duration::from_millis(50);
 const PASS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(400);
 
+/// The instances by name, with their indexes and timers.
 pub(super) struct Instances {
     /// The latest configuration. During a reload, instances keep their previous one until their
     /// lease allows the change.
@@ -52,9 +54,12 @@ pub(super) struct Instances {
     withheld: BTreeSet<GroupName>,
     /// Includes instances that a reload has yet to create.
     track_effects: BTreeMap<InstanceName, TrackEffect>,
+    /// The state that was last notified for each sync group.
     notified_sync_states: BTreeMap<GroupName, EventKind>,
     notifications_muted: bool,
+    /// When to write the address lists that were learned from legacy peers.
     save_at: Option<LeaseInstant>,
+    /// See [`Self::take_changed`].
     changed: bool,
     failovers: FailoverDurations,
     /// The token and first arrival of the latest `TransferReady`.
@@ -62,6 +67,8 @@ pub(super) struct Instances {
 }
 
 impl Instances {
+    /// Creates and starts the instances of `config`. `is_resumed` tells whether the previous
+    /// process left a group served.
     pub(super) fn start(
         cx: &mut Context,
         config: Arc<Config>,
@@ -172,6 +179,7 @@ impl Instances {
         }
     }
 
+    /// Passes a packet to the instance with its interface, family and VRID, if there is one.
     pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, peers: &PeerLinks) {
         let source = packet.header.source;
         let vrid = if packet.ah_ip_header.is_some() {
@@ -432,6 +440,7 @@ impl Instances {
         self.update_tracking(cx, name, |instance, _| instance.set_services_ready());
     }
 
+    /// Applies `update` to the tracking state of an instance, and propagates it to the group.
     fn update_tracking(
         &mut self,
         cx: &mut Context,
@@ -489,6 +498,7 @@ impl Instances {
         self.update_groups_of(cx, [name]);
     }
 
+    /// In guard mode, adopts the states and priorities that keepalived has advertised.
     pub(super) fn follow_keepalived(
         &mut self,
         cx: &mut Context,
@@ -516,6 +526,7 @@ impl Instances {
         }
     }
 
+    /// Prepares the instances of `group` for serving under `token`.
     pub(super) fn begin_claim(&mut self, group: &str, token: FencingToken) {
         let ready_at = self
             .transfer_ready
@@ -529,7 +540,8 @@ impl Instances {
         }
     }
 
-    /// Returns the instance, whose [`Instance::address_set`] has changed, unless it uses VRRP.
+    /// Sets the stage of a routed or anycast instance, which changes its [`Instance::address_set`].
+    /// Returns that instance, or `None` for a VRRP instance.
     pub(super) fn set_route_stage(&mut self, name: &str, stage: RouteStage) -> Option<&Instance> {
         let instance = self.instances.get_mut(name)?;
         if instance.config().uses_vrrp() {
