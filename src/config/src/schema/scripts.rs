@@ -1,6 +1,6 @@
 //! Lists every script that a configuration names.
 
-use super::{Config, Probe, ScriptCommand, ServiceConfig};
+use super::{check::Probe, notify::ScriptCommand, root::Config, service::ServiceConfig};
 
 /// A script, and the part of the configuration that names it.
 #[derive(Clone, Copy, Debug)]
