@@ -5,8 +5,7 @@ use std::process::{ExitCode, abort, exit};
 
 fn main() -> ExitCode {
     // A panic on any thread aborts, so that a partly failed daemon cannot keep a VIP.
-    // `panic = "abort"` is not used, because tests unwind and would need a second build of every
-    // dependency.
+    // `panic = "abort"` alone would not cover the profiles that tests and benchmarks use.
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         // Exits quietly if the output is piped into a program such as `head`.
