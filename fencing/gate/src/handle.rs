@@ -45,6 +45,11 @@ const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
 /// several.
 ///
 /// Every method that returns a `Result` can fail with [`GateError::Rejected`] or [`GateError::Io`].
+/// After a rejection the kernel is unchanged; after an I/O error its state is unknown.
+///
+/// A method updates the handle's copy first, so that a repair includes the change, and restores
+/// the copy if the change fails. A group that may be open always stays in [`Gate::held`], so that
+/// the caller can still release it.
 pub struct Gate {
     pub(super) socket: NftSocket,
     pub(super) _lock: Lock,
@@ -164,12 +169,13 @@ impl Gate {
     pub fn arm(&mut self, deadline: LeaseInstant) -> Result<(), GateError> {
         // The tables may have been replaced by a saved copy, which holds other VIPs.
         if self.is_intact()? {
-            match self.commit_and_arm(deadline, Vec::new()) {
-                Err(GateError::Rejected { .. }) if !self.is_persistent() => {}
-                result => return result,
+            let result = self.commit_and_arm(deadline, Vec::new());
+            if !self.needs_repair(&result) {
+                return result;
             }
         }
 
+        // The repair arms the new tables for this deadline.
         self.deadline = Some(deadline);
         self.repair()
     }
@@ -186,8 +192,8 @@ impl Gate {
         }
 
         let is_already_held = Resources::of(&self.held, &self.config).contains(&resources);
-        let before = self.held.clone();
-        let added = groups.iter().filter(|group| !before.contains(group));
+        let held_before = self.held.clone();
+        let added = groups.iter().filter(|group| !held_before.contains(group));
         self.held.extend(added.cloned());
 
         let add = sets::add(&resources.elements(Scope::Held));
@@ -200,7 +206,7 @@ impl Gate {
         let result = self.repair_if_rejected(result);
         // After any other error the groups may be open, so they must still be released.
         if matches!(result, Err(GateError::Rejected { .. })) {
-            self.held = before;
+            self.held = held_before;
         }
 
         result
@@ -231,7 +237,7 @@ impl Gate {
         let mut requests = sets::add(&added.elements(Scope::Held));
         requests.extend(sets::remove(&removed.elements(Scope::Held)));
 
-        let before = std::mem::replace(&mut self.held, held);
+        let held_before = std::mem::replace(&mut self.held, held);
         if requests.is_empty() {
             return Ok(());
         }
@@ -241,10 +247,13 @@ impl Gate {
             // `Late` means that a repair applied the change and left the gate disarmed.
             Ok(()) | Err(GateError::Late) => Ok(()),
             Err(error @ GateError::Rejected { .. }) => {
-                self.held = before;
+                self.held = held_before;
                 Err(error)
             }
-            Err(error) => self.close().and(Err(error)),
+            Err(error) => {
+                self.close()?;
+                Err(error)
+            }
         }
     }
 
@@ -259,7 +268,7 @@ impl Gate {
         // Two groups on two interfaces can have the same VRID.
         let resources =
             Resources::of(&released, &self.config).without(&Resources::of(&kept, &self.config));
-        let before = std::mem::replace(&mut self.held, kept);
+        let held_before = std::mem::replace(&mut self.held, kept);
 
         let remove = sets::remove(&resources.elements(Scope::Held));
         let result = self.commit_change(&remove);
@@ -267,7 +276,7 @@ impl Gate {
             // `Late` means that a repair applied the change and left the gate disarmed.
             Ok(()) | Err(GateError::Late) => Ok(()),
             Err(error) => {
-                self.held = before;
+                self.held = held_before;
                 Err(error)
             }
         }
@@ -548,7 +557,9 @@ impl Gate {
         deadline: LeaseInstant,
         mut requests: Vec<Request>,
     ) -> Result<(), GateError> {
+        // The latency counts from before both of the following readings.
         let start = lease_now();
+
         // The wall clock is read first, so that a pause between the two readings can only shorten
         // the lease.
         let wall_time = WallClock::now();
@@ -571,14 +582,20 @@ impl Gate {
         Ok(())
     }
 
-    /// Repairs the gate if `result` is a rejection, and otherwise returns `result`.
+    /// Whether `result` shows that another process has altered the tables, which is why the kernel
+    /// rejects a valid change to unprotected ones.
+    fn needs_repair(&self, result: &Result<(), GateError>) -> bool {
+        matches!(result, Err(GateError::Rejected { .. })) && !self.is_persistent()
+    }
+
+    /// Repairs the gate if `result` calls for it, and otherwise returns `result`.
     ///
-    /// If the kernel rejects a valid change to unprotected tables, another process has altered
-    /// them. The repair writes the state in `self`, which already includes the change.
+    /// The repair writes the state in `self`, which already includes the change.
     fn repair_if_rejected(&mut self, result: Result<(), GateError>) -> Result<(), GateError> {
-        match result {
-            Err(GateError::Rejected { .. }) if !self.is_persistent() => self.repair(),
-            result => result,
+        if self.needs_repair(&result) {
+            self.repair()
+        } else {
+            result
         }
     }
 
@@ -795,7 +812,9 @@ impl LockedRuleset {
             requests
         };
 
-        let features = KernelFeatures::all(true);
+        // `into_gate` falls back to unprotected tables on an older kernel.
+        let persistent = true;
+        let features = KernelFeatures::all(persistent);
         self.into_gate(id, features, groups, config, Adopted::default(), build)
     }
 
@@ -806,11 +825,11 @@ impl LockedRuleset {
     }
 
     /// Commits the requests that `build` returns for the given features and egress interfaces, and
-    /// fills the sets. Retries without each feature that the kernel lacks.
+    /// fills the sets. The gate has those of `features` that the kernel supports.
     pub(super) fn into_gate(
         mut self,
         id: GateId,
-        mut features: KernelFeatures,
+        features: KernelFeatures,
         groups: &[GroupDefinition],
         config: &GateConfig,
         Adopted { held, options }: Adopted,
@@ -821,38 +840,65 @@ impl LockedRuleset {
         let usage = Usage::new(config.guard_mode, &elements);
         let wall_clock = WallClock::watch()?;
 
+        let committed = self.commit_with_fallback(features, config, |features, interfaces| {
+            let mut requests = build(features, interfaces, &usage);
+            requests.extend(sets::replace(&elements));
+            requests
+        })?;
+
+        Ok(Gate {
+            socket: self.socket,
+            _lock: self.lock,
+            wall_clock,
+            id,
+            features: committed.features,
+            groups: groups.to_vec(),
+            config: config.clone(),
+            held,
+            options,
+            deadline: None,
+            generation: Some(committed.generation),
+            advertisements: AdvertisementLog::default(),
+            template: RepairTemplate::new(id, committed.features, committed.interfaces, &usage),
+            usage,
+        })
+    }
+
+    /// Commits the requests of `build`, and retries without each feature that the kernel lacks.
+    fn commit_with_fallback(
+        &mut self,
+        mut features: KernelFeatures,
+        config: &GateConfig,
+        build: impl Fn(KernelFeatures, &[String]) -> Vec<Request>,
+    ) -> Result<CommittedTables, GateError> {
         loop {
             let generation = self.socket.generation().map_err(read_error)?;
             let interfaces = dump::egress_interfaces(&self.socket, config, features);
-            let mut requests = build(features, &interfaces, &usage);
-            requests.extend(sets::replace(&elements));
+            let requests = build(features, &interfaces);
 
-            if let Err(error) = self.socket.try_commit(&requests) {
-                let Some(fallback) = fallback_features(features, &requests, &error) else {
-                    return Err(error.into_gate_error(&requests));
-                };
-                features = fallback;
-                continue;
+            let Err(error) = self.socket.try_commit(&requests) else {
+                return Ok(CommittedTables {
+                    features,
+                    interfaces,
+                    generation: next_generation(generation),
+                });
+            };
+
+            match fallback_features(features, &requests, &error) {
+                Some(fallback) => features = fallback,
+                None => return Err(error.into_gate_error(&requests)),
             }
-
-            return Ok(Gate {
-                socket: self.socket,
-                _lock: self.lock,
-                wall_clock,
-                id,
-                features,
-                groups: groups.to_vec(),
-                config: config.clone(),
-                held,
-                options,
-                deadline: None,
-                generation: Some(next_generation(generation)),
-                advertisements: AdvertisementLog::default(),
-                template: RepairTemplate::new(id, features, interfaces, &usage),
-                usage,
-            });
         }
     }
+}
+
+/// The form of the tables that the kernel has accepted.
+struct CommittedTables {
+    features: KernelFeatures,
+    /// The interfaces of the egress chain.
+    interfaces: Vec<String>,
+    /// The generation of the ruleset after the commit.
+    generation: u32,
 }
 
 /// The features to retry with, if `error` shows that the kernel lacks one of `features`.

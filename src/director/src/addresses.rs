@@ -61,12 +61,42 @@ pub(super) struct Addresses {
 struct Removal {
     instance: InstanceName,
     set: AddressSet,
-    /// The attempt that is running.
-    operation: Option<OperationId>,
-    /// When to try again, after a failure.
-    retry_at: Option<LeaseInstant>,
-    /// Why the last attempt failed.
+    stage: RemovalStage,
+    /// Why the last attempt failed. It is kept during the retry.
     error: Option<HostError>,
+}
+
+/// The progress of the current attempt of a [`Removal`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RemovalStage {
+    /// Starts once fewer than [`MAX_CONCURRENT_REMOVALS`] are running.
+    Queued,
+    Running(OperationId),
+    /// Has failed, and is queued again at this instant.
+    RetryAt(LeaseInstant),
+}
+
+impl Removal {
+    fn is_running(&self) -> bool {
+        matches!(self.stage, RemovalStage::Running(_))
+    }
+
+    fn retry_at(&self) -> Option<LeaseInstant> {
+        match self.stage {
+            RemovalStage::RetryAt(instant) => Some(instant),
+            RemovalStage::Queued | RemovalStage::Running(_) => None,
+        }
+    }
+}
+
+/// The overall outcome of the removals. Routes that remain do not count as a failure.
+pub(super) enum RemovalProgress {
+    /// A removal has neither succeeded nor failed yet.
+    Pending,
+    /// No address remains.
+    Complete,
+    /// An address remains because of this error.
+    Failed(HostError),
 }
 
 impl Addresses {
@@ -162,33 +192,37 @@ impl Addresses {
         };
 
         for set in [routes, addresses] {
-            let is_retrying = |queued: &Removal| queued.retry_at.is_some() && queued.set == set;
+            let is_retrying = |queued: &Removal| queued.retry_at().is_some() && queued.set == set;
             if !set.is_empty() && !self.removals.iter().any(is_retrying) {
                 self.removals.push(Removal {
                     instance: name.to_owned(),
                     set,
-                    operation: None,
-                    retry_at: None,
+                    stage: RemovalStage::Queued,
                     error: None,
                 });
             }
         }
     }
 
+    /// The lifetime that suits the installed addresses, without the lease's extension.
+    fn base_lifetime(&self) -> Duration {
+        let may_linger = self.persistent_gate && self.announced.is_empty();
+        if !may_linger {
+            return self.lease_duration;
+        }
+
+        let count: usize = self.installed.values().map(count_addresses).sum();
+        let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        scaled.min(MAX_LIFETIME).max(self.lease_duration)
+    }
+
     /// Returns the lifetime for addresses that are set now, and schedules a refresh before it ends.
     fn assign_lifetime(&mut self, cx: &Context) -> Duration {
-        let may_linger = self.persistent_gate && self.announced.is_empty();
-        let count = if may_linger {
-            self.installed.values().map(count_addresses).sum()
-        } else {
-            0
-        };
-        let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        let lifetime = scaled.min(MAX_LIFETIME).max(self.lease_duration);
-
+        let lifetime = self.base_lifetime();
         self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
-        let refresh_interval = (lifetime / 2).max(MIN_REFRESH_INTERVAL);
-        self.refresh_after = self.refresh_after.earlier(cx.now() + refresh_interval);
+
+        let due = cx.now() + refresh_interval(lifetime);
+        self.refresh_after = self.refresh_after.earlier(due);
 
         lifetime + self.lease_extension
     }
@@ -217,8 +251,9 @@ impl Addresses {
             .collect();
         self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
 
-        self.refresh_after = cx.now() + (self.shortest_lifetime / 2).max(MIN_REFRESH_INTERVAL);
-        self.shortest_lifetime = lifetime - self.lease_extension;
+        // If this refresh fails, the addresses keep their earlier lifetimes, which may be shorter.
+        self.refresh_after = cx.now() + refresh_interval(self.shortest_lifetime);
+        self.shortest_lifetime = self.base_lifetime();
     }
 
     /// Schedules a check that the addresses on `interface`, and all routes, still exist.
@@ -233,13 +268,17 @@ impl Addresses {
         id: OperationId,
         result: &Result<(), HostError>,
     ) {
-        self.refresh.take_if(|refresh| *refresh == id);
-        self.restore.take_if(|restore| *restore == id);
+        if self.refresh == Some(id) {
+            self.refresh = None;
+        }
+        if self.restore == Some(id) {
+            self.restore = None;
+        }
 
         let Some(position) = self
             .removals
             .iter()
-            .position(|removal| removal.operation == Some(id))
+            .position(|removal| removal.stage == RemovalStage::Running(id))
         else {
             return;
         };
@@ -252,17 +291,15 @@ impl Addresses {
                     "address removal failed; retrying"
                 );
             }
+
             removal.error = Some(error.clone());
-            self.removals.push(Removal {
-                operation: None,
-                retry_at: Some(cx.now() + RETRY_INTERVAL),
-                ..removal
-            });
+            removal.stage = RemovalStage::RetryAt(cx.now() + RETRY_INTERVAL);
+            self.removals.push(removal);
         }
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        earliest(self.removals.iter().map(|removal| removal.retry_at))
+        earliest(self.removals.iter().map(Removal::retry_at))
     }
 
     /// Starts the pending check for deleted addresses, and the removals that are due.
@@ -276,33 +313,30 @@ impl Addresses {
 
     /// Starts queued removals up to [`MAX_CONCURRENT_REMOVALS`], and drops obsolete ones.
     fn start_removals(&mut self, cx: &mut Context) {
-        let mut running = self
-            .removals
-            .iter()
-            .filter(|removal| removal.operation.is_some())
-            .count();
+        let is_running = |removal: &&Removal| removal.is_running();
+        let mut running = self.removals.iter().filter(is_running).count();
 
-        self.removals.retain_mut(|removal| {
-            cx.take_expired(&mut removal.retry_at);
-            if removal.operation.is_some()
-                || removal.retry_at.is_some()
-                || running >= MAX_CONCURRENT_REMOVALS
-            {
-                return true;
+        for removal in &mut self.removals {
+            if removal.retry_at().is_some_and(|due| cx.now().reached(due)) {
+                removal.stage = RemovalStage::Queued;
+            }
+            if removal.stage != RemovalStage::Queued || running >= MAX_CONCURRENT_REMOVALS {
+                continue;
             }
 
             // Any instance may have claimed some of the addresses since the removal was queued.
             for in_use in self.installed.values() {
                 subtract(&mut removal.set, in_use);
             }
-            if removal.set.is_empty() {
-                return false;
-            }
 
-            removal.operation = Some(cx.start(Operation::RemoveAddresses(removal.set.clone())));
-            running += 1;
-            true
-        });
+            if !removal.set.is_empty() {
+                let id = cx.start(Operation::RemoveAddresses(removal.set.clone()));
+                removal.stage = RemovalStage::Running(id);
+                running += 1;
+            }
+        }
+
+        self.removals.retain(|removal| !removal.set.is_empty());
     }
 
     /// Starts an operation that adds missing addresses on the unverified interfaces, and
@@ -344,16 +378,17 @@ impl Addresses {
     /// Retries the failed removals immediately.
     pub(super) fn retry_removals(&mut self) {
         for removal in &mut self.removals {
-            removal.retry_at = None;
+            if !removal.is_running() {
+                removal.stage = RemovalStage::Queued;
+            }
             removal.error = None;
         }
     }
 
-    /// Returns `None` until each queued removal has succeeded or failed once. After that, returns
-    /// an error if an address remains. Remaining routes do not count.
-    pub(super) fn removal_result(&self) -> Option<Result<(), HostError>> {
+    pub(super) fn removal_progress(&self) -> RemovalProgress {
+        // A removal that succeeds leaves the list, so one without an error has no result yet.
         if self.removals.iter().any(|removal| removal.error.is_none()) {
-            return None;
+            return RemovalProgress::Pending;
         }
 
         let error = self
@@ -361,7 +396,10 @@ impl Addresses {
             .iter()
             .find(|removal| !removal.set.placements.is_empty())
             .and_then(|removal| removal.error.clone());
-        Some(error.map_or(Ok(()), Err))
+        match error {
+            Some(error) => RemovalProgress::Failed(error),
+            None => RemovalProgress::Complete,
+        }
     }
 
     /// The number of the instance's addresses whose removal has failed.
@@ -372,6 +410,11 @@ impl Addresses {
             .filter(|removal| removal.error.is_some() && removal.instance == name);
         failed.map(|removal| count_addresses(&removal.set)).sum()
     }
+}
+
+/// The time after which addresses with this `lifetime` are refreshed.
+fn refresh_interval(lifetime: Duration) -> Duration {
+    (lifetime / 2).max(MIN_REFRESH_INTERVAL)
 }
 
 /// Returns the part of `old` that must be removed before `new` can be added.

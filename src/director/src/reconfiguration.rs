@@ -8,7 +8,7 @@
 
 use super::action::{Action, FenceOp, Hold, HostError, Operation, OperationId, ReloadError};
 use super::activation::Activations;
-use super::addresses::Addresses;
+use super::addresses::{Addresses, RemovalProgress};
 use super::context::{Context, earliest};
 use super::groups::{local_instances, localnode_addresses, merge_definitions};
 use super::instance::Instance;
@@ -495,7 +495,10 @@ impl Reconfiguration {
     /// configuration without the gate.
     fn is_drained(&self, parts: &Parts<'_>) -> bool {
         parts.instances.retiring().is_empty()
-            && matches!(parts.addresses.removal_result(), Some(Ok(())))
+            && matches!(
+                parts.addresses.removal_progress(),
+                RemovalProgress::Complete
+            )
             && matches!(parts.links.delete_result(), Some(Ok(())))
             && self.local_routes_update.is_none()
             && self.update_local_routes_at.is_none()

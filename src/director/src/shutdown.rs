@@ -4,7 +4,7 @@
 //! fails to remove an address or a device, the gate stays in place.
 
 use super::action::{Action, HostError, Operation, OperationId};
-use super::addresses::Addresses;
+use super::addresses::{Addresses, RemovalProgress};
 use super::context::Context;
 use super::links::Links;
 
@@ -55,13 +55,13 @@ impl Shutdown {
     pub(super) fn poll(&mut self, cx: &mut Context, addresses: &Addresses, links: &mut Links) {
         // A router may still need its socket for a priority-0 advertisement.
         if *self == Self::RemovingAddresses && !cx.has_router_events() {
-            match addresses.removal_result() {
-                Some(Ok(())) => {
+            match addresses.removal_progress() {
+                RemovalProgress::Pending => {}
+                RemovalProgress::Complete => {
                     links.release_all(cx);
                     *self = Self::DeletingDevices;
                 }
-                Some(failed) => self.finish(cx, &failed),
-                None => {}
+                RemovalProgress::Failed(error) => self.finish(cx, &Err(error)),
             }
         }
 

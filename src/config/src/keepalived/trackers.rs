@@ -108,39 +108,57 @@ impl Trackers {
     /// The scripts, BFD sessions and initial file contents are also added to `config`.
     pub fn parse(
         statements: &[Statement],
-        scripts: &Scripts,
+        script_parser: &Scripts,
         config: &mut RawConfig,
         cx: &ParseContext,
     ) -> Self {
         let blocks = |keyword| with_keyword(statements, keyword);
-        let scripts = collect_named(blocks("vrrp_script"), cx, |block| {
-            parse_script(block, scripts, cx)
+
+        let scripts = parse_scripts(statements, script_parser, config, cx);
+        let processes = collect_named(blocks("vrrp_track_process"), cx, |block| {
+            parse_process(block, cx)
         });
-        config.scripts = scripts
-            .iter()
-            .map(|(name, script)| (name.clone(), script.object.clone()))
-            .collect();
+        let file_blocks = blocks("track_file").chain(blocks("vrrp_track_file"));
+        let files = collect_named(file_blocks, cx, |block| parse_file(block, config, cx));
 
-        // A name keeps its `None` only if all of its definitions are ignored.
-        let defined = blocks("vrrp_script")
-            .filter_map(|block| Some((block.arguments.first()?.value.clone(), None)));
-        let accepted = scripts
-            .into_iter()
-            .map(|(name, script)| (name, Some(script)));
-        let scripts = defined.chain(accepted).collect();
+        let mut bfd = BTreeMap::new();
+        for block in blocks("bfd_instance") {
+            if let Some((name, tracker)) = parse_bfd(block, config, cx) {
+                bfd.insert(name, tracker);
+            }
+        }
 
-        let files = blocks("track_file").chain(blocks("vrrp_track_file"));
         Self {
             scripts,
-            processes: collect_named(blocks("vrrp_track_process"), cx, |block| {
-                parse_process(block, cx)
-            }),
-            files: collect_named(files, cx, |block| parse_file(block, config, cx)),
-            bfd: blocks("bfd_instance")
-                .filter_map(|block| parse_bfd(block, config, cx))
-                .collect(),
+            processes,
+            files,
+            bfd,
         }
     }
+}
+
+/// Parses all `vrrp_script` blocks for [`Trackers::scripts`], and adds the accepted ones to `config`.
+fn parse_scripts(
+    statements: &[Statement],
+    script_parser: &Scripts,
+    config: &mut RawConfig,
+    cx: &ParseContext,
+) -> BTreeMap<String, Option<Tracker<TrackScript>>> {
+    let blocks = || with_keyword(statements, "vrrp_script");
+
+    // A name keeps its `None` only if all of its definitions are ignored.
+    let mut by_name = BTreeMap::new();
+    for name in blocks().filter_map(|block| block.arguments.first()) {
+        by_name.insert(name.value.clone(), None);
+    }
+
+    let accepted = collect_named(blocks(), cx, |block| parse_script(block, script_parser, cx));
+    for (name, tracker) in accepted {
+        config.scripts.insert(name.clone(), tracker.object.clone());
+        by_name.insert(name, Some(tracker));
+    }
+
+    by_name
 }
 
 /// Parses blocks of the form `KEYWORD NAME { ... }`, and keeps the first of each name.
@@ -172,7 +190,7 @@ fn collect_named<'a, T>(
 /// Parses `vrrp_script`. Returns `None` if keepalived ignores the script.
 fn parse_script(
     block: &Statement,
-    scripts: &Scripts,
+    script_parser: &Scripts,
     cx: &ParseContext,
 ) -> Option<Tracker<TrackScript>> {
     const KEYWORDS: KeywordSet =
@@ -200,7 +218,7 @@ fn parse_script(
         }
     }
 
-    let command = scripts.parse_check(block, "script", cx)?;
+    let command = script_parser.parse_check(block, "script", cx)?;
     let timeout = timeout.unwrap_or(interval);
     Some(Tracker {
         object: TrackScript {
@@ -260,56 +278,55 @@ fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     }
 }
 
-/// Parses `vrrp_track_process`.
-fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackProcess>> {
+/// The settings of one `vrrp_track_process`, before defaults are applied.
+struct ProcessOptions {
+    command: Vec<String>,
+    arguments: Option<ArgumentMatch>,
+    weight: Weight,
+    min_count: u32,
+    max_count: Option<u32>,
+    delays: UpDownDelays,
+}
+
+impl ProcessOptions {
     const KEYWORDS: KeywordSet = KeywordSet(
         "process param_match weight quorum quorum_max delay fork_delay \
          terminate_delay full_command",
     );
 
-    let mut command = Vec::new();
-    let mut arguments = None;
-    let mut weight = Weight::default();
-    let mut min_count = 1;
-    let mut max_count = None;
-    let mut delays = UpDownDelays::default();
+    fn new() -> Self {
+        Self {
+            command: Vec::new(),
+            arguments: None,
+            weight: Weight::default(),
+            min_count: 1,
+            max_count: None,
+            delays: UpDownDelays::default(),
+        }
+    }
 
-    for line in block.children() {
-        let count = || value::number(line, 0..=u32::MAX, cx);
-        let warn_conflict = || {
-            cx.warn(
-                line.span(),
-                "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived",
-            );
-        };
-
+    fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
+        let delays = &mut self.delays;
         match line.keyword() {
-            "process" if !command.is_empty() => value::warn_duplicate(line, "process", cx),
-            "weight" if weight.value != 0 => value::warn_duplicate(line, "weight", cx),
-            // Unlike `script`, a quoted argument is not split further.
+            "process" if !self.command.is_empty() => value::warn_duplicate(line, "process", cx),
             "process" => {
-                command = line
-                    .arguments
-                    .iter()
-                    .map(|word| word.value.clone())
-                    .collect();
+                // Unlike `script`, a quoted argument is not split further.
+                let words = line.arguments.iter().map(|word| word.value.clone());
+                self.command = words.collect();
             }
             "param_match" => match line.arguments.first().map(|word| word.value.as_str()) {
-                None => arguments = Some(ArgumentMatch::Exact),
-                Some("initial") => arguments = Some(ArgumentMatch::Initial),
-                Some("partial") => arguments = Some(ArgumentMatch::Partial),
+                None => self.arguments = Some(ArgumentMatch::Exact),
+                Some("initial") => self.arguments = Some(ArgumentMatch::Initial),
+                Some("partial") => self.arguments = Some(ArgumentMatch::Partial),
                 Some(_) => cx.error(line.span(), "expected `param_match [initial|partial]`"),
             },
-            "weight" => weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(weight),
-            "quorum" => match count() {
-                Some(min) if max_count.is_some_and(|max| min > max) => warn_conflict(),
-                min => min_count = min.unwrap_or(min_count),
-            },
-            "quorum_max" => match count() {
-                // With the default quorum of 1, `quorum_max 0` means that the process must not run.
-                Some(max) if min_count > max.max(1) => warn_conflict(),
-                max => max_count = max.or(max_count),
-            },
+            // As in keepalived, a line that sets the default weight does not count as the first.
+            "weight" if self.weight.value != 0 => value::warn_duplicate(line, "weight", cx),
+            "weight" => {
+                self.weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(self.weight);
+            }
+            "quorum" => self.parse_quorum(line, cx),
+            "quorum_max" => self.parse_quorum_max(line, cx),
             "delay" => {
                 if let Some(delay) = value::seconds(line, cx) {
                     delays.down = delay;
@@ -320,28 +337,69 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
             "terminate_delay" => delays.down = value::seconds(line, cx).unwrap_or(delays.down),
             // hamesh always matches both the short name and the full command.
             "full_command" => {}
-            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+            _ => report_unexpected(&line.head, &[Self::KEYWORDS], cx),
         }
     }
 
-    value::require(command.first(), "process", block, cx)?;
+    fn parse_quorum(&mut self, line: &Statement, cx: &ParseContext) {
+        let Some(min) = value::number(line, 0..=u32::MAX, cx) else {
+            return;
+        };
 
-    let arguments = match arguments {
+        if self.max_count.is_some_and(|max| min > max) {
+            warn_quorum_conflict(line, cx);
+        } else {
+            self.min_count = min;
+        }
+    }
+
+    fn parse_quorum_max(&mut self, line: &Statement, cx: &ParseContext) {
+        let Some(max) = value::number(line, 0..=u32::MAX, cx) else {
+            return;
+        };
+
+        // With the default quorum of 1, `quorum_max 0` means that the process must not run.
+        if self.min_count > max.max(1) {
+            warn_quorum_conflict(line, cx);
+        } else {
+            self.max_count = Some(max);
+        }
+    }
+}
+
+fn warn_quorum_conflict(line: &Statement, cx: &ParseContext) {
+    cx.warn(
+        line.span(),
+        "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived",
+    );
+}
+
+/// Parses `vrrp_track_process`.
+fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackProcess>> {
+    let mut options = ProcessOptions::new();
+    for line in block.children() {
+        options.parse_line(line, cx);
+    }
+
+    value::require(options.command.first(), "process", block, cx)?;
+
+    let arguments = match options.arguments {
         Some(arguments) => arguments,
-        None if command.len() > 1 => ArgumentMatch::Exact,
+        None if options.command.len() > 1 => ArgumentMatch::Exact,
         None => ArgumentMatch::Any,
     };
-    let min_count = if max_count == Some(0) { 0 } else { min_count };
+    let must_not_run = options.max_count == Some(0);
+    let min_count = if must_not_run { 0 } else { options.min_count };
 
     Some(Tracker {
         object: TrackProcess {
-            command,
+            command: options.command,
             arguments,
             min_count,
-            max_count,
-            delays,
+            max_count: options.max_count,
+            delays: options.delays,
         },
-        weight,
+        weight: options.weight,
     })
 }
 
@@ -361,10 +419,11 @@ fn parse_file(
     for line in block.children() {
         match line.keyword() {
             "file" if path.is_some() => value::warn_duplicate(line, "file", cx),
+            "file" => path = value::string(line, cx).map(PathBuf::from),
+            // As in keepalived, a line that sets the default weight does not count as the first.
             "weight" if weight.value != DEFAULT_FILE_WEIGHT => {
                 value::warn_duplicate(line, "weight", cx);
             }
-            "file" => path = value::string(line, cx).map(PathBuf::from),
             // The range is wide because `FILE_CHECK` applies the weight to a real server.
             "weight" => weight = Weight::parse(line, i32::MAX, cx).unwrap_or(weight),
             "init_file" => init = Some(parse_init_file(line, cx)),
@@ -544,6 +603,7 @@ fn has_same_endpoints(a: &BfdConfig, b: &BfdConfig) -> bool {
 
 /// Parses decimal milliseconds.
 fn bfd_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
+    // The number is read as seconds, which makes it a thousand times too long.
     let convert = |text: &str| Some(value::decimal_seconds(text)? / 1000);
     let interval = value::parse_with(line, "a number of milliseconds", cx, convert)?;
     check_bfd_interval(interval, line.keyword(), cx)

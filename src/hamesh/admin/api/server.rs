@@ -7,6 +7,7 @@ use super::renderer::Renderer;
 use super::routes::{Api, router};
 use crate::admin::status::collector::StatusCollector;
 use crate::host::privsep::{self, Request};
+use axum::Router;
 use futures_util::future::join_all;
 use hamesh_config::{AdminConfig, DEFAULT_API_ADDRESS, ServerCertificate};
 use hamesh_kernel::thread;
@@ -63,55 +64,14 @@ impl ApiServer {
         collector: Arc<StatusCollector>,
         commands: Arc<CommandHandler>,
     ) -> Result<Self, ListenError> {
-        let config = collector.config.clone();
-        let AdminConfig { socket, listen, .. } = config.borrow().admin.clone();
+        let AdminConfig { socket, listen, .. } = collector.config.borrow().admin.clone();
+        let shared = SharedState::start(collector, commands)?;
 
-        let listings = Renderer::start("render-servers")?;
-        let readiness = Renderer::start("render-ready")?;
-        let surveys = Renderer::start("render-survey")?;
-        let new_router = |renderer_name| {
-            io::Result::Ok(router(Api {
-                collector: collector.clone(),
-                commands: commands.clone(),
-                readiness: readiness.clone(),
-                surveys: surveys.clone(),
-                listings: listings.clone(),
-                summaries: Renderer::start(renderer_name)?,
-                streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
-            }))
-        };
-
-        let _context = admin_thread.enter();
-        let identify = |stream, _| async move { identify_user(stream) };
-        let (admin_listener, socket_keeper) = bind_admin(&socket)?;
-        let mut listeners = vec![HttpServer::start(
-            admin_listener,
-            ADMIN_LIMITS,
-            new_router("render-admin")?,
-            identify,
-        )];
-
+        let (admin_listener, socket_keeper) = serve_admin(admin_thread, &socket, &shared)?;
+        let mut listeners = vec![admin_listener];
         if let Some(address) = listen {
-            let tcp_thread = thread::spawn("http", pending)?;
-            let _context = tcp_thread.enter();
-            let loopback = address.ip().to_canonical().is_loopback();
-            // Each connection uses the current certificate, so that a reload replaces it.
-            let handshake = move |stream, client| {
-                accept_tcp(
-                    stream,
-                    client,
-                    loopback,
-                    config.borrow().admin.certificate.clone(),
-                )
-            };
-            if let Some(listener) = bind_tcp(address)? {
-                listeners.push(HttpServer::start(
-                    listener,
-                    TCP_LIMITS,
-                    new_router("render-http")?,
-                    handshake,
-                ));
-            }
+            let tcp_listener = serve_tcp(address, &shared)?;
+            listeners.extend(tcp_listener);
         }
 
         Ok(Self {
@@ -125,6 +85,82 @@ impl ApiServer {
         self.socket_keeper.shutdown(Shutdown::Both).ok();
         join_all(self.listeners.iter().map(HttpServer::shut_down)).await;
     }
+}
+
+/// The part of [`Api`] that both listeners share.
+struct SharedState {
+    collector: Arc<StatusCollector>,
+    commands: Arc<CommandHandler>,
+    listings: Renderer,
+    readiness: Renderer,
+    surveys: Renderer,
+}
+
+impl SharedState {
+    /// Starts the threads of the shared renderers.
+    fn start(collector: Arc<StatusCollector>, commands: Arc<CommandHandler>) -> io::Result<Self> {
+        Ok(Self {
+            collector,
+            commands,
+            listings: Renderer::start("render-servers")?,
+            readiness: Renderer::start("render-ready")?,
+            surveys: Renderer::start("render-survey")?,
+        })
+    }
+
+    /// Builds the routes of one listener.
+    ///
+    /// Each listener renders its summaries on a thread of its own, called `renderer_name`, and has
+    /// its own limit of event streams. Clients on TCP therefore cannot starve `hamesh status`.
+    fn new_router(&self, renderer_name: &str) -> io::Result<Router> {
+        Ok(router(Api {
+            collector: self.collector.clone(),
+            commands: self.commands.clone(),
+            readiness: self.readiness.clone(),
+            surveys: self.surveys.clone(),
+            listings: self.listings.clone(),
+            summaries: Renderer::start(renderer_name)?,
+            streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
+        }))
+    }
+}
+
+/// Serves the admin socket on `thread`. Also returns the connection that keeps the socket's file.
+fn serve_admin(
+    thread: &Handle,
+    socket: &Path,
+    shared: &SharedState,
+) -> Result<(HttpServer, SupervisorConnection), ListenError> {
+    // The listener and its tasks belong to the runtime that is entered when they are created.
+    let _runtime = thread.enter();
+    let (listener, socket_keeper) = bind_admin(socket)?;
+
+    let router = shared.new_router("render-admin")?;
+    let identify = |stream, _| async move { identify_user(stream) };
+    let server = HttpServer::start(listener, ADMIN_LIMITS, router, identify);
+    Ok((server, socket_keeper))
+}
+
+/// Serves `address` on a new thread. Returns `None` where [`bind_tcp`] does.
+fn serve_tcp(address: SocketAddr, shared: &SharedState) -> Result<Option<HttpServer>, ListenError> {
+    // The thread's own task never ends, so its runtime stays available for the listener.
+    let thread = thread::spawn("http", pending)?;
+    let _runtime = thread.enter();
+    let Some(listener) = bind_tcp(address)? else {
+        return Ok(None);
+    };
+
+    let config = shared.collector.config.clone();
+    let loopback = address.ip().to_canonical().is_loopback();
+    let handshake = move |stream, client| {
+        // Each connection uses the current certificate, so that a reload replaces it.
+        let certificate = config.borrow().admin.certificate.clone();
+        accept_tcp(stream, client, loopback, certificate)
+    };
+
+    let router = shared.new_router("render-http")?;
+    let server = HttpServer::start(listener, TCP_LIMITS, router, handshake);
+    Ok(Some(server))
 }
 
 /// Identifies the client of the admin socket by its user ID.
