@@ -375,55 +375,70 @@ impl Grantor {
         actions: &mut Vec<Action>,
     ) -> Option<Scope> {
         match event {
-            Event::Applied(state, membership) => {
-                return Some(self.apply_state(now, state, membership));
+            Event::Applied(state, membership) => Some(self.apply_state(now, state, membership)),
+            Event::LeadershipChanged(leadership) if leadership == self.leadership => None,
+            Event::LeadershipChanged(leadership) => {
+                self.change_leadership(now, leadership);
+                Some(Scope::All)
             }
-            Event::LeadershipChanged(leadership) if leadership != self.leadership => {
-                // Measurements are only valid within one leadership.
-                if self.leadership.is_some() {
-                    self.local_activity.clear();
+            Event::ReachableNodes(nodes) => {
+                self.replication.reachable = nodes;
+                None
+            }
+            Event::Progress(progress) => {
+                self.replication.update(now, progress);
+                None
+            }
+            Event::LanReports(reports) => {
+                if reports != self.lan_reports {
+                    self.lan_reports = reports;
+                    self.schedule.request_scan(now);
                 }
-                self.suspects.clear();
-                self.groups.clear();
-                self.queued_transfers.clear();
-                self.replication.reset_progress();
-
-                self.leadership = leadership;
-                self.schedule.request_tick(Some(now));
-                return Some(Scope::All);
+                None
             }
-            Event::ReachableNodes(nodes) => self.replication.reachable = nodes,
-            Event::Progress(progress) => self.replication.update(now, progress),
-            Event::LanReports(reports) if reports != self.lan_reports => {
-                self.lan_reports = reports;
-                self.schedule.request_scan(now);
-            }
-            Event::LeadershipChanged(_) | Event::LanReports(_) => {}
             Event::Relayed(from, batch) => {
                 for proposal in batch {
                     actions.extend(self.propose_relayed(now, from, proposal));
                 }
+                None
             }
             Event::ReportReceived(from, report) => {
-                if let Some(suspect) = self.suspects.get_mut(&report.sid)
-                    && suspect.round == report.round
-                {
-                    let report = Seen {
-                        value: report.activity,
-                        at: now,
-                    };
-                    suspect.reports.insert(from, report);
-                }
-                return Some(Scope::Free);
+                self.record_report(now, from, &report);
+                Some(Scope::Free)
             }
             Event::Tick(activity) => {
                 self.local_activity = activity;
                 self.schedule.ticked();
-                return Some(Scope::Free);
+                Some(Scope::Free)
             }
         }
+    }
 
-        None
+    fn change_leadership(&mut self, now: LeaseInstant, leadership: Option<Leadership>) {
+        // Measurements are only valid within one leadership.
+        if self.leadership.is_some() {
+            self.local_activity.clear();
+        }
+        self.suspects.clear();
+        self.groups.clear();
+        self.queued_transfers.clear();
+        self.replication.reset_progress();
+
+        self.leadership = leadership;
+        self.schedule.request_tick(Some(now));
+    }
+
+    /// Stores a voter's report, if it belongs to the current suspicion of its session.
+    fn record_report(&mut self, now: LeaseInstant, from: NodeId, report: &SessionReport) {
+        if let Some(suspect) = self.suspects.get_mut(&report.sid)
+            && suspect.round == report.round
+        {
+            let activity = Seen {
+                value: report.activity,
+                at: now,
+            };
+            suspect.reports.insert(from, activity);
+        }
     }
 
     /// Adopts a new applied state, and returns the groups to examine.
@@ -747,24 +762,7 @@ impl Grantor {
             return;
         }
 
-        let round = self.round + 1;
-        let suspect = self.suspects.entry(*sid).or_insert_with(|| Suspect {
-            round,
-            ..Suspect::default()
-        });
-        self.round = self.round.max(suspect.round);
-
-        let is_query_due = suspect
-            .queried_at
-            .is_none_or(|at| now.since(at) >= QUERY_INTERVAL);
-        if is_query_due {
-            suspect.queried_at = Some(now);
-            let query = SessionQuery {
-                sid: *sid,
-                round: suspect.round,
-            };
-            actions.push(Action::SendQuery(self.membership.voters(), query));
-        }
+        self.query_voters(now, *sid, actions);
 
         let command = if fenced {
             self.may_expire(now, *sid, session)
@@ -777,15 +775,53 @@ impl Grantor {
             self.fence_cause(now, *sid, session, overdue)
                 .map(|cause| Command::Fence { sid: *sid, cause })
         };
-        let (Some(command), Some(suspect)) = (command, self.suspects.get_mut(sid)) else {
+        if let Some(command) = command {
+            self.propose_with_backoff(now, leadership, *sid, command, actions);
+        }
+    }
+
+    /// Makes `sid` a suspect, and queries the voters about it at most once per [`QUERY_INTERVAL`].
+    fn query_voters(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        let round = self.round + 1;
+        let suspect = self.suspects.entry(sid).or_insert_with(|| Suspect {
+            round,
+            ..Suspect::default()
+        });
+        self.round = self.round.max(suspect.round);
+
+        let is_query_due = suspect
+            .queried_at
+            .is_none_or(|at| now.since(at) >= QUERY_INTERVAL);
+        if is_query_due {
+            suspect.queried_at = Some(now);
+            let query = SessionQuery {
+                sid,
+                round: suspect.round,
+            };
+            actions.push(Action::SendQuery(self.membership.voters(), query));
+        }
+    }
+
+    /// Proposes the Fence or the Expire of the suspect `sid`, unless its retry is not due yet.
+    fn propose_with_backoff(
+        &mut self,
+        now: LeaseInstant,
+        leadership: Leadership,
+        sid: SessionId,
+        command: Command,
+        actions: &mut Vec<Action>,
+    ) {
+        let Some(suspect) = self.suspects.get_mut(&sid) else {
             return;
         };
 
         // The Fence and the Expire each start with a fresh backoff.
-        if suspect.expiring != fenced {
-            suspect.expiring = fenced;
+        let expiring = matches!(command, Command::Expire { .. });
+        if suspect.expiring != expiring {
+            suspect.expiring = expiring;
             suspect.retry = Retry::default();
         }
+
         if suspect.retry.is_due(now) {
             suspect.retry = suspect.retry.attempted(now);
             let command = self.assign_successors(command);
@@ -1019,15 +1055,11 @@ impl Grantor {
 
         // Waiting for the end of the previous batch lets the transfers share a log entry and a gate
         // transaction.
-        let mut dequeued = Vec::new();
-        if in_progress == 0 {
-            for _ in 0..MAX_CONCURRENT_TRANSFERS {
-                let Some(name) = self.queued_transfers.pop_first() else {
-                    break;
-                };
-                dequeued.push(name);
-            }
-        }
+        let dequeued = if in_progress == 0 {
+            self.dequeue_transfers()
+        } else {
+            Vec::new()
+        };
 
         let mut successors: BTreeMap<SessionId, Vec<Handover>> = BTreeMap::new();
         for name in dequeued.iter().chain(names) {
@@ -1070,6 +1102,19 @@ impl Grantor {
             let command = Command::PrepareTransfer { sid, successors };
             actions.push(Action::Propose(leadership, command));
         }
+    }
+
+    /// Removes one batch of groups from the queue of transfers.
+    fn dequeue_transfers(&mut self) -> Vec<GroupName> {
+        let mut batch = Vec::new();
+        for _ in 0..MAX_CONCURRENT_TRANSFERS {
+            let Some(name) = self.queued_transfers.pop_first() else {
+                break;
+            };
+            batch.push(name);
+        }
+
+        batch
     }
 
     /// LAN reports do not move a group shortly after its grant, or after they last moved it.

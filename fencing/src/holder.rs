@@ -1041,30 +1041,33 @@ impl Holder {
                 .get(group)
                 .and_then(|group| group.candidates.get(&sid));
 
-            if candidacy.is_wanted() {
-                let is_leaving = self.claims.is_leaving(group);
-                let must_wait = candidacy.is_backing_off(now)
-                    || is_leaving
-                    || self.deferral.is_deferred(now, group);
+            // The candidacy must be declared again when the backoff of preemption ends.
+            let is_wanted = candidacy.is_wanted();
+            if is_wanted && candidacy.may_preempt(now) != candidacy.candidate.preempt {
+                up_to_date = false;
+            }
 
-                // The candidacy must be declared again when the backoff of preemption ends.
-                up_to_date &= candidacy.may_preempt(now) == candidacy.candidate.preempt;
+            let is_leaving = self.claims.is_leaving(group);
+            let needs_proposal = match declared {
+                None => is_wanted,
+                Some(_) if !is_wanted => true,
+                // The pending Release withdraws the candidacy.
+                Some(_) if is_leaving => false,
+                Some(declared) => !candidacy.is_declared_as(now, declared),
+            };
+            if !needs_proposal {
+                continue;
+            }
+            up_to_date = false;
 
-                match declared {
-                    None if must_wait => {
-                        up_to_date = false;
-                        continue;
-                    }
-                    // The pending Release withdraws the candidacy.
-                    Some(_) if is_leaving => continue,
-                    Some(declared) if candidacy.is_declared_as(now, declared) => continue,
-                    None | Some(_) => {}
-                }
-            } else if declared.is_none() {
+            // Only a new candidacy waits, not the update or withdrawal of a declared one.
+            let must_wait = candidacy.is_backing_off(now)
+                || is_leaving
+                || self.deferral.is_deferred(now, group);
+            if declared.is_none() && must_wait {
                 continue;
             }
 
-            up_to_date = false;
             if let Some(command) = candidacy.poll_proposal(now, sid, group) {
                 actions.push(Action::Propose(command));
             }

@@ -165,29 +165,34 @@ impl PowerFencing {
             return false;
         }
 
-        // The peer is alive, so any agent run that could lead to a takeover is cancelled.
-        self.missed = 0;
-        self.agent_task.take_if(|task| *task != AgentTask::Test);
-        if let Stage::PoweringOff { .. } = self.record.stage {
-            self.record.stage = Stage::Cleared;
-        }
-
+        self.cancel_takeover();
         true
     }
 
     /// Handles the answer to a heartbeat. `membership` is the index of the effective membership
     /// when it was sent.
     pub fn on_answer(&mut self, answer: Answer, membership: u64) {
-        if !self.on_heartbeat() {
+        if self.record.stage == Stage::PeerOff {
             return;
         }
 
+        self.cancel_takeover();
         self.record.stage = Stage::Cleared;
         self.record.peer_waits = answer != Answer::Inactive;
         self.armed_under = (answer == Answer::Active).then_some(membership);
 
         self.check_off_report();
         self.schedule_test();
+    }
+
+    /// Restarts the failure timeout because the peer is alive, and cancels any agent run that could
+    /// lead to a takeover.
+    fn cancel_takeover(&mut self) {
+        self.missed = 0;
+        self.agent_task.take_if(|task| *task != AgentTask::Test);
+        if let Stage::PoweringOff { .. } = self.record.stage {
+            self.record.stage = Stage::Cleared;
+        }
     }
 
     /// Counts an answer against a test that reported the peer as off, and stops trusting the agent

@@ -331,11 +331,11 @@ impl Driver {
     async fn synchronise(&mut self, trigger: Trigger) -> Vec<NodeId> {
         let Pending { changes, members } = self.shared.take_changes();
 
-        let state = self.chitchat.chitchat();
-        let mut state = state.lock().await;
-        apply_changes(&mut state, changes);
-        let facts = self.snapshot(&state, &members, trigger);
-        drop(state);
+        let mutex = self.chitchat.chitchat();
+        let mut chitchat = mutex.lock().await;
+        apply_changes(&mut chitchat, changes);
+        let facts = self.snapshot(&chitchat, &members, trigger);
+        drop(chitchat);
 
         let is_alive = |node: &NodeId| facts.get(node).is_some_and(|facts| facts.alive);
         let missing = members
@@ -352,15 +352,15 @@ impl Driver {
         missing
     }
 
-    /// Builds the facts to publish from chitchat's `state`, and updates the failure detectors.
+    /// Builds the facts to publish from `chitchat`, and updates the failure detectors.
     fn snapshot(
         &mut self,
-        state: &Chitchat,
+        chitchat: &Chitchat,
         members: &BTreeSet<NodeId>,
         trigger: Trigger,
     ) -> BTreeMap<NodeId, NodeFacts> {
         let published = self.output.borrow();
-        let latest = self.latest_incarnations(state, members, &published);
+        let latest = self.latest_incarnations(chitchat, members, &published);
         self.detectors.retain(|node, _| latest.contains_key(node));
 
         // Members that chitchat has forgotten keep their last facts.
@@ -408,12 +408,12 @@ impl Driver {
     /// Selects the latest incarnation of this node and of each member.
     fn latest_incarnations<'a>(
         &self,
-        state: &'a Chitchat,
+        chitchat: &'a Chitchat,
         members: &BTreeSet<NodeId>,
         published: &BTreeMap<NodeId, NodeFacts>,
     ) -> BTreeMap<NodeId, Incarnation<'a>> {
         let mut latest: BTreeMap<NodeId, Incarnation<'a>> = BTreeMap::new();
-        for (id, values) in state.node_states() {
+        for (id, state) in chitchat.node_states() {
             let Some(node) = node_at(id.gossip_advertise_addr) else {
                 continue;
             };
@@ -425,7 +425,7 @@ impl Driver {
             let superseded = published
                 .get(&node)
                 .is_some_and(|known| id.generation_id < known.incarnation);
-            if superseded && state.dead_nodes().any(|dead| dead == id) {
+            if superseded && chitchat.dead_nodes().any(|dead| dead == id) {
                 continue;
             }
 
@@ -433,7 +433,7 @@ impl Driver {
                 .get(&node)
                 .is_none_or(|known| known.id.generation_id < id.generation_id);
             if newer {
-                latest.insert(node, Incarnation { id, state: values });
+                latest.insert(node, Incarnation { id, state });
             }
         }
 
@@ -442,7 +442,7 @@ impl Driver {
 }
 
 /// Writes `changes` to this node's facts. `None` deletes a key.
-fn apply_changes(state: &mut Chitchat, changes: BTreeMap<String, Option<String>>) {
+fn apply_changes(chitchat: &mut Chitchat, changes: BTreeMap<String, Option<String>>) {
     for (key, value) in changes {
         // chitchat slices keys by byte and would panic, here and on every peer.
         if !key.is_ascii() {
@@ -451,8 +451,8 @@ fn apply_changes(state: &mut Chitchat, changes: BTreeMap<String, Option<String>>
         }
 
         match value {
-            Some(value) => state.self_node_state().set(key, value),
-            None => state.self_node_state().delete(&key),
+            Some(value) => chitchat.self_node_state().set(key, value),
+            None => chitchat.self_node_state().delete(&key),
         }
     }
 }

@@ -54,12 +54,11 @@ pub enum ProposeError {
     /// The encoded command exceeds [`crate::MAX_COMMAND`].
     #[error("a command of {0} bytes is too long")]
     TooLong(usize),
-    /// The command does not exist at the cluster's format level, which this contains.
+    /// The command does not exist at the cluster's format level. Contains that level.
     #[error(
         "the command is not available at format level {0}; \
          upgrade all nodes and run `hamesh upgrade --finalize`"
     )]
-    /// The command does not exist at the cluster's format level. Contains that level.
     NeedsNewerFormat(FormatLevel),
     /// Raft has stopped.
     #[error(transparent)]

@@ -303,22 +303,27 @@ pub fn is_mesh_untracked() -> io::Result<bool> {
 
     match elements(&mut socket, Table::Inet, Set::MeshUntracked) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        elements => Ok(!elements?.is_empty()),
+        Err(error) => Err(error),
+        Ok(elements) => Ok(!elements.is_empty()),
     }
 }
 
 /// Parses the set elements in one message. The parser of netlink-packet-netfilter 0.4.0 takes
 /// quadratic time (seconds for 4,000 VIPs), because it formats the whole list as error context for
 /// each element.
-fn parse_elements(message: &[u8]) -> Option<io::Result<Vec<Vec<SetElementAttribute>>>> {
+fn parse_elements(message: &[u8]) -> io::Result<Option<Vec<Vec<SetElementAttribute>>>> {
     const NFT_MSG_NEWSETELEM: u16 = NFNL_SUBSYS_NFTABLES << 8 | 12;
 
-    match NetlinkBuffer::new_checked(message) {
-        Ok(message) if message.message_type() == NFT_MSG_NEWSETELEM => {
-            Some(parse_element_list(message.payload()).map_err(io::Error::other))
-        }
-        Ok(_) | Err(_) => netlink::parse_message(message).map(|result| result.map(|_| Vec::new())),
+    if let Ok(buffer) = NetlinkBuffer::new_checked(message)
+        && buffer.message_type() == NFT_MSG_NEWSETELEM
+    {
+        let elements = parse_element_list(buffer.payload()).map_err(io::Error::other)?;
+        return Ok(Some(elements));
     }
+
+    // Any other message has no elements, but may report an error.
+    netlink::parse_message(message)?;
+    Ok(None)
 }
 
 fn parse_element_list(payload: &[u8]) -> Result<Vec<Vec<SetElementAttribute>>, DecodeError> {

@@ -136,7 +136,8 @@ impl NftSocket {
 
         match socket.generation() {
             Err(error) if is_errno(&error, Errno::INVAL) => Ok(None),
-            generation => generation.map(|_| Some(socket)),
+            Err(error) => Err(error),
+            Ok(_) => Ok(Some(socket)),
         }
     }
 
@@ -270,7 +271,7 @@ impl NftSocket {
         &mut self,
         family: NetfilterProtoFamily,
         query: &NfTablesMessage,
-        parse: impl Fn(&[u8]) -> Option<io::Result<T>>,
+        parse: impl Fn(&[u8]) -> io::Result<Option<T>>,
     ) -> io::Result<Vec<T>> {
         let interrupted = |message: &Vec<u8>| {
             NetlinkBuffer::new_checked(message)
@@ -280,12 +281,15 @@ impl NftSocket {
         let query = encode(family, 0, query.clone(), NLM_F_DUMP);
         for _ in 0..MAX_DUMP_ATTEMPTS {
             let messages = self.query(&query)?;
-            if !messages.iter().any(interrupted) {
-                return messages
-                    .iter()
-                    .filter_map(|message| parse(message))
-                    .collect();
+            if messages.iter().any(interrupted) {
+                continue;
             }
+
+            let mut objects = Vec::new();
+            for message in &messages {
+                objects.extend(parse(message)?);
+            }
+            return Ok(objects);
         }
 
         Err(io::Error::from(io::ErrorKind::Interrupted))
@@ -299,8 +303,8 @@ impl NftSocket {
         });
         let replies = self.query(&encode(NetfilterProtoFamily::Unspec, 0, query, 0))?;
 
-        for reply in replies.iter().filter_map(|reply| parse_message(reply)) {
-            if let NfTablesMessage::NewGen(generation) = reply?
+        for reply in &replies {
+            if let Some(NfTablesMessage::NewGen(generation)) = parse_message(reply)?
                 && let Some(GenAttribute::Id(id)) = generation.attributes.first()
             {
                 return Ok(*id);
@@ -368,7 +372,7 @@ pub(super) fn request(socket: &Socket, message: &[u8]) -> io::Result<()> {
     socket.send(message, 0)?;
 
     let (reply, _) = socket.recv_from_full()?;
-    parse_message(&reply).transpose()?;
+    parse_message(&reply)?;
     Ok(())
 }
 
@@ -420,26 +424,20 @@ pub(super) fn deserialize(message: &[u8]) -> io::Result<NetlinkMessage<Netfilter
 }
 
 /// Parses an nf_tables reply. Returns `None` for an acknowledgement or the end of a dump.
-pub(super) fn parse_message(message: &[u8]) -> Option<io::Result<NfTablesMessage>> {
-    let reply = match deserialize(message) {
-        Ok(reply) => reply,
-        Err(error) => return Some(Err(error)),
-    };
-
-    match reply.payload {
+pub(super) fn parse_message(bytes: &[u8]) -> io::Result<Option<NfTablesMessage>> {
+    match deserialize(bytes)?.payload {
         NetlinkPayload::InnerMessage(NetfilterMessage {
             inner: NetfilterMessageInner::NfTables(message),
             ..
-        }) => Some(Ok(message)),
-        NetlinkPayload::InnerMessage(_) => Some(Err(io::Error::other(
-            "unexpected reply to an nf_tables request",
-        ))),
-        NetlinkPayload::Error(error) => error
-            .code
-            .map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
-        NetlinkPayload::Overrun(_) => Some(Err(io::Error::other(
-            "the netlink receive queue overflowed",
-        ))),
-        NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => None,
+        }) => Ok(Some(message)),
+        NetlinkPayload::InnerMessage(_) => {
+            Err(io::Error::other("unexpected reply to an nf_tables request"))
+        }
+        NetlinkPayload::Error(error) => match error.code {
+            Some(code) => Err(io::Error::from_raw_os_error(-code.get())),
+            None => Ok(None),
+        },
+        NetlinkPayload::Overrun(_) => Err(io::Error::other("the netlink receive queue overflowed")),
+        NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => Ok(None),
     }
 }

@@ -106,6 +106,33 @@ impl Claim {
         grants.any(|grant| grant.sid == sid && grant.token == self.token)
     }
 
+    /// The proposed Release or the new priority of `group`, if `state` does not show it yet.
+    fn unapplied_change(
+        &self,
+        group: &str,
+        sid: SessionId,
+        state: &State,
+        candidacies: &BTreeMap<GroupName, Candidacy>,
+    ) -> Option<GrantChange> {
+        match self.step {
+            Step::Releasing if self.proposed_at.is_some() => Some(GrantChange::Release {
+                to: self.to,
+                cause: self.cause,
+            }),
+            Step::Held => {
+                let priority = candidacies.get(group)?.candidate.priority;
+                let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
+                let has_changed = priority != applied;
+                has_changed.then_some(GrantChange::Priority(priority))
+            }
+            Step::Resumed
+            | Step::Claiming
+            | Step::Withdrawing { .. }
+            | Step::Unclaiming
+            | Step::Releasing => None,
+        }
+    }
+
     /// The definition to amend a held group to: `wanted`, without the addresses that other groups
     /// hold.
     ///
@@ -615,22 +642,15 @@ impl Claims {
         state: &State,
         actions: &mut Vec<Action>,
     ) {
-        self.groups.retain(|group, claim| {
-            let is_granted = claim.is_granted(group, sid, state);
-            match claim.step {
-                Step::Resumed | Step::Claiming | Step::Held | Step::Withdrawing { .. }
-                    if !is_granted =>
-                {
-                    claim.unclaim(group, actions);
-                    true
-                }
-                Step::Resumed
-                | Step::Claiming
-                | Step::Held
-                | Step::Withdrawing { .. }
-                | Step::Unclaiming => true,
-                Step::Releasing => is_granted,
+        for (group, claim) in &mut self.groups {
+            let is_ending = matches!(claim.step, Step::Unclaiming | Step::Releasing);
+            if !is_ending && !claim.is_granted(group, sid, state) {
+                claim.unclaim(group, actions);
             }
+        }
+
+        self.groups.retain(|group, claim| {
+            claim.step != Step::Releasing || claim.is_granted(group, sid, state)
         });
     }
 
@@ -861,36 +881,18 @@ impl Claims {
         state: &State,
         candidacies: &BTreeMap<GroupName, Candidacy>,
     ) -> Vec<RelayedProposal> {
-        let unapplied = self.groups.iter().filter_map(|(group, claim)| {
-            let change = match claim.step {
-                Step::Releasing if claim.proposed_at.is_some() => GrantChange::Release {
-                    to: claim.to,
-                    cause: claim.cause,
-                },
-                Step::Held => {
-                    let priority = candidacies.get(group)?.candidate.priority;
-                    let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
-                    if priority != applied {
-                        GrantChange::Priority(priority)
-                    } else {
-                        return None;
-                    }
-                }
-                Step::Resumed
-                | Step::Claiming
-                | Step::Withdrawing { .. }
-                | Step::Unclaiming
-                | Step::Releasing => return None,
-            };
+        let mut proposals = Vec::new();
+        for (group, claim) in &self.groups {
+            if let Some(change) = claim.unapplied_change(group, sid, state, candidacies) {
+                proposals.push(RelayedProposal {
+                    group: group.clone(),
+                    token: claim.token,
+                    change,
+                });
+            }
+        }
 
-            Some(RelayedProposal {
-                group: group.clone(),
-                token: claim.token,
-                change,
-            })
-        });
-
-        unapplied.collect()
+        proposals
     }
 
     /// The action that writes `record` with the current grants.

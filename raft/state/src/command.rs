@@ -51,6 +51,12 @@ pub fn split_anycast_group(group: &str) -> Option<(&str, &str)> {
     group.split_once('@')
 }
 
+/// Returns the name by which operators know the lease of `group`: `web` for `web@lb1`, and
+/// otherwise `group` itself.
+pub fn public_name(group: &str) -> &str {
+    split_anycast_group(group).map_or(group, |(vip, _)| vip)
+}
+
 /// Whether two groups may hold an address at the same time: they are one group, or belong to one
 /// anycast instance.
 ///

@@ -268,9 +268,7 @@ impl State {
                 node,
                 incarnation,
                 address,
-            } => self
-                .rejoin(*node, *incarnation, address)
-                .map(|()| Outcome::Rejoining(index, leadership)),
+            } => self.rejoin(*node, *incarnation, address, index, leadership),
             Command::AnnounceStop { node, incarnation } => self.announce_stop(*node, *incarnation),
             Command::AdvanceEpoch {
                 epoch,
@@ -301,9 +299,7 @@ impl State {
                 self.open_session(SessionId(index), session, closed_gate)
             }
             &Command::ShortenLease { sid, ttl, promise } => self.shorten_lease(sid, ttl, promise),
-            Command::CloseSession { sid, grants } => self
-                .end_session(*sid, ReleaseCause::Stopped, index)
-                .map(|()| self.grant_if_possible(grants, index)),
+            Command::CloseSession { sid, grants } => self.close_session(*sid, grants, index),
             Command::DeclareCandidacy {
                 sid,
                 group,
@@ -343,19 +339,11 @@ impl State {
             Command::Pin { group, node } => self.pin(group, *node),
             Command::Drain { node, drained } => self.drain(*node, *drained),
             Command::Remove { node } => self.remove(*node),
-            // Any service name is accepted, because the configuration is not part of the state.
             Command::OverrideRealServer {
                 service,
                 server,
                 setting,
-            } => {
-                let key = (service.clone(), *server);
-                match setting {
-                    Some(setting) => self.server_overrides.insert(key, *setting),
-                    None => self.server_overrides.remove(&key),
-                };
-                Ok(Outcome::Done)
-            }
+            } => self.override_real_server(service, *server, *setting),
             Command::StartTrial(new) => self.revisions.start_trial(new).map(|()| Outcome::Done),
             Command::EndTrial { revision, failure } => self
                 .revisions
@@ -891,7 +879,14 @@ impl State {
     }
 
     /// The process repeats the command until it is demoted, so its own incarnation is accepted.
-    fn rejoin(&mut self, node: NodeId, incarnation: u64, address: &MeshAddress) -> Result<()> {
+    fn rejoin(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        address: &MeshAddress,
+        index: u64,
+        leadership: Leadership,
+    ) -> Result {
         let member = self
             .members
             .get_mut(&node)
@@ -908,7 +903,7 @@ impl State {
         member.address.clone_from(address);
         member.rejoining = true;
 
-        Ok(())
+        Ok(Outcome::Rejoining(index, leadership))
     }
 
     fn announce_stop(&mut self, node: NodeId, incarnation: u64) -> Result {
@@ -1015,6 +1010,16 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    fn close_session(
+        &mut self,
+        sid: SessionId,
+        grants: &[(GroupName, SessionId)],
+        index: u64,
+    ) -> Result {
+        self.end_session(sid, ReleaseCause::Stopped, index)?;
+        Ok(self.grant_if_possible(grants, index))
+    }
+
     /// Ends a session and its grants. The cause of a Fence takes precedence over `cause`, because
     /// the Fence ended the lease first.
     fn end_session(&mut self, sid: SessionId, cause: ReleaseCause, index: u64) -> Result<()> {
@@ -1106,13 +1111,14 @@ impl State {
             return Err(CommandError::LeadershipChanged);
         }
 
-        match self.sessions.get(&sid) {
-            Some(session) if session.fenced.is_some() => self
-                .end_session(sid, ReleaseCause::Fenced(FenceCause::Idle), index)
-                .map(|()| self.grant_if_possible(grants, index)),
-            Some(_) => Err(CommandError::SessionNotFenced(self.session_owner(sid))),
-            None => Err(CommandError::SessionEnded),
+        let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
+        if session.fenced.is_none() {
+            return Err(CommandError::SessionNotFenced(self.session_owner(sid)));
         }
+
+        // `end_session` replaces this cause with that of the Fence.
+        self.end_session(sid, ReleaseCause::Fenced(FenceCause::Idle), index)?;
+        Ok(self.grant_if_possible(grants, index))
     }
 
     /// Like [`Self::grant`], but never fails. A group with an ineligible grantee stays free.
@@ -1129,26 +1135,32 @@ impl State {
             .map(|(address, group)| (address, group.clone()))
             .collect();
 
-        let mut result = Err(CommandError::NoGrants);
+        let mut any_granted = false;
+        let mut last_error = CommandError::NoGrants;
         for (group, sid) in grants {
             let ineligible = self.ineligible_reason_with(group, *sid, |address| held.get(&address));
-            let granted = match ineligible {
+            let result = match ineligible {
                 Some(error) => Err(error),
                 None => self.set_holder(group, *sid, index),
             };
+            if let Err(error) = result {
+                last_error = error;
+                continue;
+            }
 
-            if granted.is_ok()
-                && let Some(holder) = self.holder(group)
-            {
+            any_granted = true;
+            if let Some(holder) = self.holder(group) {
                 for address in &holder.definition.addresses {
                     held.insert(*address, group.clone());
                 }
             }
-
-            result = result.or(granted);
         }
 
-        result
+        if any_granted {
+            Ok(Outcome::Done)
+        } else {
+            Err(last_error)
+        }
     }
 
     /// The caller must check that `sid` is eligible.
@@ -1288,6 +1300,7 @@ impl State {
             take_successor(Arc::make_mut(group));
         }
 
+        // A release also ends the candidacy, unless the session is to be granted the group again.
         if to != Some(sid)
             && let Some(session) = self.sessions.get(&sid)
         {
@@ -1386,6 +1399,22 @@ impl State {
             self.invitations
                 .retain(|_, invitation| invitation.remaining() == 0);
         }
+
+        Ok(Outcome::Done)
+    }
+
+    /// Any service name is accepted, because the configuration is not part of the state.
+    fn override_real_server(
+        &mut self,
+        service: &str,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result {
+        let key = (service.to_owned(), server);
+        match setting {
+            Some(setting) => self.server_overrides.insert(key, setting),
+            None => self.server_overrides.remove(&key),
+        };
 
         Ok(Outcome::Done)
     }

@@ -27,19 +27,17 @@ pub enum DisruptiveChange {
     /// could not take over the lease or the watchdog.
     #[error("{} cannot change while hamesh runs. Stop hamesh and start it again", .0.join(", "))]
     Stop(Vec<&'static str>),
-    /// A restart in place applies this change only on a node that holds no VIP.
+    /// The lease duration changed. A restart in place applies this only on a node without VIPs.
     #[error(
         "the lease duration (lease.ttl or lease.profile) cannot be reloaded. \
          Use `systemctl restart hamesh`"
     )]
-    /// The lease duration changed. A restart in place applies this only on a node without VIPs.
     LeaseTtl,
-    /// A restart applies these settings, also one in place.
+    /// Any restart applies these settings, including a restart in place.
     #[error(
         "{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place",
         .0.join(", ")
     )]
-    /// Any restart applies these settings, including a restart in place.
     Restart(Vec<&'static str>),
 }
 

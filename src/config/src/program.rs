@@ -131,22 +131,22 @@ pub fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
 
 /// Resolves `USER` or `USER:GROUP`. The group defaults to the user's primary group.
 pub fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
-    let (name, group) = match text.split_once(':') {
-        Some((name, group)) => (name, Some(group)),
+    let (user_name, group_name) = match text.split_once(':') {
+        Some((user_name, group_name)) => (user_name, Some(group_name)),
         None => (text, None),
     };
     let failed = |error: nix::Error| ProgramError::Lookup(text.to_owned(), error.into());
 
-    let user = User::from_name(name)
+    let user = User::from_name(user_name)
         .map_err(failed)?
-        .ok_or_else(|| ProgramError::UnknownUser(name.to_owned()))?;
-    let Some(name) = group else {
+        .ok_or_else(|| ProgramError::UnknownUser(user_name.to_owned()))?;
+    let Some(group_name) = group_name else {
         return Ok((user.uid, user.gid));
     };
 
-    let group = Group::from_name(name)
+    let group = Group::from_name(group_name)
         .map_err(failed)?
-        .ok_or_else(|| ProgramError::UnknownGroup(name.to_owned()))?;
+        .ok_or_else(|| ProgramError::UnknownGroup(group_name.to_owned()))?;
     Ok((user.uid, group.gid))
 }
 

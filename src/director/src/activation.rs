@@ -140,7 +140,8 @@ impl Activations {
         instances.begin_claim(group, token);
         let configured = merge_definitions(hold(instances, group, token).definitions);
         if configured.as_ref() != Some(granted) {
-            return self.fail(cx, instances, group, token, ClaimError::DefinitionMismatch);
+            self.fail(cx, instances, group, token, ClaimError::DefinitionMismatch);
+            return;
         }
 
         let services = instances.services(group);
@@ -189,18 +190,20 @@ impl Activations {
         let Some((group, &Activation { token, stage, .. })) = found else {
             return;
         };
-        let group = &group.clone();
+        let group = group.clone();
 
         let next = match result {
             Err(error) => {
-                return self.fail(cx, instances, group, token, ClaimError::Host(error.clone()));
+                let error = ClaimError::Host(error.clone());
+                self.fail(cx, instances, &group, token, error);
+                return;
             }
             Ok(()) if stage == Stage::ProgrammingIpvs(id) => {
-                Self::add_addresses(cx, instances, addresses, group)
+                Self::add_addresses(cx, instances, addresses, &group)
             }
             Ok(()) => Stage::Ready,
         };
-        self.set_stage(group, token, next);
+        self.set_stage(&group, token, next);
     }
 
     /// Claim, step 3: opens the gate for all groups that are ready.
@@ -219,18 +222,18 @@ impl Activations {
             return;
         }
 
-        let ready = self
+        let (exempt, gated): (Vec<_>, Vec<_>) = self
             .groups
             .iter()
-            .filter(|(_, activation)| activation.stage == Stage::Ready);
-        let holds = ready.map(|(group, activation)| hold(instances, group, activation.token));
-        let (exempt, holds): (Vec<_>, Vec<_>) = holds.partition(bypasses_gate);
+            .filter(|(_, activation)| activation.stage == Stage::Ready)
+            .map(|(group, activation)| hold(instances, group, activation.token))
+            .partition(bypasses_gate);
 
         for hold in exempt {
             self.on_opened(cx, instances, hold, &Ok(()));
         }
-        if !holds.is_empty() {
-            cx.fence(FenceOp::Open(holds));
+        if !gated.is_empty() {
+            cx.fence(FenceOp::Open(gated));
         }
     }
 
@@ -245,7 +248,8 @@ impl Activations {
         let Hold { group, token, .. } = hold;
         if let Err(error) = result {
             let error = ClaimError::Host(error.clone());
-            return self.fail(cx, instances, &group, token, error);
+            self.fail(cx, instances, &group, token, error);
+            return;
         }
 
         tracing::info!(%group, %token, "group claimed");
@@ -394,7 +398,8 @@ impl Activations {
         let had_expired = self.arm_error.is_some() || cx.now().reached(self.armed_until);
         self.arm_error = result.err();
         if let Some(error) = &self.arm_error {
-            return tracing::warn!(%error, "cannot extend the gate's deadline");
+            tracing::warn!(%error, "cannot extend the gate's deadline");
+            return;
         }
 
         self.armed_until = deadline;
@@ -460,6 +465,13 @@ impl Activations {
         self.groups
             .get(group)
             .is_some_and(|activation| activation.gate_open)
+    }
+
+    /// Whether the group's claim is complete.
+    pub(super) fn is_active(&self, group: &str) -> bool {
+        self.groups
+            .get(group)
+            .is_some_and(|activation| activation.stage == Stage::Active)
     }
 
     /// The group's entry in the gate, if its claim is complete.

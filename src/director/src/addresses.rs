@@ -465,19 +465,21 @@ fn find<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a
 
 /// Keeps only the addresses for which `keep` is true, and drops interfaces that have none left.
 fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> bool) {
-    set.placements.retain_mut(|Placement { interface, vips }| {
+    for Placement { interface, vips } in &mut set.placements {
         vips.retain(|vip| keep(interface, vip));
-        !vips.is_empty()
-    });
+    }
+    set.placements
+        .retain(|placement| !placement.vips.is_empty());
 }
 
 /// Removes the addresses, routes and rules of `other` from `set`.
 fn subtract(set: &mut AddressSet, other: &AddressSet) {
     retain_addresses(set, |interface, vip| find(other, interface, vip).is_none());
-    set.routing.retain_mut(|routing| {
-        for other in &other.routing {
-            *routing = routing.without(other);
+
+    for routing in &mut set.routing {
+        for removed in &other.routing {
+            *routing = routing.without(removed);
         }
-        !routing.is_empty()
-    });
+    }
+    set.routing.retain(|routing| !routing.is_empty());
 }

@@ -8,6 +8,7 @@ use hamesh_vrrp::address_lists::AddressLists;
 use hamesh_vrrp::advert::{Advert, AdvertCodec, Discard, IpHeader};
 use hamesh_vrrp::ah::{self, AhAuthenticator};
 use hamesh_vrrp::hmac::{HmacAuthenticator, Timestamp};
+use hamesh_vrrp::unicast::Unicast;
 use hamesh_vrrp::{Auth, TTL};
 use std::net::IpAddr;
 
@@ -122,20 +123,40 @@ impl AdvertChannel {
         source: IpAddr,
         priority: u8,
     ) {
-        let Some(unicast) = &config.unicast else {
-            // Priority 0 is sent after the gate has closed the virtual MAC device.
-            let interface = match &config.virtual_mac {
-                Some(vmac) if priority > 0 && !config.vmac_xmit_base => vmac,
-                Some(_) | None => &config.interface,
-            };
-            let header = IpHeader {
-                source,
-                destination: config.multicast_group(),
-                ttl: TTL,
-            };
-            return self.send_to(cx, config, interface, header, priority);
-        };
+        match &config.unicast {
+            Some(unicast) => self.send_unicast(cx, config, unicast, source, priority),
+            None => self.send_multicast(cx, config, source, priority),
+        }
+    }
 
+    fn send_multicast(
+        &mut self,
+        cx: &mut Context,
+        config: &InstanceConfig,
+        source: IpAddr,
+        priority: u8,
+    ) {
+        // Priority 0 is sent after the gate has closed the virtual MAC device.
+        let interface = match &config.virtual_mac {
+            Some(vmac) if priority > 0 && !config.vmac_xmit_base => vmac,
+            Some(_) | None => &config.interface,
+        };
+        let header = IpHeader {
+            source,
+            destination: config.multicast_group(),
+            ttl: TTL,
+        };
+        self.send_to(cx, config, interface, header, priority);
+    }
+
+    fn send_unicast(
+        &mut self,
+        cx: &mut Context,
+        config: &InstanceConfig,
+        unicast: &Unicast,
+        source: IpAddr,
+        priority: u8,
+    ) {
         // The AH state is reset for each peer, so that all peers receive the same sequence numbers.
         let ah = self.ah.clone();
         for destination in unicast.destinations(source) {

@@ -122,25 +122,17 @@ impl Attachment {
             config.virtual_mac.as_ref()
         };
         // The VIPs go on the virtual MAC device, which is useless without its parent.
-        let device = primary.and(links.usable(vmac.unwrap_or(&config.interface)));
+        let device = match vmac {
+            Some(name) if primary.is_some() => links.usable(name),
+            Some(_) | None => primary,
+        };
+
         let primary_address = if config.uses_vrrp() {
             primary_address(config, &link)
         } else {
             None
         };
-        let has_source = primary_address.is_some() || !config.uses_vrrp();
-
-        let status = match device {
-            Some(device) => {
-                let has_carrier = link.up && device.up;
-                if has_source && (has_carrier || !config.track_primary) {
-                    InterfaceStatus::Up
-                } else {
-                    InterfaceStatus::Down
-                }
-            }
-            None => InterfaceStatus::Absent,
-        };
+        let status = interface_status(config, &link, device, primary_address);
 
         let mut ports = Vec::new();
         if let Some(device) = device {
@@ -211,6 +203,28 @@ impl Attachment {
             }
         }
         bursts
+    }
+}
+
+/// Rates the `primary` interface together with the `device` that carries its VIPs.
+///
+/// `source` is the source address of advertisements, which only VRRP needs.
+fn interface_status(
+    config: &InstanceConfig,
+    primary: &Link,
+    device: Option<&Link>,
+    source: Option<IpAddr>,
+) -> InterfaceStatus {
+    let Some(device) = device else {
+        return InterfaceStatus::Absent;
+    };
+
+    let has_source = source.is_some() || !config.uses_vrrp();
+    let has_carrier = primary.up && device.up;
+    if has_source && (has_carrier || !config.track_primary) {
+        InterfaceStatus::Up
+    } else {
+        InterfaceStatus::Down
     }
 }
 

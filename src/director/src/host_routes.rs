@@ -72,6 +72,19 @@ impl IncomingRoutes {
         }
         self.state_changed = false;
 
+        self.announce_new(cx, instances, addresses, activations, state, session);
+    }
+
+    /// Adds the addresses of the instances for which `session` has become the successor.
+    fn announce_new(
+        &mut self,
+        cx: &mut Context,
+        instances: &mut Instances,
+        addresses: &mut Addresses,
+        activations: &Activations,
+        state: &State,
+        session: Option<SessionId>,
+    ) {
         for (group, entry) in &state.groups {
             let Some(grant) = &entry.successor else {
                 continue;
@@ -102,28 +115,42 @@ impl IncomingRoutes {
         state: &State,
         session: Option<SessionId>,
     ) {
-        self.tokens.retain(|name, token| {
-            let Some(group) = instances.get(name).map(|instance| instance.group()) else {
-                addresses.remove(name);
-                return false;
-            };
-            // The claim has taken over the addresses.
-            if activations.contains(group) {
-                return false;
-            }
-
-            // The successor becomes the holder if the previous holder's session ends.
-            let grants = [state.successor(group), state.holder(group)];
-            let is_pending = grants
-                .into_iter()
-                .flatten()
-                .any(|grant| grant.token == *token && may_claim(instances, name, grant, session));
-            if !is_pending {
-                addresses.remove(name);
-            }
-            is_pending
+        let is_claimed = |name: &str| {
+            instances
+                .get(name)
+                .is_some_and(|instance| activations.contains(instance.group()))
+        };
+        let ended = self.tokens.extract_if(.., |name, token| {
+            is_claimed(name) || !is_pending(instances, name, *token, state, session)
         });
+
+        for (name, _) in ended {
+            // A claim takes over the addresses.
+            if !is_claimed(&name) {
+                addresses.remove(&name);
+            }
+        }
     }
+}
+
+/// Whether `state` still has the grant with `token`, and the instance `name` may claim it.
+fn is_pending(
+    instances: &Instances,
+    name: &str,
+    token: FencingToken,
+    state: &State,
+    session: Option<SessionId>,
+) -> bool {
+    let Some(instance) = instances.get(name) else {
+        return false;
+    };
+
+    // The successor becomes the holder if the previous holder's session ends.
+    let group = instance.group();
+    [state.successor(group), state.holder(group)]
+        .into_iter()
+        .flatten()
+        .any(|grant| grant.token == token && may_claim(instances, name, grant, session))
 }
 
 /// Whether `grant` is for `session`, and the instance `name` is ready to claim it for

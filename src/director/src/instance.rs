@@ -635,9 +635,14 @@ impl Instance {
         }
 
         self.record_advert(now, source, advert.priority, from_member);
-        let learned = !from_member
-            && self.config.legacy_peers.accepts(source)
-            && self.adverts.learn_addresses(cx, &advert);
+
+        let is_legacy_peer = !from_member && self.config.legacy_peers.accepts(source);
+        let learned = if is_legacy_peer {
+            self.adverts.learn_addresses(cx, &advert)
+        } else {
+            false
+        };
+
         cx.push_router_event(
             &self.name,
             router::Event::AdvertisementReceived {

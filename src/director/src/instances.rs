@@ -62,8 +62,15 @@ pub(super) struct Instances {
     /// See [`Self::take_changed`].
     changed: bool,
     failovers: FailoverDurations,
-    /// The token and first arrival of the latest `TransferReady`.
-    transfer_ready: Option<(FencingToken, LeaseInstant)>,
+    transfer_ready: Option<TransferReady>,
+}
+
+/// The latest `TransferReady` message.
+#[derive(Clone, Copy)]
+struct TransferReady {
+    token: FencingToken,
+    /// When the first message with this token arrived.
+    arrived_at: LeaseInstant,
 }
 
 impl Instances {
@@ -196,7 +203,8 @@ impl Instances {
         };
 
         let member = peers.is_member_source(instance.name(), source);
-        if instance.receive(cx, packet, member) {
+        let has_new_list = instance.receive(cx, packet, member);
+        if has_new_list {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
         }
     }
@@ -391,7 +399,8 @@ impl Instances {
 
     /// Propagates changes of a group's instances to its routers and to the holder.
     pub(super) fn update_group(&mut self, cx: &mut Context, group: &str) {
-        self.update_availability(cx, group, false);
+        let resumed = false;
+        self.update_availability(cx, group, resumed);
         if self.in_group(group).all(Instance::is_available) {
             self.campaign(cx, group);
         }
@@ -418,15 +427,21 @@ impl Instances {
         interface: &str,
         links: &Links,
     ) -> BTreeSet<InstanceName> {
-        let mut names = self.index.users_of(interface);
-        names.retain(|name| {
-            self.instances
-                .get_mut(name)
-                .is_some_and(|instance| instance.update_links(cx, links))
-        });
-        self.update_groups_of(cx, &names);
-        self.changed |= !names.is_empty();
-        names
+        let mut changed = BTreeSet::new();
+        for name in self.index.users_of(interface) {
+            let Some(instance) = self.instances.get_mut(&name) else {
+                continue;
+            };
+
+            let has_changed = instance.update_links(cx, links);
+            if has_changed {
+                changed.insert(name);
+            }
+        }
+
+        self.update_groups_of(cx, &changed);
+        self.changed |= !changed.is_empty();
+        changed
     }
 
     pub(super) fn set_track_effect(&mut self, cx: &mut Context, name: &str, effect: TrackEffect) {
@@ -506,7 +521,8 @@ impl Instances {
     ) {
         let mut changed = BTreeSet::new();
         for instance in self.instances.values_mut() {
-            if instance.follow_keepalived(cx, adverts) {
+            let has_new_priority = instance.follow_keepalived(cx, adverts);
+            if has_new_priority {
                 changed.insert(instance.group().to_owned());
             }
         }
@@ -521,8 +537,11 @@ impl Instances {
     }
 
     pub(super) fn on_transfer_ready(&mut self, cx: &Context, token: FencingToken) {
-        if self.transfer_ready.is_none_or(|(known, _)| known != token) {
-            self.transfer_ready = Some((token, cx.now()));
+        if self.transfer_ready.is_none_or(|ready| ready.token != token) {
+            self.transfer_ready = Some(TransferReady {
+                token,
+                arrived_at: cx.now(),
+            });
         }
     }
 
@@ -530,8 +549,8 @@ impl Instances {
     pub(super) fn begin_claim(&mut self, group: &str, token: FencingToken) {
         let ready_at = self
             .transfer_ready
-            .filter(|(ready, _)| *ready == token)
-            .map(|(_, at)| at);
+            .filter(|ready| ready.token == token)
+            .map(|ready| ready.arrived_at);
 
         for name in self.names_in_group(group) {
             if let Some(instance) = self.instances.get_mut(&name) {

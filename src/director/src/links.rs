@@ -71,6 +71,26 @@ enum Stage {
     Deleting(OperationId),
 }
 
+/// The progress of a change to several interfaces.
+pub(super) enum LinkProgress {
+    Pending,
+    Finished(Result<(), HostError>),
+}
+
+impl LinkProgress {
+    /// Succeeds if no entry is `unfinished`. Otherwise the first one decides.
+    fn of<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Self {
+        let Some(first) = unfinished.next() else {
+            return Self::Finished(Ok(()));
+        };
+
+        match &first.error {
+            Some(error) => Self::Finished(Err(error.clone())),
+            None => Self::Pending,
+        }
+    }
+}
+
 impl Entry {
     /// Makes the next poll start again from the first step.
     fn restart(&mut self) {
@@ -157,33 +177,16 @@ impl Links {
         running: impl Iterator<Item = &'a InstanceConfig>,
     ) {
         let guard_mode = configs.iter().any(|config| config.node.guard);
-        let configured = || configs.iter().flat_map(|config| config.instances.values());
-        let mut specs = specs_of(configured(), guard_mode);
+        let configured = configs.iter().flat_map(|config| config.instances.values());
+        let mut specs = specs_of(configured, guard_mode);
         specs.retain(|_, spec| spec.vmac.is_none());
-        specs.extend(
-            specs_of(running, guard_mode)
-                .into_iter()
-                .filter(|(_, spec)| spec.vmac.is_some()),
-        );
+        for (name, spec) in specs_of(running, guard_mode) {
+            if spec.vmac.is_some() {
+                specs.insert(name, spec);
+            }
+        }
 
-        let tracked = configured()
-            .flat_map(|instance| &instance.track)
-            .filter_map(|track| {
-                if let TrackTarget::Interface(name) = &track.target {
-                    Some(name)
-                } else {
-                    None
-                }
-            });
-        let watched = LinkWatchSet {
-            names: specs.keys().chain(tracked).cloned().collect(),
-            vips: configs.iter().flat_map(|config| config.vips()).collect(),
-            delays: configs
-                .iter()
-                .flat_map(|config| config.link_delays())
-                .collect(),
-        };
-
+        let watched = watch_set(configs, &specs);
         self.set_specs(cx, specs);
         if watched != self.watched || self.entries.values().any(|entry| !entry.reported) {
             self.watched = watched.clone();
@@ -198,15 +201,18 @@ impl Links {
 
     /// Replaces the required interfaces. Virtual MAC devices that are left over become obsolete.
     fn set_specs(&mut self, cx: &mut Context, specs: BTreeMap<String, LinkSpec>) {
-        self.entries.retain(|name, entry| {
+        for (name, entry) in &mut self.entries {
             if !specs.contains_key(name) && !entry.obsolete {
                 cx.emit(Action::CloseSockets(name.clone()));
                 entry.obsolete = true;
                 entry.usable = false;
                 entry.restart();
             }
-            !entry.obsolete || entry.spec.vmac.is_some()
-        });
+        }
+
+        // An obsolete virtual MAC device keeps its entry until it has been deleted.
+        self.entries
+            .retain(|_, entry| !entry.obsolete || entry.spec.vmac.is_some());
 
         for (name, spec) in specs {
             let entry = self.entries.entry(name).or_default();
@@ -350,31 +356,48 @@ impl Links {
         None
     }
 
-    /// The result of opening the existing interfaces of `config`. `None` while it is in progress.
-    pub(super) fn open_result(&self, config: &Config) -> Option<Result<(), HostError>> {
-        let names = config
+    /// The progress of opening the existing interfaces of `config`.
+    pub(super) fn open_progress(&self, config: &Config) -> LinkProgress {
+        let is_unfinished = |entry: &&Entry| {
+            !entry.reported || (entry.link.is_some() && entry.stage != Stage::Open)
+        };
+
+        let unfinished = config
             .instances
             .values()
-            .flat_map(InstanceConfig::required_interfaces);
-        let entries = names.filter_map(|name| self.entries.get(name));
-        outcome(entries.filter(|entry| {
-            !entry.reported || (entry.link.is_some() && entry.stage != Stage::Open)
-        }))
+            .flat_map(InstanceConfig::required_interfaces)
+            .filter_map(|name| self.entries.get(name))
+            .filter(is_unfinished);
+        LinkProgress::of(unfinished)
     }
 
-    /// The result of deleting the obsolete virtual MAC devices. `None` while it is in progress.
-    pub(super) fn delete_result(&self) -> Option<Result<(), HostError>> {
-        outcome(self.entries.values().filter(|entry| entry.obsolete))
+    /// The progress of deleting the obsolete virtual MAC devices.
+    pub(super) fn delete_progress(&self) -> LinkProgress {
+        LinkProgress::of(self.entries.values().filter(|entry| entry.obsolete))
     }
 }
 
-/// Returns success if no entry is `unfinished`. Otherwise returns the error of the first one, or
-/// `None` if that entry has not failed.
-fn outcome<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Option<Result<(), HostError>> {
-    match unfinished.next() {
-        Some(entry) => entry.error.clone().map(Err),
-        None => Some(Ok(())),
+/// The interfaces to monitor: those in `specs`, and those that an instance of `configs` tracks.
+fn watch_set(configs: &[&Config], specs: &BTreeMap<String, LinkSpec>) -> LinkWatchSet {
+    let mut watched = LinkWatchSet::default();
+    watched.names.extend(specs.keys().cloned());
+
+    for config in configs {
+        watched.vips.extend(config.vips());
+        watched.delays.extend(config.link_delays());
+
+        let tracks = config
+            .instances
+            .values()
+            .flat_map(|instance| &instance.track);
+        for track in tracks {
+            if let TrackTarget::Interface(name) = &track.target {
+                watched.names.insert(name.clone());
+            }
+        }
     }
+
+    watched
 }
 
 /// The interfaces that `config` needs, by name.

@@ -13,7 +13,7 @@ use super::context::{Context, earliest};
 use super::groups::{local_instances, localnode_addresses, merge_definitions};
 use super::instance::Instance;
 use super::instances::Instances;
-use super::links::Links;
+use super::links::{LinkProgress, Links};
 use super::status::DirectorProblem;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -240,7 +240,7 @@ impl Reconfiguration {
             Stage::Preparing(_) => {}
         }
 
-        let Some(opened) = parts.links.open_result(&config) else {
+        let LinkProgress::Finished(opened) = parts.links.open_progress(&config) else {
             return Ok(());
         };
         opened.map_err(ReloadError::Host)?;
@@ -316,12 +316,7 @@ impl Reconfiguration {
                 {
                     immediate.push(name);
                 }
-                InstanceChange::Amend
-                    if parts
-                        .activations
-                        .active_hold(parts.instances, group)
-                        .is_some() =>
-                {
+                InstanceChange::Amend if parts.activations.is_active(group) => {
                     self.amending.insert(name);
                 }
                 InstanceChange::Amend | InstanceChange::Readdress | InstanceChange::Replace => {
@@ -359,14 +354,12 @@ impl Reconfiguration {
 
         for name in names {
             self.amending.remove(name);
-            match config.local_instance(name) {
-                Some(new)
-                    if InstanceChange::of(parts.instances, name, &config)
-                        != InstanceChange::Replace =>
-                {
-                    parts.instances.reconfigure(parts.cx, name, new.clone());
-                }
-                Some(_) | None => parts.instances.replace(parts.cx, name, parts.links),
+            if let Some(new) = config.local_instance(name)
+                && InstanceChange::of(parts.instances, name, &config) != InstanceChange::Replace
+            {
+                parts.instances.reconfigure(parts.cx, name, new.clone());
+            } else {
+                parts.instances.replace(parts.cx, name, parts.links);
             }
         }
 
@@ -499,7 +492,10 @@ impl Reconfiguration {
                 parts.addresses.removal_progress(),
                 RemovalProgress::Complete
             )
-            && matches!(parts.links.delete_result(), Some(Ok(())))
+            && matches!(
+                parts.links.delete_progress(),
+                LinkProgress::Finished(Ok(()))
+            )
             && self.local_routes_update.is_none()
             && self.update_local_routes_at.is_none()
     }

@@ -6,7 +6,7 @@
 use super::action::{Action, HostError, Operation, OperationId};
 use super::addresses::{Addresses, RemovalProgress};
 use super::context::Context;
-use super::links::Links;
+use super::links::{LinkProgress, Links};
 
 /// The stages of a stop, in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Shutdown {
         }
 
         if *self == Self::DeletingDevices
-            && let Some(result) = links.delete_result()
+            && let LinkProgress::Finished(result) = links.delete_progress()
         {
             self.finish(cx, &result);
         }

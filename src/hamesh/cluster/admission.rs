@@ -48,32 +48,7 @@ impl Admission {
     ) -> Result<JoinToken, CertificateError> {
         let record = &self.identity.record;
         let is_director = record.role == Role::Director;
-        let mut addresses = Vec::new();
-        let mut keys = Vec::new();
-
-        // This node is listed first, because it is known to be running.
-        if is_director {
-            let config = self.config.borrow().clone();
-            let links = config.node.address.links();
-            addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
-            keys.push(self.identity.credentials().key.hash());
-        }
-
-        for (node, member) in &self.state().members {
-            // The key comes from the member's certificate. A witness could forge a key in
-            // the replicated state, and so make the joining node send the token's secret
-            // to the witness.
-            if let Some(CertifiedPeer {
-                role: Role::Director,
-                key,
-            }) = self.cluster.mesh.certified(*node)
-                && keys.len() < MAX_TOKEN_DIRECTORS
-            {
-                let links = member.address.links();
-                addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
-                keys.push(key);
-            }
-        }
+        let (addresses, keys) = self.list_directors();
 
         let mut token = JoinToken::generate(role, record.cluster, addresses, keys)?;
         if role == Role::Director {
@@ -97,6 +72,38 @@ impl Admission {
         } else {
             Ok(token)
         }
+    }
+
+    /// Returns the addresses and the keys of up to [`MAX_TOKEN_DIRECTORS`] directors.
+    fn list_directors(&self) -> (Vec<SocketAddr>, Vec<KeyHash>) {
+        let mut addresses = Vec::new();
+        let mut keys = Vec::new();
+
+        // This node is listed first, because it is known to be running.
+        if self.identity.record.role == Role::Director {
+            let config = self.config.borrow().clone();
+            let links = config.node.address.links();
+            addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
+            keys.push(self.identity.credentials().key.hash());
+        }
+
+        for (node, member) in &self.state().members {
+            // The key comes from the member's certificate. A witness could forge a key in
+            // the replicated state, and so make the joining node send the token's secret
+            // to the witness.
+            if let Some(CertifiedPeer {
+                role: Role::Director,
+                key,
+            }) = self.cluster.mesh.certified(*node)
+                && keys.len() < MAX_TOKEN_DIRECTORS
+            {
+                let links = member.address.links();
+                addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
+                keys.push(key);
+            }
+        }
+
+        (addresses, keys)
     }
 }
 

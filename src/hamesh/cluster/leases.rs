@@ -3,10 +3,8 @@
 //! These functions do not use the configuration, because a witness may have none.
 
 use hamesh_config::VipMode;
-use hamesh_state::command::{GroupDefinition, NodeId, split_anycast_group};
+use hamesh_state::command::{GroupDefinition, NodeId, public_name, split_anycast_group};
 use hamesh_state::state::State;
-
-pub use hamesh_config::public_name;
 
 /// The mode of the VIP that `group` leases. For a sync group, that of its first member.
 pub fn lease_mode(group: &str, definition: &GroupDefinition) -> VipMode {

@@ -86,10 +86,14 @@ impl RefusalJudge {
         local: LocalNode<'_>,
         refusals: &BTreeMap<NodeId, PeerRefusal>,
     ) -> Option<Verdict> {
-        let verdicts = refusals
-            .iter()
-            .filter_map(|(peer, refusal)| self.judge_one(local, *peer, refusal));
-        verdicts.min_by_key(Verdict::precedence)
+        let mut verdicts = Vec::new();
+        for (peer, refusal) in refusals {
+            if let Some(verdict) = self.judge_one(local, *peer, refusal) {
+                verdicts.push(verdict);
+            }
+        }
+
+        verdicts.into_iter().min_by_key(Verdict::precedence)
     }
 
     /// Returns [`Verdict::Overrule`] if a removed director has presented a later epoch than

@@ -432,29 +432,29 @@ impl Executor {
     /// Hands `operation` to the IPVS or the netlink thread. It ends with an [`Event::Completed`].
     fn start(&mut self, id: OperationId, operation: Operation) {
         let lvs = self.outputs.lvs.clone();
-        match &operation {
-            Operation::EnableServices(groups) => {
-                return self.complete_after(id, lvs.enable(groups.clone()));
-            }
+        match operation {
+            Operation::EnableServices(groups) => self.complete_after(id, lvs.enable(groups)),
             Operation::ReplayConnections(groups) => {
-                return self.complete_after(id, lvs.replay_connections(groups.clone()));
+                self.complete_after(id, lvs.replay_connections(groups));
             }
             Operation::ShutDownIpvs => {
-                return self.complete_after(id, async move { lvs.shut_down().await });
+                self.complete_after(id, async move { lvs.shut_down().await });
             }
-            Operation::AddAddresses(..) => kill_point("claim", 1),
-            Operation::OpenLink(interface, _) => {
+            Operation::AddAddresses(..) => {
+                kill_point("claim", 1);
+                self.netlink.send(Request::Perform(id, operation));
+            }
+            Operation::OpenLink(ref interface, _) => {
                 self.opening.insert(interface.name.clone(), id);
+                self.netlink.send(Request::Perform(id, operation));
             }
             Operation::RemoveAddresses(_)
             | Operation::RefreshAddresses(..)
             | Operation::RestoreAddresses(..)
             | Operation::SetLocalRoutes(_)
             | Operation::CreateVmac { .. }
-            | Operation::DeleteVmac(_) => {}
+            | Operation::DeleteVmac(_) => self.netlink.send(Request::Perform(id, operation)),
         }
-
-        self.netlink.send(Request::Perform(id, operation));
     }
 
     /// Spawns a task that awaits `operation`, and then reports `id` as successful.

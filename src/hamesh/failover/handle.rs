@@ -70,29 +70,17 @@ pub async fn recover(
         takeover,
     };
 
-    let (prepared_sender, prepared) = oneshot::channel();
-    let run = async move || {
-        let host = match config.node.role {
-            Role::Director => Some(prepare_host(&config, &outputs.lvs).await?),
-            Role::Witness => None,
-        };
-
-        // Let `recover` return, and wait for `Recovered::start`.
-        let (inputs_sender, inputs) = oneshot::channel();
-        prepared_sender.send(inputs_sender).ok();
-        let Ok(inputs) = inputs.await else {
-            return Ok(());
-        };
-
-        let executor = host
-            .map(|host| Executor::new(host, config, mode, &inputs, outputs))
-            .transpose()?;
-        EventLoop::new(inputs, executor, reports, command_receiver, lease_peers)?
-            .run()
-            .await;
-        Ok(())
+    let thread = LeaseThread {
+        config,
+        mode,
+        outputs,
+        reports,
+        commands: command_receiver,
+        lease_peers,
     };
-    let exit = spawn_lease_thread(run)?;
+
+    let (prepared_sender, prepared) = oneshot::channel();
+    let exit = spawn_lease_thread(async move || thread.run(prepared_sender).await)?;
 
     match prepared.await {
         Ok(inputs) => Ok(Recovered {
@@ -103,6 +91,52 @@ pub async fn recover(
             scan_requests,
         }),
         Err(_) => Err(exit.await.unwrap_or(FailoverError::Stopped)),
+    }
+}
+
+/// The values with which the lease thread starts.
+struct LeaseThread {
+    config: Arc<Config>,
+    mode: StartMode,
+    outputs: Outputs,
+    reports: ReportWriter,
+    commands: mpsc::UnboundedReceiver<Command>,
+    lease_peers: watch::Sender<BTreeSet<NodeId>>,
+}
+
+impl LeaseThread {
+    /// Prepares the host, requests its inputs through `prepared`, and runs the event loop.
+    async fn run(
+        self,
+        prepared: oneshot::Sender<oneshot::Sender<LeaseInputs>>,
+    ) -> Result<(), FailoverError> {
+        let Self {
+            config,
+            mode,
+            outputs,
+            reports,
+            commands,
+            lease_peers,
+        } = self;
+
+        let host = match config.node.role {
+            Role::Director => Some(prepare_host(&config, &outputs.lvs).await?),
+            Role::Witness => None,
+        };
+
+        // Let `recover` return, and wait for `Recovered::start`.
+        let (inputs_sender, inputs_receiver) = oneshot::channel();
+        prepared.send(inputs_sender).ok();
+        let Ok(inputs) = inputs_receiver.await else {
+            return Ok(());
+        };
+
+        let executor = host
+            .map(|host| Executor::new(host, config, mode, &inputs, outputs))
+            .transpose()?;
+        let event_loop = EventLoop::new(inputs, executor, reports, commands, lease_peers)?;
+        event_loop.run().await;
+        Ok(())
     }
 }
 
@@ -233,20 +267,26 @@ struct StatusReply {
 /// The latest snapshot of the lease thread, shared by all callers.
 struct StatusCache {
     requested_at: Instant,
-    /// Whether a request is unfinished. It stays true if its caller is cancelled, and `status` is
-    /// then older than `requested_at`.
-    pending: bool,
-    /// Whether `status` is the response to the latest request.
-    answered: bool,
+    request: RequestState,
     status: Arc<FailoverStatus>,
+}
+
+/// The state of the latest request for a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestState {
+    /// The request is unfinished. It stays in this state if its caller is cancelled.
+    Pending,
+    /// The cached snapshot is the response to the request.
+    Answered,
+    /// The lease thread did not respond, or there has been no request yet.
+    Unanswered,
 }
 
 impl StatusCache {
     fn new() -> Self {
         Self {
             requested_at: Instant::now(),
-            pending: false,
-            answered: false,
+            request: RequestState::Unanswered,
             status: Arc::default(),
         }
     }
@@ -284,22 +324,25 @@ impl Failover {
     async fn refresh_status(&self) -> StatusReply {
         let called_at = Instant::now();
         let mut cache = self.status_cache.lock().await;
-        if cache.pending || cache.requested_at <= called_at {
+
+        // This caller holds the lock, so the caller of a pending request has been cancelled.
+        if cache.request == RequestState::Pending || cache.requested_at <= called_at {
             sleep_until(cache.next_request_at()).await;
             cache.requested_at = Instant::now();
-            cache.pending = true;
-            cache.answered = false;
+            cache.request = RequestState::Pending;
 
-            if let Ok(Ok(snapshot)) = timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
-                cache.status = Arc::new(snapshot);
-                cache.answered = true;
+            match timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
+                Ok(Ok(snapshot)) => {
+                    cache.status = Arc::new(snapshot);
+                    cache.request = RequestState::Answered;
+                }
+                Ok(Err(_)) | Err(_) => cache.request = RequestState::Unanswered,
             }
-            cache.pending = false;
         }
 
         StatusReply {
             status: cache.status.clone(),
-            is_current: cache.answered,
+            is_current: cache.request == RequestState::Answered,
         }
     }
 
@@ -364,7 +407,8 @@ impl Failover {
     async fn stop_with(&self, dispose: impl FnOnce(Gate) -> Result<(), FailoverError>) {
         let result = match timeout(STOP_TIMEOUT, self.request(Command::Stop)).await {
             Ok(Ok(Some(gate))) => dispose(gate),
-            Ok(result) => result.map(drop),
+            Ok(Ok(None)) => Ok(()),
+            Ok(Err(error)) => Err(error),
             Err(elapsed) => Err(FailoverError::io("release the VIPs")(elapsed.into())),
         };
         if let Err(error) = result {

@@ -50,7 +50,8 @@ pub(super) async fn run(
             change = monitor.next() => change,
         };
         let Some(first) = first else {
-            return tracing::debug!("link monitor stopped");
+            tracing::debug!("link monitor stopped");
+            return;
         };
 
         sleep(EVENT_BATCH_WINDOW).await;

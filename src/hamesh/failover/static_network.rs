@@ -146,7 +146,8 @@ async fn remove_obsolete(old: &StaticConfig, new: &StaticConfig) -> Result<(), F
         }
 
         if let Ok(Some(link)) = links.get(name, &[]).await {
-            result = result.and(addresses.remove_static(&link.interface, &obsolete).await);
+            let removed = addresses.remove_static(&link.interface, &obsolete).await;
+            result = result.and(removed);
         }
     }
     Ok(result?)

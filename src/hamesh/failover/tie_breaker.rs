@@ -101,7 +101,8 @@ impl TieBreakerDriver {
             view.state.peer_of(self.node),
         ) else {
             self.active = None;
-            return self.publish(parts);
+            self.publish(parts);
+            return;
         };
         let Some(conditions) = self.conditions(parts, peer) else {
             return;
@@ -134,8 +135,9 @@ impl TieBreakerDriver {
         previous: Option<&ClusterView>,
     ) -> Option<Mandate> {
         // If the tie-breaker is newer than this process, the peer has had no time to take over.
-        let is_new = previous.is_some_and(|previous| self.is_registered(&previous.state));
-        if !is_new {
+        let is_newer_than_process =
+            previous.is_some_and(|previous| self.is_registered(&previous.state));
+        if !is_newer_than_process {
             return self.file.mandate;
         }
 
@@ -184,32 +186,41 @@ impl TieBreakerDriver {
         message: Option<&Message>,
     ) {
         let now = lease_now();
-        let machine = match &mut self.active {
-            Some(active) if active.peer == from => Some(&mut active.machine),
-            _ => None,
-        };
-
         if let Some(Message::Ping(ping)) = message {
-            // Answer even without a state machine: the peer may have applied the tie-breaker first.
-            let may_answer = match machine {
-                Some(machine) => machine.on_ping(now),
-                None => true,
-            };
-            if may_answer {
-                parts.leases.send(&[from].into(), &Message::Pong(*ping));
-            }
+            self.answer_ping(parts, now, from, *ping);
             return;
         }
 
-        let Some(machine) = machine else { return };
-        match message {
-            Some(Message::Pong(ping)) if ping.incarnation == self.incarnation => {
-                machine.on_pong(now, ping.sent_at);
-                self.publish(parts);
-            }
-            _ if parts.leases.is_on_mesh(from) => machine.on_peer_sign(now),
-            _ => {}
+        let incarnation = self.incarnation;
+        let Some(machine) = self.machine_for_peer(from) else {
+            return;
+        };
+        if let Some(Message::Pong(ping)) = message
+            && ping.incarnation == incarnation
+        {
+            machine.on_pong(now, ping.sent_at);
+            self.publish(parts);
+        } else if parts.leases.is_on_mesh(from) {
+            machine.on_peer_sign(now);
         }
+    }
+
+    /// Sends a pong, unless the state machine forbids it.
+    fn answer_ping(&mut self, parts: Parts<'_>, now: LeaseInstant, from: NodeId, ping: Ping) {
+        // Answer even without a state machine: the peer may have applied the tie-breaker first.
+        let may_answer = match self.machine_for_peer(from) {
+            Some(machine) => machine.on_ping(now),
+            None => true,
+        };
+        if may_answer {
+            parts.leases.send(&[from].into(), &Message::Pong(ping));
+        }
+    }
+
+    /// The state machine, if it runs and `node` is the peer that it monitors.
+    fn machine_for_peer(&mut self, node: NodeId) -> Option<&mut TieBreaker> {
+        let active = self.active.as_mut()?;
+        (active.peer == node).then_some(&mut active.machine)
     }
 
     /// Handles an ARP or NDP packet, which may be a beacon of the peer, a sign that the peer serves

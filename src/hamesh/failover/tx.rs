@@ -80,7 +80,8 @@ impl Transmitter {
             bytes,
         } = advertisement;
         if ah && let IpAddr::V4(destination) = header.destination {
-            return self.send_with_ah(&interface, destination, &bytes);
+            self.send_with_ah(&interface, destination, &bytes);
+            return;
         }
 
         let existing = self

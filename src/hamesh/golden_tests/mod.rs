@@ -32,35 +32,40 @@ const ADVICE: &str = "see tests/formats/README.md";
 
 /// Returns the contents of the golden file `name`. `actual` is its text according to this build.
 fn golden_file(name: &str, actual: &str) -> String {
-    if let Some(path) =
-        env::var_os(WRITE_VARIABLE).map(|directory| Path::new(&directory).join(name))
-        && !path.exists()
-    {
-        fs::write(path, actual).unwrap();
+    if let Some(directory) = env::var_os(WRITE_VARIABLE) {
+        let path = Path::new(&directory).join(name);
+        if !path.exists() {
+            fs::write(path, actual).unwrap();
+        }
     }
+
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/formats/golden")
         .join(name);
     fs::read_to_string(path).unwrap_or_default()
 }
 
-fn assert_golden(files: impl IntoIterator<Item = (String, String)>) {
-    // All files are written before the first failure.
-    let files = files
-        .into_iter()
-        .map(|(name, actual)| (golden_file(&name, &actual), actual, name))
-        .collect::<Vec<_>>();
-    for (expected, actual, name) in files {
-        for (number, (expected, actual)) in (1..).zip(expected.split('\n').zip(actual.split('\n')))
-        {
+/// The text of a golden file, and the text that this build produces for it.
+struct Comparison {
+    name: String,
+    expected: String,
+    actual: String,
+}
+
+impl Comparison {
+    fn assert_equal(&self) {
+        let name = &self.name;
+        let lines = self.expected.split('\n').zip(self.actual.split('\n'));
+        for (number, (expected, actual)) in (1..).zip(lines) {
             assert_eq!(
                 actual, expected,
                 "{name} differs in line {number}; {ADVICE}"
             );
         }
+
         assert_eq!(
-            actual.len(),
-            expected.len(),
+            self.actual.len(),
+            self.expected.len(),
             "{name} differs at its end; {ADVICE}"
         );
     }
@@ -68,22 +73,34 @@ fn assert_golden(files: impl IntoIterator<Item = (String, String)>) {
 
 /// Compares each version of `format` with its file. `sections` produce the text of one type each.
 fn assert_format(format: Format, sections: &[(&str, Section)]) {
-    assert_golden(format.versions.iter().map(|&version| {
-        let text = sections
-            .iter()
-            .map(|(title, section)| format!("# {title}\n{}", section(format, version)));
-        (
-            format!("{}-{version}.txt", format.name.replace(' ', "-")),
-            text.collect(),
-        )
-    }));
+    // All files are written before the first failure.
+    let mut comparisons = Vec::new();
+    for &version in format.versions {
+        let mut actual = String::new();
+        for (title, section) in sections {
+            actual += &format!("# {title}\n{}", section(format, version));
+        }
+
+        let name = format!("{}-{version}.txt", format.name.replace(' ', "-"));
+        let expected = golden_file(&name, &actual);
+        comparisons.push(Comparison {
+            name,
+            expected,
+            actual,
+        });
+    }
+
+    for comparison in comparisons {
+        comparison.assert_equal();
+    }
 }
 
 type Section = fn(Format, u8) -> String;
 
 /// Lists the layout and the bytes of each sample, and checks that the bytes are read back.
 fn section<T: Serialize + DeserializeOwned>(format: Format, version: u8) -> String {
-    let lines = samples::<T>(version).into_iter().map(|(layout, value)| {
+    let mut text = String::new();
+    for (layout, value) in samples::<T>(version) {
         let bytes = format.encode(version, &value);
         let decoded: T = format
             .decode(&bytes, bytes.len())
@@ -93,15 +110,11 @@ fn section<T: Serialize + DeserializeOwned>(format: Format, version: u8) -> Stri
             format.encode(LEVELS.newest, &value),
             "{layout}"
         );
-        format!(
-            "{layout}\n    {}\n",
-            bytes
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect::<String>()
-        )
-    });
-    lines.collect()
+
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        text += &format!("{layout}\n    {hex}\n");
+    }
+    text
 }
 
 #[test]

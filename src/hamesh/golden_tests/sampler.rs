@@ -16,8 +16,10 @@ type EnumId = (&'static str, &'static str);
 /// comes with a description of its layout. Options and collections have one element, and
 /// neighbouring numbers differ.
 pub fn samples<T: DeserializeOwned>(version: u8) -> Vec<(String, T)> {
-    let (mut samples, mut known) = (Vec::new(), BTreeSet::new());
+    let mut samples = Vec::new();
+    let mut known_enums = BTreeSet::new();
     let mut pending = VecDeque::from([BTreeMap::new()]);
+
     while let Some(choices) = pending.pop_front() {
         let mut sampler = Sampler {
             choices,
@@ -34,20 +36,21 @@ pub fn samples<T: DeserializeOwned>(version: u8) -> Vec<(String, T)> {
                 )
             }
         };
-        for (id, variants) in sampler
-            .enums
-            .into_iter()
-            .filter(|(id, _)| known.insert(*id))
-        {
-            pending.extend((1..variants).map(|variant| {
-                sampler
-                    .choices
-                    .clone()
-                    .into_iter()
-                    .chain([(id, variant)])
-                    .collect()
-            }));
+
+        // This value has the first variant of each new enum. Queue a value for each of the others.
+        for (id, variant_count) in sampler.enums {
+            let is_new = known_enums.insert(id);
+            if !is_new {
+                continue;
+            }
+
+            for variant in 1..variant_count {
+                let mut choices = sampler.choices.clone();
+                choices.insert(id, variant);
+                pending.push_back(choices);
+            }
         }
+
         samples.push((sampler.layout, value));
     }
     samples
@@ -294,12 +297,8 @@ impl<'de> EnumAccess<'de> for Variant<'_> {
     type Variant = Self;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
-        Ok((
-            seed.deserialize(U32Deserializer::<Error>::new(
-                self.index.try_into().unwrap(),
-            ))?,
-            self,
-        ))
+        let index = U32Deserializer::<Error>::new(self.index.try_into().unwrap());
+        Ok((seed.deserialize(index)?, self))
     }
 }
 

@@ -145,30 +145,45 @@ impl Addresses {
     ) -> Vec<(Vip, KernelError)> {
         let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1)
             .unwrap_or(INFINITE_LIFETIME - 1);
-        let send = async |vip: &Vip| {
-            // A VIP can move, so outgoing connections should not use it as their source. An IPv6
-            // VIP is therefore deprecated by default. IPv4 already prefers the oldest address.
-            let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) {
-                seconds
-            } else {
-                0
-            };
-            let lifetimes = lifetimes(seconds, preferred);
-            let message = add_message(interface.index, *vip, VIP_PROTOCOL, Some(lifetimes));
 
-            let is_own = lock(&self.own).contains(&AddressKey::new(interface, vip));
-            let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
+        let requests = vips
+            .iter()
+            .map(|vip| self.put_one(interface, *vip, seconds));
+        let results = join_all(requests).await;
 
-            let operation = format!("add {vip} to {}", interface.name);
-            let result = request(&self.handle, message, flags, operation).await;
-            if result.is_ok() && !is_own {
-                self.adopt(interface, [*vip]);
+        let mut failures = Vec::new();
+        for (vip, result) in vips.iter().zip(results) {
+            if let Err(error) = result {
+                failures.push((*vip, error));
             }
-            result.err().map(|error| (*vip, error))
-        };
+        }
+        failures
+    }
 
-        let failures = join_all(vips.iter().map(send)).await;
-        failures.into_iter().flatten().collect()
+    /// Replaces `vip` if it is known to be hamesh's. Otherwise creates and adopts it, and fails with
+    /// `EEXIST` if it exists.
+    async fn put_one(
+        &self,
+        interface: &Interface,
+        vip: Vip,
+        valid_seconds: u32,
+    ) -> Result<(), KernelError> {
+        // A VIP can move, so outgoing connections should not use it as their source. An IPv6 VIP is
+        // therefore deprecated by default. IPv4 already prefers the oldest address.
+        let is_preferred = vip.attributes.preferred.unwrap_or(vip.address.is_ipv4());
+        let preferred_seconds = if is_preferred { valid_seconds } else { 0 };
+        let lifetimes = lifetimes(valid_seconds, preferred_seconds);
+        let message = add_message(interface.index, vip, VIP_PROTOCOL, Some(lifetimes));
+
+        let is_own = lock(&self.own).contains(&AddressKey::new(interface, &vip));
+        let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
+
+        let operation = format!("add {vip} to {}", interface.name);
+        request(&self.handle, message, flags, operation).await?;
+        if !is_own {
+            self.adopt(interface, [vip]);
+        }
+        Ok(())
     }
 
     /// Makes this client treat `vips` as its own, whoever has added them.
@@ -191,13 +206,13 @@ impl Addresses {
 
         // An IPv6 address that was replaced keeps its original prefix length, and deleting it
         // requires that length.
-        let missing = self.delete(interface, &known).await;
-        if let Ok(missing) = &missing {
+        let deleted = self.delete(interface, &known).await;
+        if let Ok(missing) = &deleted {
             unknown.extend(missing.iter().filter(|vip| vip.address.is_ipv6()));
         }
 
         let removed = self.remove_marked(interface, &unknown).await;
-        missing.and(removed)
+        deleted.and(removed)
     }
 
     /// Removes those `vips` that the kernel lists with hamesh's mark.

@@ -37,7 +37,8 @@ impl Routes {
     pub async fn set(&self, routing: &Routing) -> Result<(), KernelError> {
         let mut result = Ok(());
         for route in &routing.routes {
-            result = result.and(self.add(route).await);
+            let added = self.add(route).await;
+            result = result.and(added);
         }
 
         for rule in &routing.rules {

@@ -33,20 +33,24 @@ fn prune_sync_groups(config: &mut RawConfig, cx: &ParseContext) {
 
     let mut grouped: BTreeSet<String> = BTreeSet::new();
     for group in &mut config.sync_groups {
-        group.instances.retain(|Spanned { value: name, span }| {
+        for member in std::mem::take(&mut group.instances) {
+            let name = &member.value;
             let problem = if !defined.contains(name.as_str()) {
-                format!("`vrrp_instance {name}` is not defined")
+                Some(format!("`vrrp_instance {name}` is not defined"))
             } else if grouped.contains(name) {
-                format!("`{name}` is already in a sync group")
+                Some(format!("`{name}` is already in a sync group"))
             } else {
-                grouped.insert(name.clone());
-                return true;
+                None
             };
+            if let Some(problem) = problem {
+                let message = format!("{problem}; the member is ignored, as in keepalived");
+                cx.warn(&member.span, message);
+                continue;
+            }
 
-            let message = format!("{problem}; the member is ignored, as in keepalived");
-            cx.warn(span, message);
-            false
-        });
+            grouped.insert(name.clone());
+            group.instances.push(member);
+        }
 
         if group.instances.is_empty() {
             let Spanned { value: name, span } = &group.name;
@@ -175,23 +179,28 @@ fn stop_assigning(instance: &mut RawInstance, address: IpNet) {
 
 /// Removes the static addresses that are also VIPs.
 fn remove_static_vips(config: &mut RawConfig, cx: &ParseContext) {
-    config.statics.addresses.retain(|_, entries| {
-        entries.retain(|entry| {
+    for entries in config.statics.addresses.values_mut() {
+        for entry in std::mem::take(entries) {
             let ip = entry.address;
             let vip = config
                 .instances
                 .iter()
                 .find_map(|instance| instance.find_address(ip));
-            if let Some(vip) = vip {
-                cx.warn(
+
+            match vip {
+                Some(vip) => cx.warn(
                     &vip.span,
                     format!("`{ip}` is also in `static_ipaddress`; only the MASTER has it"),
-                );
+                ),
+                None => entries.push(entry),
             }
-            vip.is_none()
-        });
-        !entries.is_empty()
-    });
+        }
+    }
+
+    config
+        .statics
+        .addresses
+        .retain(|_, entries| !entries.is_empty());
 }
 
 /// Removes an instance's own VIPs from its source address and its unicast peers.
@@ -203,33 +212,23 @@ fn remove_vips_from_transport(instance: &mut RawInstance, cx: &ParseContext) {
         .map(|address| address.value.addr())
         .collect();
 
-    let vip_source = instance
-        .source
-        .take_if(|source| vips.contains(&source.value));
-    if let Some(Spanned { value: ip, span }) = vip_source {
+    if let Some(Spanned { value: ip, span }) = &instance.source
+        && vips.contains(ip)
+    {
         cx.warn(
-            &span,
+            span,
             format!("`{ip}` is a VIP of this instance; advertisements use the interface's address"),
         );
+        instance.source = None;
         instance.track_src_ip = true;
     }
 
-    if let Some(Spanned {
-        value: unicast,
-        span,
-    }) = &mut instance.unicast
-    {
-        let vip_peers = unicast
-            .peers
-            .extract_if(.., |peer| vips.contains(&peer.address));
-        for peer in vip_peers {
-            cx.warn(
-                span,
-                format!(
-                    "`{}` is a VIP of this instance; the peer is ignored",
-                    peer.address
-                ),
-            );
+    if let Some(unicast) = &mut instance.unicast {
+        let peers = &mut unicast.value.peers;
+        for peer in peers.extract_if(.., |peer| vips.contains(&peer.address)) {
+            let ip = peer.address;
+            let message = format!("`{ip}` is a VIP of this instance; the peer is ignored");
+            cx.warn(&unicast.span, message);
         }
     }
 }

@@ -13,18 +13,12 @@ use crate::diagnostic::Diagnostic;
 use hamesh_fencing::clock::MAX_CLOSE_DELAY;
 use hamesh_fencing::holder;
 use hamesh_model::InstanceName;
-use hamesh_state::command::{GroupDefinition, GroupName, split_anycast_group};
+use hamesh_state::command::{GroupDefinition, GroupName, public_name};
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
-
-/// Returns the name by which operators know the lease of `group`: `web` for `web@lb1`, and
-/// otherwise `group` itself.
-pub fn public_name(group: &str) -> &str {
-    split_anycast_group(group).map_or(group, |(vip, _)| vip)
-}
 
 /// The validated configuration of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -190,23 +190,29 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
     let cx = section.cx;
     let read_pattern = |key| syntax::parse_body_pattern(&section.get(key)?.string()?, cx);
 
+    let host = section.string("host");
+    let version = section
+        .choice("version", &HTTP_VERSIONS)
+        .unwrap_or(HttpVersion::Http11);
+    let status = read_status_ranges(section).unwrap_or_else(|| vec![200..=299]);
+    let digest = section
+        .get("digest")
+        .and_then(|value| syntax::parse_digest(&value.string()?, cx));
+    let regex = read_pattern("regex");
+    let no_regex = read_pattern("no_regex");
+
+    let path = section.required("path")?.string()?;
+    syntax::check_http_path(&path, cx);
+
     Some(Probe::Http(HttpProbe {
-        host: section.string("host"),
-        version: section
-            .choice("version", &HTTP_VERSIONS)
-            .unwrap_or(HttpVersion::Http11),
-        status: read_status_ranges(section).unwrap_or_else(|| vec![200..=299]),
-        digest: section
-            .get("digest")
-            .and_then(|value| syntax::parse_digest(&value.string()?, cx)),
-        regex: read_pattern("regex"),
-        no_regex: read_pattern("no_regex"),
+        path: path.value,
+        host,
+        version,
+        status,
+        digest,
+        regex,
+        no_regex,
         tls,
-        path: section
-            .required("path")?
-            .string()
-            .inspect(|path| syntax::check_http_path(path, cx))?
-            .value,
     }))
 }
 

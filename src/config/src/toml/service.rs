@@ -41,20 +41,15 @@ pub fn read_service(
     let flags = read_scheduler_flags(section);
 
     let server_tables = section.required("server").and_then(Value::list);
-    let sorry_server = section
-        .get("sorry_server")
-        .and_then(|value| value.parse("an address and port", "10.0.5.99:80"));
-    let sorry_server =
-        sorry_server.map(|server| server.map(|address| (address, defaults.forwarding)));
-
+    let sorry_server = read_sorry_server(section, defaults.forwarding);
     let vip = section.get("vip").and_then(Value::string);
     let listen = read_listen(section);
-    let mark_values = section.get("mark").map(Value::one_or_more);
-    let mark = mark_values
-        .into_iter()
-        .flatten()
-        .flat_map(read_marks)
-        .collect();
+
+    let mut mark = Vec::new();
+    for value in section.get("mark").into_iter().flat_map(Value::one_or_more) {
+        mark.extend(read_marks(value));
+    }
+
     let config = read_service_options(section, flags, &defaults);
 
     let servers = server_tables
@@ -74,6 +69,17 @@ pub fn read_service(
         default_scheduler,
         config,
     }
+}
+
+/// Reads `sorry_server`, which uses the `forwarding` method of its service.
+fn read_sorry_server(
+    section: &Section<'_>,
+    forwarding: Forwarding,
+) -> Option<Spanned<(SocketAddr, Forwarding)>> {
+    let server = section
+        .get("sorry_server")?
+        .parse::<SocketAddr>("an address and port", "10.0.5.99:80")?;
+    Some(server.map(|address| (address, forwarding)))
 }
 
 /// Reads the options that apply to a service as a whole. Its addresses and servers stay empty.
@@ -311,23 +317,26 @@ pub fn read_ipvs(section: &Section<'_>) -> IpvsConfig {
 
 /// Reads `ipvs.sync`, the settings of connection synchronisation between directors.
 fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
-    let check_name =
-        |name: &Spanned<String>| syntax::check_interface_name(&name.value, &name.span, section.cx);
+    let vip = section.string("vip");
+    let id = section.integer("id", 0..=255).unwrap_or(0);
+    let maxlen = section.integer("maxlen", 1..=MAX_SYNC_MESSAGE_LEN);
+    let group = section
+        .get("group")
+        .and_then(|group| Some(group.parse("a multicast address", "224.0.0.81")?.value));
+    let port = section.integer("port", 1..=u16::MAX);
+    let ttl = section.integer("ttl", 1..=255);
+
+    let interface = section.required("interface")?.string()?;
+    syntax::check_interface_name(&interface.value, &interface.span, section.cx);
 
     Some(IpvsSyncConfig {
-        vip: section.string("vip"),
-        id: section.integer("id", 0..=255).unwrap_or(0),
-        maxlen: section.integer("maxlen", 1..=MAX_SYNC_MESSAGE_LEN),
-        group: section
-            .get("group")
-            .and_then(|group| Some(group.parse("a multicast address", "224.0.0.81")?.value)),
-        port: section.integer("port", 1..=u16::MAX),
-        ttl: section.integer("ttl", 1..=255),
-        interface: section
-            .required("interface")?
-            .string()
-            .inspect(check_name)?
-            .value,
+        interface: interface.value,
+        vip,
+        id,
+        maxlen,
+        group,
+        port,
+        ttl,
     })
 }
 

@@ -19,6 +19,8 @@ use std::net::{IpAddr, SocketAddr};
 /// second take about a third of a CPU.
 const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
+const RENAME_MACVLAN_HELP: &str =
+    "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
 
 /// Checks all instances. `listen` holds this node's mesh addresses, which must not be VIPs.
 pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
@@ -216,48 +218,53 @@ fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> 
 
 /// Rejects macvlans whose name or MAC address conflicts with another interface.
 fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
-    const RENAME_HELP: &str =
-        "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
-
     let macvlans: Vec<_> = instances.iter().flat_map(planned_macvlans).collect();
     for (index, (macvlan, span)) in macvlans.iter().enumerate() {
-        let PlannedMacvlan {
-            ref name,
-            parent,
-            family,
-            vrid,
-            ..
-        } = *macvlan;
+        let name = &macvlan.name;
         check_interface_name(name, span, cx);
 
         for (other, other_span) in &macvlans[..index] {
-            if other == macvlan {
-                continue;
+            if let Some(error) = macvlan_conflict(macvlan, other, span) {
+                cx.report(error.related(other_span, format!("first used by `{}`", other.instance)));
             }
-
-            let error = if other.name == *name {
-                let message = format!("two virtual MAC interfaces are named `{name}`");
-                Diagnostic::error(span, message).help(RENAME_HELP)
-            } else if other.parent == parent && other.family == family && other.vrid == vrid {
-                let message = format!("the virtual MAC of VRID {vrid} is used twice on `{parent}`");
-                Diagnostic::error(span, message)
-            } else {
-                continue;
-            };
-            cx.report(error.related(other_span, format!("first used by `{}`", other.instance)));
         }
 
-        if let Some(other_span) = instances
+        let existing = instances
             .iter()
-            .find_map(|instance| find_interface_use(instance, name))
-        {
-            let error = Diagnostic::error(
-                span,
-                format!("the interface name `{name}` is already in use"),
-            );
-            cx.report(error.related(other_span, "used here").help(RENAME_HELP));
+            .find_map(|instance| find_interface_use(instance, name));
+        if let Some(other_span) = existing {
+            let message = format!("the interface name `{name}` is already in use");
+            let error = Diagnostic::error(span, message).related(other_span, "used here");
+            cx.report(error.help(RENAME_MACVLAN_HELP));
         }
     }
+}
+
+/// Returns an error at `span` if two different macvlans share a name, or a MAC address and parent.
+fn macvlan_conflict(
+    macvlan: &PlannedMacvlan<'_>,
+    other: &PlannedMacvlan<'_>,
+    span: &Span,
+) -> Option<Diagnostic> {
+    if macvlan == other {
+        return None;
+    }
+
+    if macvlan.name == other.name {
+        let message = format!("two virtual MAC interfaces are named `{}`", macvlan.name);
+        return Some(Diagnostic::error(span, message).help(RENAME_MACVLAN_HELP));
+    }
+
+    let has_same_mac = macvlan.family == other.family && macvlan.vrid == other.vrid;
+    if has_same_mac && macvlan.parent == other.parent {
+        let message = format!(
+            "the virtual MAC of VRID {} is used twice on `{}`",
+            macvlan.vrid, macvlan.parent
+        );
+        return Some(Diagnostic::error(span, message));
+    }
+
+    None
 }
 
 /// Returns the location at which `instance` refers to `name` as an existing interface.

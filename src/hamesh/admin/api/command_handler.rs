@@ -17,7 +17,6 @@ use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::summarize_names;
-use crate::cluster::leases::public_name;
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
@@ -28,7 +27,9 @@ use hamesh_model::ipvs::MAX_WEIGHT;
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::codec::LEVELS;
-use hamesh_state::command::{Command, GroupName, InvitationId, NodeId, RealServerOverride, Role};
+use hamesh_state::command::{
+    Command, GroupName, InvitationId, NodeId, RealServerOverride, Role, public_name,
+};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::error::Error;

@@ -142,7 +142,7 @@ async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static
     loop {
         let (stream, address) = tokio::select! {
             accepted = listener.accept() => accepted,
-            _ = shutdown.changed() => return tasks.detach_all(),
+            _ = shutdown.changed() => break,
         };
         free_slot(&mut tasks, &mut oldest_first, limits).await;
 
@@ -161,6 +161,9 @@ async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static
 
         sleep(ACCEPT_INTERVAL).await;
     }
+
+    // Dropping the set would abort the requests in progress.
+    tasks.detach_all();
 }
 
 /// Waits until there is room for another connection, and evicts the oldest one if necessary.

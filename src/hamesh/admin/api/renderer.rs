@@ -16,6 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::io;
+use std::mem;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -117,7 +118,7 @@ impl Renderer {
 async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
     let mut waiting = VecDeque::<Job>::new();
     let mut sending = PagesInFlight::default();
-    let mut next_start = Instant::now();
+    let mut budget = CpuBudget::new();
 
     loop {
         if waiting.is_empty() {
@@ -127,7 +128,7 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
             waiting.push_back(job);
         }
 
-        sleep_until(next_start).await;
+        budget.wait().await;
         sending.make_room().await;
 
         while let Ok(job) = jobs.try_recv() {
@@ -143,21 +144,23 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
         let Ok(rendered) = tokio::spawn(render).await else {
             continue;
         };
+        budget.spend(thread_cpu_time().saturating_sub(cpu_before));
 
-        // Delay the next job in proportion to the cost of this one, less the time saved up.
-        let cost = thread_cpu_time().saturating_sub(cpu_before);
-        let now = Instant::now();
-        let burst_start = now.checked_sub(BURST_PERIOD + cost).unwrap_or(now);
-        next_start = next_start.max(burst_start) + cost * CPU_SHARE_DIVISOR;
-
-        // Also answer the waiting requests for the same page.
         let page = rendered.map(|bytes| sending.insert(bytes));
-        let (equal, others): (VecDeque<_>, _) = waiting.into_iter().partition(|job| job.key == key);
-        waiting = others;
-        for reply in equal.into_iter().map(|job| job.reply).chain([reply]) {
-            reply.send(page.clone()).ok();
+        for job in take_equal_jobs(&mut waiting, &key) {
+            job.reply.send(page.clone()).ok();
         }
+        reply.send(page).ok();
     }
+}
+
+/// Removes the jobs that request the page `key` from `waiting`, and returns them in order.
+fn take_equal_jobs(waiting: &mut VecDeque<Job>, key: &str) -> VecDeque<Job> {
+    let (equal, others) = mem::take(waiting)
+        .into_iter()
+        .partition(|job| job.key == key);
+    *waiting = others;
+    equal
 }
 
 /// Waits for the next job, and meanwhile frees the pages that have been sent. Returns `None` once
@@ -184,6 +187,32 @@ fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime)
         .try_into()
         .unwrap_or_default()
+}
+
+/// Spaces the jobs, so that they stay within the share that [`CPU_SHARE_DIVISOR`] allows.
+struct CpuBudget {
+    /// The earliest start of the next job. It lies in the past while time is saved up.
+    next_start: Instant,
+}
+
+impl CpuBudget {
+    fn new() -> Self {
+        Self {
+            next_start: Instant::now(),
+        }
+    }
+
+    /// Waits until the next job may start.
+    async fn wait(&self) {
+        sleep_until(self.next_start).await;
+    }
+
+    /// Delays the next job in proportion to the `cost` of the last one, less the time saved up.
+    fn spend(&mut self, cost: Duration) {
+        let now = Instant::now();
+        let burst_start = now.checked_sub(BURST_PERIOD + cost).unwrap_or(now);
+        self.next_start = self.next_start.max(burst_start) + cost * CPU_SHARE_DIVISOR;
+    }
 }
 
 /// The pages that clients are receiving, oldest first.

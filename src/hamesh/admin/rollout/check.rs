@@ -28,7 +28,7 @@ pub async fn check_node(
     trackers: &TrackHandle,
 ) -> NodeCheck {
     let new = &*checked.config;
-    let (outcomes, failing_services, in_use) = tokio::join!(
+    let (outcomes, service_errors, in_use) = tokio::join!(
         test_trackers(old, new, &checked.scripts),
         test_services(old, new),
         find_address_users(old, new, state)
@@ -46,7 +46,7 @@ pub async fn check_node(
         .flat_map(|instance| instance.definition().addresses)
         .collect();
 
-    let failing_services = failing_services.into_iter().map(|(name, reason)| {
+    let failing_services = service_errors.into_iter().map(|(name, reason)| {
         let is_served = match old.services.get(&name) {
             Some(running) => running
                 .vip
@@ -84,8 +84,6 @@ pub async fn check_node(
 }
 
 /// Predicts the priority or FAULT of each instance.
-///
-/// A running tracker contributes its current state, and a new one its entry in `outcomes`.
 fn check_vips(
     old: &Config,
     new: &Config,
@@ -104,30 +102,9 @@ fn check_vips(
     let mut vips = BTreeMap::new();
     for (name, instance) in &new.instances {
         let group = instance.group_name(name);
-        let statuses = trackers.status(name);
-        let tracks = match instance.priority {
-            Some(_) => instance.track.as_slice(),
-            None => &[],
-        };
-
-        let mut delta = 0;
-        for track in tracks {
-            let position = running_position(old, new, name, track);
-            if let Some(status) = position.and_then(|index| statuses.get(index)) {
-                delta += status.priority_delta;
-                if status.fault {
-                    faults.insert(group, format!("{} is {}", status.object, status.state));
-                }
-            } else if let Some(tested) =
-                outcomes.iter().find(|tested| tested.target == track.target)
-            {
-                match predict_delta(track, &tested.outcome) {
-                    Ok(weight) => delta += weight,
-                    Err(reason) => {
-                        faults.insert(group, reason);
-                    }
-                }
-            }
+        let TrackerEffect { delta, fault } = predict_trackers(old, new, name, trackers, outcomes);
+        if let Some(reason) = fault {
+            faults.insert(group, reason);
         }
 
         let check = VipCheck {
@@ -146,6 +123,50 @@ fn check_vips(
     }
 
     vips
+}
+
+/// The combined effect of an instance's trackers.
+#[derive(Default)]
+struct TrackerEffect {
+    /// The amount that they add to the priority.
+    delta: i64,
+    /// The reason of the last tracker that causes FAULT.
+    fault: Option<String>,
+}
+
+/// Predicts the effect of the trackers that the instance `name` has in `new`.
+///
+/// A running tracker contributes its current state, and a new one its entry in `outcomes`.
+fn predict_trackers(
+    old: &Config,
+    new: &Config,
+    name: &str,
+    trackers: &TrackHandle,
+    outcomes: &[TestedTracker],
+) -> TrackerEffect {
+    let mut effect = TrackerEffect::default();
+    let instance = &new.instances[name];
+    if instance.priority.is_none() {
+        return effect;
+    }
+
+    let statuses = trackers.status(name);
+    for track in &instance.track {
+        let position = running_position(old, new, name, track);
+        if let Some(status) = position.and_then(|index| statuses.get(index)) {
+            effect.delta += status.priority_delta;
+            if status.fault {
+                effect.fault = Some(format!("{} is {}", status.object, status.state));
+            }
+        } else if let Some(tested) = outcomes.iter().find(|tested| tested.target == track.target) {
+            match predict_delta(track, &tested.outcome) {
+                Ok(delta) => effect.delta += delta,
+                Err(reason) => effect.fault = Some(reason),
+            }
+        }
+    }
+
+    effect
 }
 
 /// Returns the amount that `track` adds to the priority, or the reason why it causes FAULT.
@@ -218,7 +239,7 @@ fn lease_delays<'a>(
     for (name, instance) in &new.instances {
         let change = served
             .get(name.as_str())
-            .map(|old| InstanceChange::between(old, instance));
+            .map(|running| InstanceChange::between(running, instance));
         let delay = match change {
             Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
                 continue;

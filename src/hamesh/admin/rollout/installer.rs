@@ -17,6 +17,7 @@ use hamesh_state::ClusterView;
 use hamesh_state::state::{Revision, Revisions};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -74,19 +75,29 @@ pub async fn run(rollout: &Rollout) {
         let is_overdue = retry_delay >= MIN_REPORTED_DELAY;
         if let Err(message) = installer.run_task(task, is_overdue).await {
             set_behind(rollout, is_overdue.then_some(message));
-
-            // The end of a trial must not wait for the delay.
-            let revisions_changed = async {
-                views
-                    .wait_for(|view| view.state.revisions != *revisions)
-                    .await
-                    .is_ok()
-            };
-            tokio::select! {
-                () = sleep(retry_delay) => retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2),
-                true = revisions_changed => retry_delay = MIN_RETRY_DELAY,
-            }
+            retry_delay = wait_before_retry(&mut views, revisions, retry_delay).await;
         }
+    }
+}
+
+/// Waits for `delay`, and returns the delay for the next failure.
+///
+/// A change of the `revisions` ends the wait early, because the end of a trial must not be delayed.
+async fn wait_before_retry(
+    views: &mut watch::Receiver<ClusterView>,
+    revisions: &Revisions,
+    delay: Duration,
+) -> Duration {
+    let revisions_changed = async {
+        views
+            .wait_for(|view| view.state.revisions != *revisions)
+            .await
+            .is_ok()
+    };
+
+    tokio::select! {
+        () = sleep(delay) => MAX_RETRY_DELAY.min(delay * 2),
+        true = revisions_changed => MIN_RETRY_DELAY,
     }
 }
 
@@ -193,31 +204,38 @@ impl Installer<'_> {
         if let Some(changes) = changes
             && !job.has_failed()
         {
-            let revision = job.revision;
-            if let Purpose::Restore(cause) = job.purpose {
-                tracing::warn!(revision, cause, changes, "configuration restored");
-                self.record(
-                    "config_restored",
-                    format!("undid revision {revision}, because {cause}: {changes}"),
-                );
-            } else {
-                tracing::info!(revision, changes, "configuration installed");
-                self.record(
-                    "config_installed",
-                    format!("installed revision {revision}: {changes}"),
-                );
-            }
+            self.report_success(&job, &changes);
         }
 
         lock(&self.rollout.reconciler).finish(job)
     }
 
+    /// Logs the `changes` that `job` has made, and records them in the history.
+    fn report_success(&self, job: &Job, changes: &str) {
+        let revision = job.revision;
+        match job.purpose {
+            Purpose::Restore(cause) => {
+                tracing::warn!(revision, cause, changes, "configuration restored");
+                let message = format!("undid revision {revision}, because {cause}: {changes}");
+                self.record("config_restored", message);
+            }
+            Purpose::Try | Purpose::Adopt => {
+                tracing::info!(revision, changes, "configuration installed");
+                let message = format!("installed revision {revision}: {changes}");
+                self.record("config_installed", message);
+            }
+        }
+    }
+
     /// Performs one operation. Returns a summary of the changes if it was a reload.
     async fn perform(&self, operation: Operation) -> Result<Option<String>, HandlerError> {
         match operation {
-            Operation::CheckWritable
-                if !self.rollout.is_director(self.rollout.inputs.cluster.node) => {}
-            Operation::CheckWritable => check_writable(&self.rollout.config()).await?,
+            Operation::CheckWritable => {
+                // A witness does not replace `cluster.toml`; see `write_cluster_file`.
+                if self.rollout.is_director(self.rollout.inputs.cluster.node) {
+                    check_writable(&self.rollout.config()).await?;
+                }
+            }
             Operation::Reload(text) => {
                 return self.rollout.inputs.reload.apply(text).await.map(Some);
             }

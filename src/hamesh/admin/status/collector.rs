@@ -33,9 +33,10 @@ use hamesh_gate::lease_now;
 use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{GroupDefinition, NodeId};
 use hamesh_state::state::{Grant, Member};
 use hamesh_state::voters;
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -388,17 +389,6 @@ impl<'a> StatusBuilder<'a> {
     fn node(&self, id: NodeId, member: &Member) -> NodeStatus {
         let snapshot = self.snapshot;
         let reachable = snapshot.reachable.contains(&id);
-        let voter = snapshot.voters.contains(&id);
-        let reason = if !reachable {
-            snapshot
-                .connectivity
-                .get(&id)
-                .and_then(|peer| peer.last_error.clone())
-        } else if !voter {
-            Some(voters::learner_reason(&snapshot.state, &snapshot.voters))
-        } else {
-            None
-        };
 
         let facts = snapshot
             .facts
@@ -435,9 +425,9 @@ impl<'a> StatusBuilder<'a> {
             lease_port_reachable: reachable
                 && (id == snapshot.local || snapshot.failover.lease_peers.contains(&id)),
             lagging: snapshot.lagging.contains(&id),
-            voter,
+            voter: snapshot.voters.contains(&id),
             drained: member.drained,
-            reason,
+            reason: self.unavailability_reason(id),
             version: VERSION.read(&facts).cloned(),
             formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
                 oldest_level: levels.oldest,
@@ -447,6 +437,18 @@ impl<'a> StatusBuilder<'a> {
             interfaces: interfaces.collect(),
             faults: faults.map(|problem| problem.message.clone()).collect(),
             incarnation: member.incarnation,
+        }
+    }
+
+    /// Why the member `id` is unreachable, or else why it is not a voter.
+    fn unavailability_reason(&self, id: NodeId) -> Option<String> {
+        let snapshot = self.snapshot;
+        if !snapshot.reachable.contains(&id) {
+            snapshot.connectivity.get(&id)?.last_error.clone()
+        } else if !snapshot.voters.contains(&id) {
+            Some(voters::learner_reason(&snapshot.state, &snapshot.voters))
+        } else {
+            None
         }
     }
 
@@ -472,7 +474,6 @@ impl<'a> StatusBuilder<'a> {
         candidates.sort_by_key(|candidate| Reverse(candidate.priority));
 
         let director = &snapshot.failover.director;
-        let config = snapshot.config.instances.get(name);
         let local = director.instances.get(name);
         let group = state.groups.get(&*snapshot.group_of(name));
         let grant = group.and_then(|group| group.holder.as_ref());
@@ -483,14 +484,7 @@ impl<'a> StatusBuilder<'a> {
             None
         };
 
-        // The grant of a sync group also lists the addresses of its other instances.
-        let granted = match sync {
-            Some(_) => None,
-            None => grant.or_else(|| groups.iter().find_map(|group| state.holder(group))),
-        };
-        let definition = granted
-            .map(|grant| grant.definition.clone())
-            .or_else(|| config.map(InstanceConfig::definition));
+        let definition = self.definition(name, grant, &groups);
         let vrid = match &definition {
             Some(definition) if mode == VipMode::Vrrp => Some(definition.vrid),
             _ => None,
@@ -549,6 +543,29 @@ impl<'a> StatusBuilder<'a> {
                 .filter_map(|group| self.last_change(group, state.holder(group)))
                 .max(),
         }
+    }
+
+    /// The addresses and the VRID of `vip` according to a holder, or else the local configuration.
+    ///
+    /// The `grant` of the local node's group takes precedence over those of the other `groups`.
+    fn definition(
+        &self,
+        vip: &str,
+        grant: Option<&Grant>,
+        groups: &BTreeSet<Cow<'_, str>>,
+    ) -> Option<GroupDefinition> {
+        let snapshot = self.snapshot;
+        let any_grant = || groups.iter().find_map(|group| snapshot.state.holder(group));
+
+        // The grant of a sync group also lists the addresses of its other instances.
+        if snapshot.sync_group_of(vip).is_none()
+            && let Some(grant) = grant.or_else(any_grant)
+        {
+            return Some(grant.definition.clone());
+        }
+
+        let config = snapshot.config.instances.get(vip);
+        config.map(InstanceConfig::definition)
     }
 
     fn problems_of(&self, vip: &str) -> impl Iterator<Item = &'a Problem> {

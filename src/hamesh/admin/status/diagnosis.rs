@@ -12,7 +12,6 @@ use crate::checks::health::ServiceStatus;
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::history::Problem;
-use crate::cluster::leases::public_name;
 use crate::cluster::settings::Drift;
 use crate::failover::GateStatus;
 use hamesh_config::{NotifyTrigger, VipMode};
@@ -27,7 +26,7 @@ use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::lease_address;
 use hamesh_mesh::wall_now;
-use hamesh_state::command::{NodeId, Role};
+use hamesh_state::command::{NodeId, Role, public_name};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::state::Grant;
 use hamesh_vrrp::router::StateKind;
@@ -55,7 +54,8 @@ pub(super) fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) 
     );
     if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
         // Without any address of its own, the node would report every peer as unreachable.
-        return problems.add(ProblemKind::NoMeshAddress);
+        problems.add(ProblemKind::NoMeshAddress);
+        return;
     }
 
     check_quorum(snapshot, problems);
@@ -68,7 +68,8 @@ pub(super) fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) 
 fn check_quorum(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Snapshot { state, voters, .. } = snapshot;
     if let Some(fault) = snapshot.log_fault {
-        return problems.add(ProblemKind::Rejoining(fault));
+        problems.add(ProblemKind::Rejoining(fault));
+        return;
     }
     // The checks of power fencing and of the tie-breaker report a node that waits for its peer.
     if snapshot.quorum || snapshot.waits_for_peer() {
@@ -212,7 +213,8 @@ pub(super) fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet
 
     let peer = || settings.peer.clone();
     let Some(record) = snapshot.power.record else {
-        return problems.add(ProblemKind::PowerFencingInactive(peer()));
+        problems.add(ProblemKind::PowerFencingInactive(peer()));
+        return;
     };
 
     match record.stage {
@@ -416,10 +418,10 @@ fn check_interfaces(
     problems: &mut Vec<ProblemKind>,
 ) {
     if let Some(config) = snapshot.config.instances.get(name) {
-        let name = config.interface.clone();
+        let primary = config.interface.clone();
         if let Some(peer) = instance.off_lan {
             problems.push(ProblemKind::OffLan {
-                interface: name.clone(),
+                interface: primary.clone(),
                 peer: snapshot.state.node_name(peer),
             });
         }
@@ -427,10 +429,10 @@ fn check_interfaces(
         match instance.interface {
             InterfaceStatus::Up => {}
             InterfaceStatus::Down => problems.push(ProblemKind::InterfaceDown {
-                name,
+                name: primary,
                 family: config.family,
             }),
-            InterfaceStatus::Absent => problems.push(ProblemKind::InterfaceMissing(name)),
+            InterfaceStatus::Absent => problems.push(ProblemKind::InterfaceMissing(primary)),
         }
     }
 
@@ -639,7 +641,7 @@ pub(super) fn check_vips(
         return;
     }
 
-    let has_external_master: BTreeSet<_> = node_problems
+    let served_externally: BTreeSet<_> = node_problems
         .iter()
         .filter(|problem| problem.code == Problem::EXTERNAL_MASTER)
         .flat_map(|problem| &problem.vips)
@@ -649,30 +651,10 @@ pub(super) fn check_vips(
     for vip in snapshot.vip_names() {
         let mut add = |kind| problems.add_for([vip.to_owned()], kind);
         let ranking = standings.rank(vip);
-        let holders = snapshot.holders(vip);
-        let is_anycast = snapshot.mode_of(vip) == VipMode::Anycast;
 
-        if holders.is_empty() && !has_external_master.contains(vip) {
-            add(if is_anycast {
-                ProblemKind::NotAnnounced
-            } else {
-                ProblemKind::NoHolder
-            });
-        } else if snapshot.failure_margin().is_none()
-            && let [holder] = holders[..]
-            && snapshot.is_absent(holder)
-        {
-            let unusable = snapshot.node_names(&snapshot.unusable_voters());
-            add(ProblemKind::FailoverBlocked {
-                holder: snapshot.state.node_name(holder),
-                unusable,
-            });
-        } else if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
-            add(if is_anycast {
-                ProblemKind::SingleAnnouncer
-            } else {
-                ProblemKind::NoStandby
-            });
+        let has_external_master = served_externally.contains(vip);
+        if let Some(kind) = find_holder_problem(snapshot, vip, &ranking, has_external_master) {
+            add(kind);
         }
 
         let grant = snapshot.state.holder(&snapshot.group_of(vip));
@@ -688,6 +670,43 @@ pub(super) fn check_vips(
             add(kind);
         }
     }
+}
+
+/// Reports that `vip` has no holder, cannot leave a failed holder, or depends on a single node.
+fn find_holder_problem(
+    snapshot: &Snapshot,
+    vip: &str,
+    ranking: &[RankedMember<'_>],
+    has_external_master: bool,
+) -> Option<ProblemKind> {
+    let holders = snapshot.holders(vip);
+    let mode = snapshot.mode_of(vip);
+
+    if holders.is_empty() && !has_external_master {
+        return Some(match mode {
+            VipMode::Anycast => ProblemKind::NotAnnounced,
+            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoHolder,
+        });
+    }
+
+    if snapshot.failure_margin().is_none()
+        && let [holder] = holders[..]
+        && snapshot.is_absent(holder)
+    {
+        return Some(ProblemKind::FailoverBlocked {
+            holder: snapshot.state.node_name(holder),
+            unusable: snapshot.node_names(&snapshot.unusable_voters()),
+        });
+    }
+
+    if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
+        return Some(match mode {
+            VipMode::Anycast => ProblemKind::SingleAnnouncer,
+            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoStandby,
+        });
+    }
+
+    None
 }
 
 /// Compares `member` with the holder of `grant`: its definition of `vip`, and its LAN connectivity.

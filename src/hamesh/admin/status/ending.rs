@@ -22,14 +22,13 @@ pub(super) enum Ending {
 }
 
 impl Ending {
-    /// Finds the reason for `occurrence`. `tracks_of` returns the trackers of a VIP.
+    /// Determines why `occurrence` is no longer reported, by testing its condition in `snapshot`.
+    ///
+    /// `tracks_of` returns the trackers of a VIP.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "no other problem hides the remaining ones"
     )]
-    /// Determines why `occurrence` is no longer reported, by testing its condition in `snapshot`.
-    ///
-    /// `tracks_of` returns the trackers of a VIP.
     pub(super) fn find(
         occurrence: &Occurrence,
         snapshot: &Snapshot,

@@ -284,3 +284,108 @@ impl Explainer<'_> {
 fn lowers_priority(problem: &Problem) -> bool {
     !problem.fault && [Problem::TRACKER_DOWN, Problem::PATH_DEGRADED].contains(&&*problem.code)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+    use crate::admin::status::report::{GateState, VipState};
+    use hamesh_state::command::Command;
+
+    /// The status of [`VIP`] with only the fields that the reasons of the nodes depend on.
+    fn vip_status(pinned: Option<&str>) -> VipStatus {
+        VipStatus {
+            name: VIP.to_owned(),
+            mode: VipMode::Vrrp,
+            sync: None,
+            state: VipState::NotConfigured,
+            holder: None,
+            announced_by: Vec::new(),
+            external_master: None,
+            pinned: pinned.map(str::to_owned),
+            token: None,
+            session: None,
+            lease_remaining_ms: None,
+            gate: GateState::Closed,
+            addresses: Vec::new(),
+            vrid: None,
+            track: Vec::new(),
+            candidates: Vec::new(),
+            health: Health::Ok,
+            standbys: Vec::new(),
+            faults: Vec::new(),
+            since: None,
+        }
+    }
+
+    /// Each member's name and reason, in the order of their rank.
+    fn reasons(cluster: &TestCluster, pinned: Option<&str>) -> Vec<String> {
+        let snapshot = cluster.snapshot();
+        let standings = Standings::new(&snapshot, &[]);
+        let ranking = standings.rank(VIP);
+        let explainer = Explainer {
+            snapshot: &snapshot,
+            vip: &vip_status(pinned),
+            ranking: &ranking,
+            holder: ranking
+                .iter()
+                .find(|member| matches!(member.standing, Standing::Holder)),
+            problems: &[],
+        };
+
+        let nodes = ranking.iter().map(|member| explainer.node(member));
+        nodes
+            .map(|node| format!("{}: {}", node.node, node.reason))
+            .collect()
+    }
+
+    #[test]
+    fn holder_with_the_highest_priority_is_compared_with_each_standby() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.declare_candidacy(LB2, 150);
+        cluster.declare_candidacy(LB3, 120);
+
+        assert_eq!(
+            reasons(&cluster, None),
+            [
+                "lb2: has the highest priority",
+                "lb3: priority 120 is lower than 150 on lb2",
+                "lb1: priority 100 is lower than 150 on lb2",
+            ]
+        );
+    }
+
+    #[test]
+    fn standby_with_a_higher_priority_has_the_reason_why_it_does_not_preempt() {
+        let mut cluster = TestCluster::with_holder(LB1);
+        cluster.declare_candidacy(LB3, 200);
+
+        assert_eq!(
+            reasons(&cluster, None),
+            [
+                "lb1: keeps it because no standby preempts",
+                "lb3: priority 200 is higher, but preemption is disabled or preempt_delay has not \
+                 passed",
+                "lb2: priority 100 equals that of lb1, and only a higher priority preempts",
+            ]
+        );
+    }
+
+    #[test]
+    fn pin_is_the_reason_of_the_holder_and_of_the_standbys() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.apply(&Command::Pin {
+            group: VIP.to_owned(),
+            node: Some(LB2),
+        });
+
+        assert_eq!(
+            reasons(&cluster, Some("lb2")),
+            [
+                "lb2: holds it because `hamesh vip move` pinned it there",
+                "lb1: the VIP is pinned to lb2",
+                "lb3: the VIP is pinned to lb2",
+            ]
+        );
+    }
+}

@@ -429,11 +429,11 @@ impl ProblemKind {
         }
     }
 
+    /// Returns the next step for the operator. `vip` is the name to use in example commands.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other messages need no advice, or contain it"
     )]
-    /// Returns the next step for the operator. `vip` is the name to use in example commands.
     fn advice(&self, vip: &str) -> Option<String> {
         let advice = match self {
             Self::RaftStopped { .. } => {

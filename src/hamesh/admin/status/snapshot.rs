@@ -3,7 +3,7 @@
 use crate::admin::status::report::Guarantee;
 use crate::cluster::facts::{LAGGING, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
-use crate::cluster::leases::{anycast_holders, lease_mode, public_name};
+use crate::cluster::leases::{anycast_holders, lease_mode};
 use crate::cluster::power_fencing::task::PowerStatus;
 use crate::cluster::settings::published_mode;
 use crate::failover::FailoverStatus;
@@ -13,7 +13,7 @@ use hamesh_fencing::tie_breaker::{self, Stage};
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_mesh::transport::{Mesh, PeerConnectivity};
 use hamesh_raft::RaftStatus;
-use hamesh_state::command::{GroupName, NodeId, SessionId, anycast_group};
+use hamesh_state::command::{GroupName, NodeId, SessionId, anycast_group, public_name};
 use hamesh_state::membership::{Membership, VoterSummary};
 use hamesh_state::paths::LinkState;
 use hamesh_state::state::{CommandError, State};

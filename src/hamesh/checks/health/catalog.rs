@@ -97,8 +97,7 @@ impl<'a> ServiceEntry<'a> {
 
 impl Catalog {
     pub(super) fn new(config: Arc<Config>) -> Self {
-        let mut targets = Vec::new();
-        let mut target_indices = BTreeMap::new();
+        let mut list = TargetList::default();
         let mut services = Vec::new();
         let mut uses = Vec::new();
         let mut factory = TargetFactory::default();
@@ -106,30 +105,16 @@ impl Catalog {
 
         for (index, (name, service)) in config.services.iter().enumerate() {
             let mut used = Vec::new();
-            let service_targets = service
-                .servers
-                .iter()
-                .flat_map(|server| factory.create_targets(server));
-            for (id, target) in service_targets {
-                let target = *target_indices.entry(id).or_insert_with(|| {
-                    targets.push(TargetEntry {
-                        id,
-                        target,
-                        holder_only: true,
-                        standalone: false,
-                    });
-                    targets.len() - 1
-                });
-
-                targets[target].standalone |= service.vip.is_none();
-                targets[target].holder_only &= service.ha_suspend || service.anycast;
-                uses.push(TargetUse {
-                    target,
-                    service: index,
-                });
-                used.push(target);
+            for server in &service.servers {
+                for (id, target) in factory.create_targets(server) {
+                    used.push(list.add(id, target, service));
+                }
             }
 
+            uses.extend(used.iter().map(|&target| TargetUse {
+                target,
+                service: index,
+            }));
             if let Some(instance) = &service.vip {
                 instance_targets
                     .entry(instance.clone())
@@ -142,6 +127,7 @@ impl Catalog {
             });
         }
 
+        let mut targets = list.entries;
         targets.shrink_to_fit();
         sort_unique(&mut uses);
         for indices in instance_targets.values_mut() {
@@ -156,7 +142,7 @@ impl Catalog {
             config,
             services,
             targets,
-            target_indices,
+            target_indices: list.indices,
             uses,
             instance_targets,
             bfd_targets,
@@ -232,6 +218,34 @@ impl Catalog {
     }
 }
 
+/// Numbers the distinct targets in the order of their first use.
+#[derive(Default)]
+struct TargetList {
+    entries: Vec<TargetEntry>,
+    indices: BTreeMap<TargetId, TargetIndex>,
+}
+
+impl TargetList {
+    /// Records that `service` uses `target`, and returns the index of the target.
+    fn add(&mut self, id: TargetId, target: Target, service: &ServiceConfig) -> TargetIndex {
+        let next_index = self.entries.len();
+        let index = *self.indices.entry(id).or_insert(next_index);
+        if index == next_index {
+            self.entries.push(TargetEntry {
+                id,
+                target,
+                holder_only: true,
+                standalone: false,
+            });
+        }
+
+        let entry = &mut self.entries[index];
+        entry.standalone |= service.vip.is_none();
+        entry.holder_only &= service.ha_suspend || service.anycast;
+        index
+    }
+}
+
 /// Creates the targets of all servers, in configuration order.
 #[derive(Default)]
 struct TargetFactory {
@@ -256,14 +270,13 @@ impl TargetFactory {
             self.checks = server.checks.iter().cloned().map(Arc::new).collect();
         }
 
-        let targets = self
-            .checks
-            .clone()
-            .into_iter()
-            .map(|check| Target::new(server.address, check));
+        let mut targets = Vec::with_capacity(self.checks.len());
+        for check in self.checks.clone() {
+            let target = Target::new(server.address, check);
+            let id = self.identify(&target);
+            targets.push((id, target));
+        }
         targets
-            .map(|target| (self.identify(&target), target))
-            .collect()
     }
 
     /// Returns the ID of `target`.

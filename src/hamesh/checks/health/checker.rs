@@ -176,12 +176,7 @@ impl Driver {
                     self.apply_facts(&mut facts).await;
                 }
                 Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
-                Ok(()) = self.handles.config.changed() => {
-                    self.apply_facts(&mut facts).await;
-                    self.config = self.handles.config.borrow_and_update().clone();
-                    self.dispatch(Event::Configure(self.config.clone())).await;
-                    self.apply_cluster_state().await;
-                }
+                Ok(()) = self.handles.config.changed() => self.apply_config(&mut facts).await,
                 Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
                 request = shutdown.recv() => {
                     let Some(done) = request else { return };
@@ -221,6 +216,16 @@ impl Driver {
             }
             Err(error) => tracing::error!(%error, "health check task failed"),
         }
+    }
+
+    /// Passes a new configuration to the monitor, and then the cluster state that depends on it.
+    async fn apply_config(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {
+        // A monitor without services has not received the changes of the facts.
+        self.apply_facts(facts).await;
+
+        self.config = self.handles.config.borrow_and_update().clone();
+        self.dispatch(Event::Configure(self.config.clone())).await;
+        self.apply_cluster_state().await;
     }
 
     async fn apply_facts(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {

@@ -15,6 +15,7 @@
 use hamesh_gossip::Facts;
 use hamesh_gossip::observation::TargetId;
 use hamesh_state::command::NodeId;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -93,13 +94,13 @@ impl CrossChecks {
                 break;
             }
 
-            self.sent.entry(*target).or_insert_with(|| {
+            if let Entry::Vacant(entry) = self.sent.entry(*target) {
                 self.last_number += 1;
-                SentRequest {
+                entry.insert(SentRequest {
                     number: self.last_number,
                     replied_at: None,
-                }
-            });
+                });
+            }
         }
     }
 
@@ -112,7 +113,18 @@ impl CrossChecks {
         peers: &BTreeMap<NodeId, Arc<Facts>>,
     ) -> Vec<TargetId> {
         let mut to_probe = Vec::new();
+        self.receive_requests(now, peers, &mut to_probe);
+        self.receive_replies(now, node, peers, &mut to_probe);
+        to_probe
+    }
 
+    /// Replaces the open requests of the `peers`, and adds the targets of new ones to `to_probe`.
+    fn receive_requests(
+        &mut self,
+        now: Duration,
+        peers: &BTreeMap<NodeId, Arc<Facts>>,
+        to_probe: &mut Vec<TargetId>,
+    ) {
         let mut previous = std::mem::take(&mut self.received);
         for (peer, facts) in peers {
             for (target, number) in parse_list(facts, REQUESTS_KEY) {
@@ -134,7 +146,16 @@ impl CrossChecks {
                 self.received.insert(key, request);
             }
         }
+    }
 
+    /// Records the first reply to each open request of `node`, and adds its target to `to_probe`.
+    fn receive_replies(
+        &mut self,
+        now: Duration,
+        node: NodeId,
+        peers: &BTreeMap<NodeId, Arc<Facts>>,
+        to_probe: &mut Vec<TargetId>,
+    ) {
         let key = replies_key(node);
         for (target, number) in peers.values().flat_map(|facts| parse_list(facts, &key)) {
             if let Some(request) = self.sent.get_mut(&target)
@@ -145,8 +166,6 @@ impl CrossChecks {
                 to_probe.push(target);
             }
         }
-
-        to_probe
     }
 
     /// Whether a request or a reply for `target` has arrived after `time`.

@@ -362,14 +362,10 @@ impl HealthMonitor {
             Event::Configure(config) => {
                 // A monitor without services has had no ticks.
                 self.expire_peers(now);
-                actions.extend(self.configure(config).into_iter().map(Action::Notify));
+                let removals = self.configure(config);
+                actions.extend(removals.into_iter().map(Action::Notify));
             }
-            Event::HeldInstances(held) => {
-                let old = mem::replace(&mut self.instances.held, held);
-                if old != self.instances.held {
-                    self.mark_assignment();
-                }
-            }
+            Event::HeldInstances(held) => self.update_held(held),
             Event::AnycastInstances(anycast) => self.update_anycast(anycast),
             Event::Overrides(overrides) => self.update_overrides(overrides),
             Event::CheckCompleted(id, report) => {
@@ -378,13 +374,7 @@ impl HealthMonitor {
                 }
             }
             Event::BfdSessions(sessions) => self.update_bfd(now, sessions),
-            Event::Tick => {
-                self.expire_peers(now);
-                self.evaluation.is_needed |= self
-                    .evaluation
-                    .first_deadline
-                    .is_some_and(|deadline| now >= deadline);
-            }
+            Event::Tick => self.tick(now),
             Event::Stop => return self.shutdown_notifications(),
         }
 
@@ -538,6 +528,16 @@ impl HealthMonitor {
         }
     }
 
+    /// Handles the timeouts of the peers and of the services.
+    fn tick(&mut self, now: Duration) {
+        self.expire_peers(now);
+
+        let first_deadline = self.evaluation.first_deadline;
+        if first_deadline.is_some_and(|deadline| now >= deadline) {
+            self.evaluation.is_needed = true;
+        }
+    }
+
     fn expire_peers(&mut self, now: Duration) {
         let changes = self.remote.peers.expire(now);
         self.count_observations(now, changes);
@@ -567,6 +567,13 @@ impl HealthMonitor {
             }
 
             self.mark_target(target);
+        }
+    }
+
+    fn update_held(&mut self, held: BTreeSet<InstanceName>) {
+        if held != self.instances.held {
+            self.instances.held = held;
+            self.mark_assignment();
         }
     }
 
@@ -619,7 +626,8 @@ impl HealthMonitor {
             mut services,
         } = mem::take(&mut self.evaluation.changed);
         if assignment {
-            targets.extend(self.assign_targets(now));
+            let stopped = self.assign_targets(now);
+            targets.extend(stopped);
         }
 
         for target in targets {
@@ -675,9 +683,10 @@ impl HealthMonitor {
                 stopped.push(index);
             } else if assigned && !is_running {
                 // Spread the first probes: a holder's in quick batches, others over the warm-up.
-                let delay = match held {
-                    true => HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE),
-                    false => entry.target.check.warmup * slot / WARMUP_SLOTS,
+                let delay = if held {
+                    HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE)
+                } else {
+                    entry.target.check.warmup * slot / WARMUP_SLOTS
                 };
                 started_as_holder += u32::from(held);
 
@@ -920,9 +929,10 @@ impl HealthMonitor {
                 announcers.all(|node| *node == self.node || self.remote.peers.contains(*node));
 
             let targets = self.catalog.targets_of(instance);
-            targets
-                .iter()
-                .all(|target| has_peer_results && self.local.is_settled(*target))
+            let is_settled = |target: &TargetIndex| self.local.is_settled(*target);
+
+            // An instance without checks has no results to wait for.
+            targets.is_empty() || (has_peer_results && targets.iter().all(is_settled))
         };
 
         for instance in self.instances.unready.extract_if(.., is_ready) {
@@ -1269,9 +1279,9 @@ impl HealthMonitor {
             state: self.server_state(service, server),
             effective_weight: self.effective_weight(service.config, address),
             admin_override: input.admin_override.map(describe_override),
-            explanation: match service.config.anycast {
-                true => self.explain_majority(server),
-                false => self.explain_state(server, &results),
+            explanation: match Authority::of(service.config) {
+                Authority::Majority => self.explain_majority(server),
+                Authority::Local => self.explain_state(server, &results),
             },
             reason: checks().find_map(CheckState::last_error).map(str::to_owned),
             response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),

@@ -93,10 +93,14 @@ impl Peers {
 
     /// Discards expired observations.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<ObservationChange> {
-        let expired = self.0.iter_mut().filter(|(_, peer)| now >= peer.expires);
-        expired
-            .flat_map(|(node, peer)| peer.decode(*node, Arc::default()))
-            .collect()
+        let mut changes = Vec::new();
+        for (node, peer) in &mut self.0 {
+            if now >= peer.expires {
+                changes.extend(peer.decode(*node, Arc::default()));
+            }
+        }
+
+        changes
     }
 
     /// The other directors that run health checks.

@@ -56,7 +56,45 @@ struct ServerHistory {
     failed_since: Option<Duration>,
 }
 
+/// The consequences of [`ServerHistory::update_health`].
+struct HealthUpdate {
+    /// The server has failed or recovered.
+    is_transition: bool,
+    needs_notification: bool,
+}
+
 impl ServerHistory {
+    /// Records whether `server` is up according to its checks. `result` is `None` if they have none.
+    fn update_health(
+        &mut self,
+        now: Duration,
+        server: &RealServerConfig,
+        result: Option<bool>,
+    ) -> HealthUpdate {
+        // A reload that removes all checks resets the server to its initial state.
+        let up = match result {
+            Some(up) => up,
+            None if server.checks.is_empty() => !server.alpha,
+            None => self.up,
+        };
+        let changed = up != self.up;
+        if changed {
+            self.up = up;
+            self.restored_at = up.then_some(now);
+        }
+
+        let is_first_result = result.is_some() && !self.has_result;
+        self.has_result |= result.is_some();
+
+        HealthUpdate {
+            // The first success of a server with `alpha` is not a recovery.
+            is_transition: if is_first_result { !up } else { changed },
+            // As in keepalived, the first result is reported if it is a failure or the server has
+            // `alpha`.
+            needs_notification: changed || (is_first_result && (server.alpha || !up)),
+        }
+    }
+
     /// Records the start or the end of a drain. Its end begins a slow start.
     fn update_drain(&mut self, now: Duration, input: &ServerInput) {
         if input.admin_override == Some(RealServerOverride::Drain) {
@@ -384,34 +422,17 @@ impl ServicePolicy {
             };
             let history = self.servers[index].get_or_insert(initial);
 
-            // A reload that removes all checks resets the server to its initial state.
-            let up = match result {
-                Some(up) => up,
-                None if server.checks.is_empty() => !server.alpha,
-                None => history.up,
-            };
-            let changed = up != history.up;
-            if changed {
-                history.up = up;
-                history.restored_at = up.then_some(now);
-            }
-
-            // As in keepalived, the first result is reported if it is a failure or the server has
-            // `alpha`.
-            let first_result = result.is_some() && !history.has_result;
-            history.has_result |= result.is_some();
-
-            // The first success of a server with `alpha` is not a recovery.
-            if (first_result && !up) || (changed && !first_result) {
+            let update = history.update_health(now, server, result);
+            if update.is_transition {
                 changed_servers.insert(index);
             }
-            if changed || (first_result && (server.alpha || !up)) {
-                let text = if up {
+            if update.needs_notification {
+                let text = if history.up {
                     "CHECK succeed on service"
                 } else {
                     "CHECK failed on service"
                 };
-                changes.push(server_change(name, service, server, up, text));
+                changes.push(server_change(name, service, server, history.up, text));
             }
 
             history.update_drain(now, input);

@@ -118,22 +118,29 @@ impl HistoryFile {
     /// Atomically replaces the file with `records`, and returns the new file for appending.
     fn replace(&self, records: &[Record]) -> io::Result<File> {
         let temporary = self.path.with_extension("tmp");
-        let write = || {
-            let file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&temporary)?;
-            write_records(&file, records)?;
-            file.sync_data()?;
-            fs::rename(&temporary, &self.path)?;
-            Ok(file)
-        };
+        let result = write_and_rename(records, &temporary, &self.path);
 
         // Remove a partial file: if the disk is full, the Raft log needs the space.
-        write().inspect_err(|_| drop(fs::remove_file(&temporary)))
+        if result.is_err() {
+            fs::remove_file(&temporary).ok();
+        }
+        result
     }
+}
+
+/// Writes `records` to `temporary`, syncs that file, and moves it to `path`.
+fn write_and_rename(records: &[Record], temporary: &Path, path: &Path) -> io::Result<File> {
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(temporary)?;
+    write_records(&file, records)?;
+    file.sync_data()?;
+
+    fs::rename(temporary, path)?;
+    Ok(file)
 }
 
 /// Copies the records with a sequence number above `sequence`, so that no write holds the lock.

@@ -10,14 +10,15 @@ use super::transfers::{HolderChange, find_changes};
 use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
-use crate::cluster::leases::public_name;
 use chrono::{TimeDelta, Utc};
 use hamesh_config::Config;
 use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};
 use hamesh_state::ClusterView;
+use hamesh_state::command::public_name;
 use std::cell::LazyCell;
 use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -181,6 +182,19 @@ async fn keep_saved(file: Arc<Mutex<HistoryFile>>, history: History) {
     }
 }
 
+/// The oldest `count` pending changes, which are recorded together when `exchange` has finished.
+struct Batch<F> {
+    count: usize,
+    exchange: Pin<Box<F>>,
+}
+
+/// Waits until `batch` is due, and returns its `count`. Returns `None` at once if there is none.
+async fn wait_until_due<F: Future<Output = ()>>(batch: Option<&mut Batch<F>>) -> Option<usize> {
+    let batch = batch?;
+    batch.exchange.as_mut().await;
+    Some(batch.count)
+}
+
 /// Turns changes of the replicated state into events.
 struct Recorder {
     history: History,
@@ -209,16 +223,19 @@ impl Recorder {
                 .ok();
         };
 
-        let mut due = None;
+        let mut batch = None;
         let mut led_term = None;
         loop {
             tokio::select! {
                 Ok(()) = views.changed() => {
                     let view = views.borrow_and_update().clone();
                     self.examine(view);
-                    if due.is_none() && !self.pending.is_empty() {
-                        let at = Instant::now() + self.recording_delay();
-                        due = Some((self.pending.len(), Box::pin(exchange_at(at))));
+                    if batch.is_none() && !self.pending.is_empty() {
+                        let due = Instant::now() + self.recording_delay();
+                        batch = Some(Batch {
+                            count: self.pending.len(),
+                            exchange: Box::pin(exchange_at(due)),
+                        });
                     }
                 }
                 Ok(()) = status.changed() => {
@@ -228,21 +245,17 @@ impl Recorder {
                         self.record_election(term);
                     }
                 }
-                Some(count) = async {
-                    let (count, exchange) = due.as_mut()?;
-                    exchange.await;
-                    Some(*count)
-                } => {
+                Some(count) = wait_until_due(batch.as_mut()) => {
                     // Later changes get a full delay of their own.
                     self.record_transfers(count);
-                    due = None;
+                    batch = None;
                     views.mark_changed();
                 }
                 request = flushes.recv() => {
                     let Some(done) = request else { return };
                     self.examine(views.borrow().clone());
                     self.record_transfers(self.pending.len());
-                    due = None;
+                    batch = None;
                     replicator.exchange_with_all().await;
                     done.send(()).ok();
                 }

@@ -88,7 +88,10 @@ impl MembershipManager {
             match departure.next_step(lease_now(), &cluster) {
                 DepartureStep::Announce => self.announce_stop(proposer, &cluster),
                 DepartureStep::Wait(deadline) => self.wait_for_change(Some(deadline)).await,
-                DepartureStep::Done => return warn_if_quorum_ends(&cluster),
+                DepartureStep::Done => {
+                    warn_if_quorum_ends(&cluster);
+                    return;
+                }
             }
         }
     }

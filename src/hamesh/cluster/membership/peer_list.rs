@@ -45,9 +45,12 @@ pub async fn maintain(
     tokio::spawn(save_lists(data_dir, lists));
     let mut relocated = relocations.subscribe();
 
-    // The members with their registered addresses, and the same with the relocations applied.
-    let mut registered = BTreeMap::new();
-    let mut installed = BTreeMap::new();
+    let mut installer = Installer {
+        relocations,
+        registered: BTreeMap::new(),
+        installed: BTreeMap::new(),
+        unsaved,
+    };
     let mut reported_removed = BTreeSet::new();
     let mut next_request = Instant::now();
 
@@ -68,20 +71,11 @@ pub async fn maintain(
         };
 
         let newest = newer_list(cluster.node, &local, &received).members.clone();
-        let previous = std::mem::replace(&mut registered, newest);
-        let members = &relocations.apply(&previous, &registered);
-        if *members != installed && !members.is_empty() {
-            cluster.mesh.set_members(members.clone());
-            cluster
-                .gossip
-                .set_members(members.keys().copied().collect());
-            installed.clone_from(members);
-            unsaved.send_replace(members.clone());
-        }
+        installer.install(&cluster, newest);
 
         let mut has_unknown_peer = false;
         for (peer, refusal) in &refused {
-            if refusal.reason != HandshakeRefusal::Unknown || installed.contains_key(peer) {
+            if refusal.reason != HandshakeRefusal::Unknown || installer.is_installed(*peer) {
                 continue;
             }
 
@@ -106,6 +100,38 @@ pub async fn maintain(
             }
             else => return,
         }
+    }
+}
+
+/// Passes a member list to the mesh, to gossip and to [`save_lists`].
+struct Installer {
+    relocations: Relocations,
+    /// The members with their registered addresses.
+    registered: BTreeMap<NodeId, Peer>,
+    /// The list in use, which has the relocations applied.
+    installed: BTreeMap<NodeId, Peer>,
+    unsaved: watch::Sender<BTreeMap<NodeId, Peer>>,
+}
+
+impl Installer {
+    /// Applies the relocations to `registered`, and installs the result if it is new and not empty.
+    fn install(&mut self, cluster: &ClusterHandle, registered: BTreeMap<NodeId, Peer>) {
+        let previous = std::mem::replace(&mut self.registered, registered);
+        let members = self.relocations.apply(&previous, &self.registered);
+        if members == self.installed || members.is_empty() {
+            return;
+        }
+
+        cluster.mesh.set_members(members.clone());
+        cluster
+            .gossip
+            .set_members(members.keys().copied().collect());
+        self.installed.clone_from(&members);
+        self.unsaved.send_replace(members);
+    }
+
+    fn is_installed(&self, node: NodeId) -> bool {
+        self.installed.contains_key(&node)
     }
 }
 

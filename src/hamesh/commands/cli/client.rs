@@ -113,14 +113,7 @@ impl Client {
             let mut body = self.within(self.timeout, response).await?;
             let mut line = Vec::new();
 
-            // An idle daemon sends comment lines, so a timeout means that it hangs.
-            while let Some(frame) = self
-                .within(self.timeout, async { Ok(body.frame().await) })
-                .await?
-            {
-                let frame = frame.map_err(|error| self.disconnected(error))?;
-                let data = frame.into_data().unwrap_or_default();
-
+            while let Some(data) = self.read_frame(&mut body).await? {
                 for part in data.split_inclusive(|byte| *byte == b'\n') {
                     line.extend(part);
                     if !line.ends_with(b"\n") {
@@ -217,6 +210,18 @@ impl Client {
             Err(_) => format!("the daemon responded with {}", head.status),
         };
         Err(Failure::new(code, reason))
+    }
+
+    /// Returns the data in the next frame of a stream, or `None` at its end.
+    async fn read_frame(&self, body: &mut Incoming) -> Result<Option<Bytes>, Failure> {
+        // An idle daemon sends comment lines, so a timeout means that it hangs.
+        let next = async { Ok(body.frame().await) };
+        let Some(frame) = self.within(self.timeout, next).await? else {
+            return Ok(None);
+        };
+
+        let frame = frame.map_err(|error| self.disconnected(error))?;
+        Ok(Some(frame.into_data().unwrap_or_default()))
     }
 
     async fn read_body(&self, body: Incoming) -> Result<Bytes, Failure> {

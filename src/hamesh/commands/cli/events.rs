@@ -44,25 +44,20 @@ impl EventsArgs {
         let last_sequence = events.last().map_or(0, |event| event.sequence);
         events.sort_by_key(|event| event.time);
 
-        let error = match self.print_all(&events) {
-            Ok(()) if self.follow => self.follow(&client, last_sequence)?,
-            Ok(()) => return Ok(()),
-            Err(error) => error,
-        };
-
-        // A reader such as `head` may close the pipe, which is a normal end.
-        if error.kind() == io::ErrorKind::BrokenPipe {
-            Ok(())
-        } else {
-            Err(error.into())
+        if let Err(error) = self.print_all(&events) {
+            return ignore_closed_pipe(error);
         }
+        if self.follow {
+            self.follow(&client, last_sequence)?;
+        }
+        Ok(())
     }
 
     /// Prints the events with a sequence number above `after` as they arrive.
     ///
-    /// Reconnects whenever the daemon is unreachable. Returns the error that ends the output, or
-    /// fails if the daemon rejects the request.
-    fn follow(&self, client: &Client, mut after: u64) -> Result<io::Error, Failure> {
+    /// Reconnects whenever the daemon is unreachable. Returns when the output cannot be written, or
+    /// the daemon rejects the request.
+    fn follow(&self, client: &Client, mut after: u64) -> Result<(), Failure> {
         let mut is_connected = true;
         loop {
             let path = format!("/v1/events/stream?{}", self.query(after));
@@ -83,7 +78,7 @@ impl EventsArgs {
             });
 
             match result {
-                Ok(error) => return Ok(error),
+                Ok(output_error) => return ignore_closed_pipe(output_error),
                 Err(failure) if !matches!(failure.code(), ErrorCode::DaemonUnreachable) => {
                     return Err(failure);
                 }
@@ -126,6 +121,15 @@ impl EventsArgs {
             format_event(event, &Local::now())
         };
         writeln!(io::stdout(), "{line}")
+    }
+}
+
+/// Fails with the output error, unless a reader such as `head` has closed the pipe.
+fn ignore_closed_pipe(error: io::Error) -> Result<(), Failure> {
+    if error.kind() == io::ErrorKind::BrokenPipe {
+        Ok(())
+    } else {
+        Err(error.into())
     }
 }
 

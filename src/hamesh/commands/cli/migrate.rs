@@ -402,10 +402,7 @@ fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Resul
     println!("stopping keepalived and starting hamesh");
     defer_interruptions()?;
 
-    let attempt = migration::switch_to_hamesh(keepalived, config)
-        .and_then(|()| provision::wait_until_ready(config, HAMESH, Faults::Forbidden))
-        .and_then(|status| migration::commit().map(|()| status));
-    let cause = match attempt {
+    let cause = match try_take_over(keepalived, config) {
         Ok(status) => return Ok(status),
         Err(cause) => cause,
     };
@@ -422,6 +419,14 @@ fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Resul
     let message =
         format!("{cause:#}\nThis host has returned to keepalived. Fix the cause and migrate again");
     Err(message.into())
+}
+
+/// Performs the steps of [`take_over`], up to the first that fails.
+fn try_take_over(keepalived: &Keepalived, config: &Config) -> anyhow::Result<Status> {
+    migration::switch_to_hamesh(keepalived, config)?;
+    let status = provision::wait_until_ready(config, HAMESH, Faults::Forbidden)?;
+    migration::commit()?;
+    Ok(status)
 }
 
 /// Blocks the signals that would terminate this command.

@@ -15,6 +15,7 @@ use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_mesh::wall_now;
 use hamesh_state::command::Role;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -264,37 +265,44 @@ pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyh
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
 
     loop {
-        let Ok(status) = client.summary() else {
+        if let Ok(status) = client.summary() {
+            let Some(obstacle) = readiness::obstacle(&status, faults) else {
+                return Ok(status);
+            };
             if Instant::now() >= deadline {
-                bail!(
-                    "the daemon does not respond. Its log ends with:\n{}",
-                    unit.recent_log()
-                );
+                let explanation = explain_not_ready(&config.node, &status, obstacle)?;
+                bail!("{explanation}");
             }
-            thread::sleep(POLL_INTERVAL);
-            continue;
-        };
-
-        let Some(obstacle) = readiness::obstacle(&status, faults) else {
-            return Ok(status);
-        };
-        if Instant::now() < deadline {
-            thread::sleep(POLL_INTERVAL);
-            continue;
+        } else if Instant::now() >= deadline {
+            bail!(
+                "the daemon does not respond. Its log ends with:\n{}",
+                unit.recent_log()
+            );
         }
 
-        if readiness::is_removed(&status) {
-            let advice = reset_advice(&config.node)?;
-            bail!("this node has been removed from its cluster. {advice}");
-        }
-
-        let warnings: String = status
-            .warnings
-            .iter()
-            .map(|warning| format!("\n  {warning}"))
-            .collect();
-        bail!("this node is not ready: {obstacle}{warnings}");
+        thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Describes a node that still has `obstacle` after the timeout.
+fn explain_not_ready(
+    node: &NodeConfig,
+    status: &Status,
+    obstacle: impl Display,
+) -> anyhow::Result<String> {
+    if readiness::is_removed(status) {
+        let advice = reset_advice(node)?;
+        return Ok(format!(
+            "this node has been removed from its cluster. {advice}"
+        ));
+    }
+
+    let warnings: String = status
+        .warnings
+        .iter()
+        .map(|warning| format!("\n  {warning}"))
+        .collect();
+    Ok(format!("this node is not ready: {obstacle}{warnings}"))
 }
 
 /// Prints the location of each VIP, and the reasons why this node cannot hold one.

@@ -235,27 +235,25 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     let mut is_announced = false;
     while start.elapsed() < TRIAL_TIMEOUT {
         let list = revisions(client).map_err(|failure| failure.with_advice(ADVICE))?;
-        match list.iter().find(|entry| entry.number == number) {
-            Some(entry) if entry.state == RevisionState::RolledBack => {
+        if let Some(entry) = list.iter().find(|entry| entry.number == number) {
+            if entry.state == RevisionState::RolledBack {
                 return Err(rolled_back(entry));
             }
-            Some(entry) if entry.state == RevisionState::Confirmed => {
+            if entry.state == RevisionState::Confirmed {
                 print(&format!("revision {number} is confirmed"))?;
                 return Ok(());
             }
-            Some(entry) if entry.needs_confirmation && entry.reason.is_none() => {
+            if entry.needs_confirmation && entry.reason.is_none() {
                 print(&format!(
                     "revision {number} is in effect. Run `hamesh config confirm` to keep it"
                 ))?;
                 return Ok(());
             }
-            _ if !is_announced => {
-                let message = format!("revision {number} is pending");
-                is_announced = print(&message)?;
-            }
-            _ => {}
         }
 
+        if !is_announced {
+            is_announced = print(&format!("revision {number} is pending"))?;
+        }
         thread::sleep(POLL_INTERVAL);
     }
 

@@ -130,33 +130,43 @@ fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Fin
         return None;
     }
 
-    let is_own = |ip: IpAddr| fixed.iter().any(|own| own.address.addr() == ip);
-    let mut subnets = fixed
+    let addresses = fixed
         .iter()
         .filter(|own| own.interface == interface && own.address.addr().is_ipv4());
-
-    subnets.find_map(|own| {
-        // Find the interface through which the kernel would reach some other host of the subnet.
-        let neighbour = own.address.hosts().find(|host| !is_own(*host))?;
-        let source = source_address(SocketAddr::new(neighbour, 1))?;
-        let route = fixed
-            .iter()
-            .find(|other| other.address.addr() == source && other.address.contains(&neighbour))?;
+    for own in addresses {
+        let Some(route) = find_route_source(own, fixed) else {
+            continue;
+        };
         let other = &route.interface;
         if other == interface {
-            return None;
+            continue;
         }
 
         let subnet = own.address.trunc();
         let message = format!(
             "strict rp_filter drops packets from {subnet} on {interface}: its route uses {other}"
         );
-        let command = set(
-            &[&format!("ipv4/conf/{interface}/rp_filter")],
-            RP_FILTER_LOOSE,
-        );
-        Some(Finding::failed(message, PERSIST).with_command(command))
-    })
+        let setting = format!("ipv4/conf/{interface}/rp_filter");
+        let command = set(&[setting], RP_FILTER_LOOSE);
+        return Some(Finding::failed(message, PERSIST).with_command(command));
+    }
+
+    None
+}
+
+/// Returns the address in `fixed` from which the kernel would reach another host in the subnet of
+/// `own`.
+fn find_route_source<'a>(
+    own: &InterfaceAddress,
+    fixed: &'a [InterfaceAddress],
+) -> Option<&'a InterfaceAddress> {
+    let is_local = |ip: IpAddr| fixed.iter().any(|local| local.address.addr() == ip);
+    let neighbour = own.address.hosts().find(|host| !is_local(*host))?;
+    let source = source_address(SocketAddr::new(neighbour, 1))?;
+
+    fixed
+        .iter()
+        .find(|local| local.address.addr() == source && local.address.contains(&neighbour))
 }
 
 /// Checks that `arp_ignore` lets `interface` answer ARP requests for the VIPs of `instances`.

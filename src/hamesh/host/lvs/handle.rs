@@ -159,11 +159,14 @@ impl Lvs {
     /// The future completes when that is done, or earlier if IPVS is so slow that the VIPs should
     /// not wait for it.
     pub fn enable(&self, groups: Vec<ServiceGroup>) -> impl Future<Output = ()> + Send + use<> {
-        let mut completions = join_all(groups.iter().map(|group| {
+        let mut receivers = Vec::with_capacity(groups.len());
+        for group in &groups {
             let (done, completion) = oneshot::channel();
             self.send(Command::Enable(group.clone(), done));
-            completion
-        }));
+            receivers.push(completion);
+        }
+
+        let mut completions = join_all(receivers);
         let progress = self.0.progress.clone();
         let start = Instant::now();
 
@@ -223,13 +226,13 @@ impl Lvs {
         } = self.status();
 
         let mut counters = None;
-        for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
+        for listener in service.listen.iter().filter_map(|key| stats.get(key)) {
             let sum = counters.get_or_insert(ServiceCounters {
                 read_at_ms,
                 ..ServiceCounters::default()
             });
-            sum.traffic += stats.traffic;
-            sum.active_connections += stats.active_connections();
+            sum.traffic += listener.traffic;
+            sum.active_connections += listener.active_connections();
         }
 
         counters

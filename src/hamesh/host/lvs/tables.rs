@@ -128,24 +128,31 @@ impl Tables {
     /// Call [`Self::request_full_comparison`] unless all resulting changes are then applied.
     pub(super) fn take_changes(&mut self) -> Comparison {
         let pending = std::mem::replace(&mut self.pending, Pending::Only(Table::new()));
-        if let Pending::Only(mut target) = pending {
-            let had_conflict = self.quiescent.has_conflict();
-            self.quiescent.update(&target);
+        let Pending::Only(mut target) = pending else {
+            return self.compare_all();
+        };
 
-            // The start or end of a conflict between failed and drained servers affects other
-            // services too, and needs the full comparison below.
-            if self.quiescent.has_conflict() == had_conflict {
-                self.quiescent.resolve_conflict(&mut target);
-                let current = self.programmed_subset(&target);
-                let changes = diff(&current, &target);
-                return Comparison { changes, target };
-            }
+        // The start or end of a conflict between failed and drained servers affects other
+        // services too.
+        let had_conflict = self.quiescent.has_conflict();
+        self.quiescent.update(&target);
+        if self.quiescent.has_conflict() != had_conflict {
+            return self.compare_all();
         }
 
+        self.quiescent.resolve_conflict(&mut target);
+        let current = self.programmed_subset(&target);
+        let changes = diff(&current, &target);
+        Comparison { changes, target }
+    }
+
+    /// Compares the complete tables, and recomputes which services have servers with weight 0.
+    fn compare_all(&mut self) -> Comparison {
         let mut target = self.target_table();
         self.quiescent = QuiescentServers::default();
         self.quiescent.update(&target);
         self.quiescent.resolve_conflict(&mut target);
+
         let changes = diff(&self.programmed, &target);
         Comparison { changes, target }
     }

@@ -70,7 +70,8 @@ impl ReportWriter {
     /// Writes a report, or queues it if the supervisor is behind.
     pub fn send(&mut self, report: &Report) {
         if matches!(report, Report::Event(_)) && self.backlog.len() > MAX_BACKLOG_BYTES {
-            return tracing::error!("notification dropped: the supervisor does not respond");
+            tracing::error!("notification dropped: the supervisor does not respond");
+            return;
         }
 
         self.backlog.extend(encode(report).unwrap_or_default());

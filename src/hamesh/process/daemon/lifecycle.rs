@@ -368,11 +368,11 @@ impl Daemon {
             failover.attach_watchdog(open_watchdog(device)?);
         }
 
-        let reloads = reloader.clone().run(reload_requests, hangup);
+        let reload_loop = reloader.clone().run(reload_requests, hangup);
         let membership_task = tokio::spawn(membership.clone().run());
         let lease_thread_exit = tokio::spawn(exited);
         let reload_task = admin_thread.spawn(async move {
-            tokio::join!(reloads, rollout::run(&rollout));
+            tokio::join!(reload_loop, rollout::run(&rollout));
         });
 
         Ok(Self {
@@ -450,7 +450,8 @@ impl Daemon {
         self.monitor_task.abort();
         self.history.history().record_restart();
 
-        if let Some(mut static_network) = self.stop_reloads().await
+        let static_network = self.stop_reloads().await;
+        if let Some(mut static_network) = static_network
             && let Restart::InPlace = restart
         {
             self.remove_deleted_objects(&mut static_network).await;

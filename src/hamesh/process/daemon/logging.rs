@@ -12,6 +12,7 @@ use std::time::Duration;
 use tracing::{Dispatch, Level, Metadata};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::MakeWriter;
 
 const FILTER_VARIABLE: &str = "HAMESH_LOG";
@@ -31,14 +32,10 @@ pub fn init() -> LogGuard {
     let (queue, guard) = non_blocking(io::stderr(), style);
 
     // An invalid filter can only be logged once the subscriber is installed.
-    let mut filter = None;
-    let mut filter_error = None;
-    if let Ok(directives) = env::var(FILTER_VARIABLE) {
-        match EnvFilter::try_new(directives) {
-            Ok(parsed) => filter = Some(parsed),
-            Err(error) => filter_error = Some(error),
-        }
-    }
+    let (filter, filter_error) = match filter_from_environment() {
+        Ok(filter) => (filter, None),
+        Err(error) => (None, Some(error)),
+    };
     tracing::dispatcher::set_global_default(dispatch(style, filter, queue)).ok();
 
     if let Some(error) = filter_error {
@@ -54,6 +51,14 @@ pub fn init() -> LogGuard {
     }
 
     guard
+}
+
+/// Parses [`FILTER_VARIABLE`], if it is set.
+fn filter_from_environment() -> Result<Option<EnvFilter>, ParseError> {
+    match env::var(FILTER_VARIABLE) {
+        Ok(directives) => EnvFilter::try_new(directives).map(Some),
+        Err(_) => Ok(None),
+    }
 }
 
 /// Prints the error that ends the daemon, with the format and priority of a log line.

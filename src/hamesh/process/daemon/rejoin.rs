@@ -427,20 +427,33 @@ impl RefusalHandler {
         node: &NodeConfig,
         history: &History,
     ) -> Result<RestartRequired> {
-        let id = self.identity.record.id;
-        let Some(fault) = self.store.status().fault() else {
-            // A process opens no session before it is registered.
-            sleep_until(self.registers_at).await;
-            power.wait_until_cleared().await;
-            register(raft, proposer, id, self.incarnation, node).await;
-            return pending().await;
-        };
+        if let Some(fault) = self.store.status().fault() {
+            return self.rejoin(fault, proposer, node, history).await;
+        }
 
+        // A process opens no session before it is registered.
+        sleep_until(self.registers_at).await;
+        power.wait_until_cleared().await;
+
+        let id = self.identity.record.id;
+        register(raft, proposer, id, self.incarnation, node).await;
+        pending().await
+    }
+
+    /// Waits until the leader has demoted this node, whose log has `fault`, and stores the result.
+    async fn rejoin(
+        &self,
+        fault: LogFault,
+        proposer: &Proposer,
+        node: &NodeConfig,
+        history: &History,
+    ) -> Result<RestartRequired> {
         tracing::warn!(
             reason = %fault,
             "rejoining the cluster; this node neither votes nor serves meanwhile"
         );
 
+        let id = self.identity.record.id;
         let demotion = async {
             // A sole voter may have issued tokens between the revert and its detection.
             let was_sole_voter = fault == LogFault::Reverted

@@ -49,16 +49,20 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<Faile
     command
         .args(["config", "check"])
         .arg(&state.node_file)
-        .env(format_check::VARIABLE, level.to_string());
+        .env(format_check::VARIABLE, level.to_string())
+        .kill_on_drop(true);
 
-    let output = timeout(CONFIG_CHECK_TIMEOUT, command.kill_on_drop(true).output())
-        .await
-        .map_err(|_| {
-            io::Error::other(format!(
-                "`hamesh config check` timed out after {CONFIG_CHECK_TIMEOUT:?}"
-            ))
-        })?
-        .map_err(|error| io::Error::other(format!("cannot run {}: {error}", binary().display())))?;
+    let output = match timeout(CONFIG_CHECK_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) => output,
+        Ok(Err(error)) => {
+            let message = format!("cannot run {}: {error}", binary().display());
+            return Err(io::Error::other(message));
+        }
+        Err(_) => {
+            let message = format!("`hamesh config check` timed out after {CONFIG_CHECK_TIMEOUT:?}");
+            return Err(io::Error::other(message));
+        }
+    };
     if output.status.success() {
         return Ok(None);
     }
@@ -104,18 +108,9 @@ impl Predecessor {
             return Self::default();
         };
 
-        let children = list_children();
         // As PID 1 of a container, this process also adopts unrelated orphans.
         if process::id() != 1 {
-            let scripts = children
-                .split_whitespace()
-                .filter(|id| *id != daemon)
-                .filter_map(parse_pid);
-            for script in scripts {
-                // Each script is the leader of its own process group.
-                kill_process_group(script, Signal::KILL).ok();
-                spawn_blocking(move || waitid(WaitId::Pid(script), WaitIdOptions::EXITED));
-            }
+            kill_scripts(&daemon);
         }
 
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
@@ -141,6 +136,21 @@ impl Predecessor {
         spawn_blocking(move || waitid(WaitId::Pid(daemon), WaitIdOptions::EXITED))
             .await
             .ok();
+    }
+}
+
+/// Kills and reaps all children of this process, except the one with the ID `daemon`.
+fn kill_scripts(daemon: &str) {
+    let children = list_children();
+    let scripts = children
+        .split_whitespace()
+        .filter(|id| *id != daemon)
+        .filter_map(parse_pid);
+
+    for script in scripts {
+        // Each script is the leader of its own process group.
+        kill_process_group(script, Signal::KILL).ok();
+        spawn_blocking(move || waitid(WaitId::Pid(script), WaitIdOptions::EXITED));
     }
 }
 

@@ -1,8 +1,8 @@
 //! The client that reads and changes the kernel's IPVS services, timeouts and sync daemons.
 
-use super::attribute::{Attributes, Writer};
-use super::codec::{self, ServerEntry, ServiceEntry, attribute as attributes, command};
-use super::genetlink::{self, GenlSocket, Rejection, Request};
+use super::attribute::Writer;
+use super::codec::{self, ServerEntry, ServiceEntry, command};
+use super::genetlink::{GenlSocket, Rejection, Request};
 use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::error::KernelError;
 use crate::sysctl;
@@ -13,7 +13,6 @@ use hamesh_model::ipvs::{
 };
 use hamesh_state::command::Family;
 use std::num::NonZeroU32;
-use std::time::Duration;
 
 /// The number of changes per system call. This amortises the call, and still completes within
 /// milliseconds.
@@ -156,9 +155,12 @@ impl Ipvs {
             RealServer::new(Forwarding::Direct, 0),
         ));
 
-        let was_set = sysctl::replace_ipvs_flag(SYSCTL, true);
+        // Errors are held back until the placeholder has been removed and the sysctl restored.
+        let enabled = sysctl::replace_ipvs_flag(SYSCTL, true);
         let removed = self.apply_one(Change::RemoveService(PLACEHOLDER));
-        sysctl::replace_ipvs_flag(SYSCTL, was_set?)?;
+        let was_set = enabled?;
+        sysctl::replace_ipvs_flag(SYSCTL, was_set)?;
+
         added.and(removed)
     }
 
@@ -173,33 +175,15 @@ impl Ipvs {
 
     /// Reads the connection timeouts.
     pub fn timeouts(&mut self) -> Result<IpvsTimeouts, KernelError> {
-        let read = |message: genetlink::Message| {
-            let attributes = Attributes::parse(&message.attributes)?;
-            let seconds =
-                |kind| Ok::<_, std::io::Error>(Duration::from_secs(attributes.u32(kind)?.into()));
-            Ok(IpvsTimeouts {
-                tcp: seconds(attributes::TIMEOUT_TCP)?,
-                tcp_fin: seconds(attributes::TIMEOUT_TCP_FIN)?,
-                udp: seconds(attributes::TIMEOUT_UDP)?,
-            })
-        };
-
-        let reply = self
-            .0
-            .query(command::GET_CONFIG, Writer::default())
-            .and_then(read);
-        reply.map_err(|error| KernelError::new("read IPVS timeouts", error))
+        let reply = self.0.query(command::GET_CONFIG, Writer::default());
+        let timeouts = reply.and_then(|reply| codec::decode_timeouts(&reply.attributes));
+        timeouts.map_err(|error| KernelError::new("read IPVS timeouts", error))
     }
 
     /// Sets the connection timeouts. A value of zero leaves that timeout unchanged.
     pub fn set_timeouts(&mut self, timeouts: IpvsTimeouts) -> Result<(), KernelError> {
-        let mut writer = Writer::default();
-        let seconds = |timeout: Duration| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX);
-        writer.u32(attributes::TIMEOUT_TCP, seconds(timeouts.tcp));
-        writer.u32(attributes::TIMEOUT_TCP_FIN, seconds(timeouts.tcp_fin));
-        writer.u32(attributes::TIMEOUT_UDP, seconds(timeouts.udp));
-
-        self.execute(command::SET_CONFIG, writer, "set IPVS timeouts")
+        let attributes = codec::encode_timeouts(timeouts);
+        self.execute(command::SET_CONFIG, attributes, "set IPVS timeouts")
     }
 
     /// Lists the running sync daemons.

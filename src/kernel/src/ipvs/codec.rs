@@ -4,6 +4,7 @@
 use super::attribute::{Attributes, Writer};
 use super::genetlink::Request;
 use super::sync_daemon::{SyncDaemon, SyncRole};
+use hamesh_config::IpvsTimeouts;
 use hamesh_model::ipvs::{
     Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol,
     RealServer, SchedulerFlags, ServiceKey, Settings, Traffic, Tunnel,
@@ -234,6 +235,27 @@ pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<ServerEn
         server,
         connections,
         traffic,
+    })
+}
+
+pub(super) fn encode_timeouts(timeouts: IpvsTimeouts) -> Writer {
+    let seconds = |timeout: Duration| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX);
+
+    let mut writer = Writer::default();
+    writer.u32(attribute::TIMEOUT_TCP, seconds(timeouts.tcp));
+    writer.u32(attribute::TIMEOUT_TCP_FIN, seconds(timeouts.tcp_fin));
+    writer.u32(attribute::TIMEOUT_UDP, seconds(timeouts.udp));
+    writer
+}
+
+pub(super) fn decode_timeouts(bytes: &[u8]) -> io::Result<IpvsTimeouts> {
+    let attributes = Attributes::parse(bytes)?;
+    let duration = |seconds: u32| Duration::from_secs(seconds.into());
+
+    Ok(IpvsTimeouts {
+        tcp: duration(attributes.u32(attribute::TIMEOUT_TCP)?),
+        tcp_fin: duration(attributes.u32(attribute::TIMEOUT_TCP_FIN)?),
+        udp: duration(attributes.u32(attribute::TIMEOUT_UDP)?),
     })
 }
 

@@ -168,18 +168,7 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     let request = new_request(token, joiner, &key, JoinStep::FetchConfig)?;
 
     let probe_listeners = open_listeners(joiner, &key)?;
-    let result = async {
-        let mut config = None;
-        if let Some(file) = missing_file
-            && let Some(hash) = token.config_hash
-        {
-            config = Some(fetch_config(token, &request, file, hash).await?);
-        }
-
-        let reply = request_admission(token, &request).await?;
-        Ok::<_, JoinError>((config, reply))
-    }
-    .await;
+    let result = fetch_config_and_request_admission(token, &request, missing_file).await;
 
     // The ports must be released after a failure too.
     for listener in probe_listeners {
@@ -211,6 +200,22 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         has_tie_breaker: admitted.has_tie_breaker,
         copied_cluster_file,
     })
+}
+
+/// Fetches cluster.toml if it is missing and the token has its hash, and then requests admission.
+/// Returns the fetched text and the director's reply.
+async fn fetch_config_and_request_admission(
+    token: &JoinToken,
+    request: &JoinRequest,
+    missing_file: Option<&Path>,
+) -> Result<(Option<String>, DirectorReply<Admitted>), JoinError> {
+    let config = match (missing_file, token.config_hash) {
+        (Some(file), Some(hash)) => Some(fetch_config(token, request, file, hash).await?),
+        (None, _) | (_, None) => None,
+    };
+
+    let reply = request_admission(token, request).await?;
+    Ok((config, reply))
 }
 
 /// Queries a director whether this join would leave a cluster of two directors without a

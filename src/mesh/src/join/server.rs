@@ -75,41 +75,49 @@ pub fn not_ready(reason: &str) -> Vec<u8> {
 
 /// Handles a decoded request.
 pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResponse {
-    if request.step != JoinStep::Admit {
-        return match check_invitation(request, registrar) {
-            Ok(_) if request.step == JoinStep::Preview => JoinResponse::Preview {
-                is_bare_pair: would_form_bare_pair(request, &registrar.state()),
-            },
-            Ok(_) => JoinResponse::Config(registrar.cluster_toml()),
-            Err(refusal) => JoinResponse::Refused(refusal),
-        };
-    }
+    respond(request, registrar)
+        .await
+        .unwrap_or_else(JoinResponse::Refused)
+}
 
-    match add_member(request, registrar).await {
-        Ok(admitted) => {
-            let JoinRequest {
-                name,
-                role,
-                address,
-                ..
-            } = request;
-            tracing::info!(node = %name, %role, %address, "node joined");
-            JoinResponse::Admitted(Box::new(admitted))
+/// Performs the requested step.
+async fn respond(
+    request: &JoinRequest,
+    registrar: &dyn Registrar,
+) -> Result<JoinResponse, JoinRefusal> {
+    match request.step {
+        JoinStep::FetchConfig => {
+            check_invitation(request, registrar)?;
+            Ok(JoinResponse::Config(registrar.cluster_toml()))
         }
+        JoinStep::Preview => {
+            check_invitation(request, registrar)?;
+            let is_bare_pair = would_form_bare_pair(request, &registrar.state());
+            Ok(JoinResponse::Preview { is_bare_pair })
+        }
+        JoinStep::Admit => {
+            let result = add_member(request, registrar).await;
+            log_admission(request, &result);
+            Ok(JoinResponse::Admitted(Box::new(result?)))
+        }
+    }
+}
+
+fn log_admission(request: &JoinRequest, result: &Result<Admitted, JoinRefusal>) {
+    let JoinRequest {
+        name,
+        role,
+        address,
+        ..
+    } = request;
+
+    match result {
+        Ok(_) => tracing::info!(node = %name, %role, %address, "node joined"),
         // Debug level, because unauthenticated clients could otherwise flood the log.
-        Err(refusal @ JoinRefusal::UnknownInvitation) => {
-            tracing::debug!(address = %request.address, "join refused: unknown token");
-            JoinResponse::Refused(refusal)
+        Err(JoinRefusal::UnknownInvitation) => {
+            tracing::debug!(%address, "join refused: unknown token");
         }
-        Err(refusal) => {
-            tracing::warn!(
-                name = request.name,
-                address = %request.address,
-                %refusal,
-                "join refused"
-            );
-            JoinResponse::Refused(refusal)
-        }
+        Err(refusal) => tracing::warn!(name = request.name, %address, %refusal, "join refused"),
     }
 }
 
@@ -132,7 +140,7 @@ fn check_invitation(
     registrar: &dyn Registrar,
 ) -> Result<KeyHash, JoinRefusal> {
     let state = registrar.state();
-    let authority = authority(registrar)?;
+    let authority = require_authority(registrar)?;
 
     // Check the secret first, so that other refusals reveal nothing to uninvited clients.
     let Some(invitation) = state.invitations.get(&request.invitation) else {
@@ -207,7 +215,7 @@ fn format_names<'a>(state: &State, nodes: impl IntoIterator<Item = &'a NodeId>) 
 }
 
 /// Returns the CA, or a refusal if this node cannot admit others.
-fn authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
+fn require_authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
     registrar
         .authority()
         .map_err(|error| JoinRefusal::NotReady {
@@ -251,7 +259,7 @@ async fn add_member(
         .map_err(|error| not_ready(&error.to_string()))?;
 
     // Get the CA again: a rotation that began meanwhile would not include the new member.
-    let authority = authority(registrar)?;
+    let authority = require_authority(registrar)?;
     let certificate = authority
         .sign(&request.csr, node, request.role, now)
         .map_err(|error| bad_request(error.to_string()))?;

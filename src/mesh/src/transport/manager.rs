@@ -316,6 +316,13 @@ impl ConnectionManager {
                 .or_insert_with(|| self.spawn_dialer(node, peer));
         }
 
+        self.publish_members(&state, &removed);
+        state.admission.set_members(members);
+    }
+
+    /// Drops the `removed` members from [`Self::connectivity`], and adds an empty entry for each
+    /// dialer without one. A member whose address or key has changed thereby starts afresh.
+    fn publish_members(&self, state: &State, removed: &[NodeId]) {
         self.connectivity.send_if_modified(|connectivity| {
             connectivity.retain(|node, _| !removed.contains(node));
             let kept = connectivity.len();
@@ -324,8 +331,6 @@ impl ConnectionManager {
             }
             !removed.is_empty() || connectivity.len() != kept
         });
-
-        state.admission.set_members(members);
     }
 
     fn disconnect_member(&self, state: &mut State, node: NodeId) {
@@ -604,19 +609,7 @@ impl ConnectionManager {
         match result {
             Ok(hello) => Ok((connection, hello)),
             Err(HandshakeError::RefusedByPeer(reason)) => {
-                if reason == HandshakeRefusal::Unknown {
-                    self.refused_as_non_member.notify_waiters();
-                }
-
-                // Only a member's refusal counts. A removed node still has a valid certificate, but
-                // must have no influence on this node.
-                let is_member = self.state().admission.is_registered(certificate);
-                let refusal = is_member.then(|| PeerRefusal {
-                    role: certificate.role,
-                    reason: reason.clone(),
-                });
-                self.set_refusal(node, refusal);
-
+                self.record_peer_refusal(node, certificate, &reason);
                 Err(HandshakeError::RefusedByPeer(reason).into())
             }
             // The connection's close reason is more specific than the stream error.
@@ -627,6 +620,27 @@ impl ConnectionManager {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Records that the dialed `node`, which has presented `certificate`, has refused this node.
+    fn record_peer_refusal(
+        &self,
+        node: NodeId,
+        certificate: PeerCertificate,
+        reason: &HandshakeRefusal,
+    ) {
+        if *reason == HandshakeRefusal::Unknown {
+            self.refused_as_non_member.notify_waiters();
+        }
+
+        // Only a member's refusal counts. A removed node still has a valid certificate, but must
+        // have no influence on this node.
+        let is_member = self.state().admission.is_registered(certificate);
+        let refusal = is_member.then(|| PeerRefusal {
+            role: certificate.role,
+            reason: reason.clone(),
+        });
+        self.set_refusal(node, refusal);
     }
 
     /// Sets or clears the entry of `node` in [`Self::refused_by`].
@@ -713,11 +727,13 @@ impl ConnectionManager {
             return Ok(Accepted::NonMember(connection));
         }
 
-        let certificate = PeerCertificate::of(&connection, self.identity.record.cluster)
-            .inspect_err(|reason| {
+        let certificate = match PeerCertificate::of(&connection, self.identity.record.cluster) {
+            Ok(certificate) => certificate,
+            Err(reason) => {
                 connection.close(handshake::REFUSED, reason.to_string().as_bytes());
-            })
-            .map_err(HandshakeError::Refused)?;
+                return Err(HandshakeError::Refused(reason).into());
+            }
+        };
 
         let source = connection.remote_address();
         let result = handshake::accept(&connection, &self.hello(), |hello| {
@@ -877,7 +893,8 @@ impl ConnectionManager {
             }
         };
 
-        self.record_result(certificate, source, result)
+        self.record_result(certificate, source, &result);
+        result
     }
 
     /// Distinguishes a member that changed its address from a clone of a running member.
@@ -987,49 +1004,51 @@ impl ConnectionManager {
         hello: &Hello,
     ) -> Result<(), HandshakeRefusal> {
         let result = self.state().admission.admit(certificate, hello);
-        self.record_result(certificate, address, result)
+        self.record_result(certificate, address, &result);
+        result
     }
 
-    /// Records the `result` of an admission check in [`Self::refused`], and returns it. A refusal
-    /// is logged only if its reason has changed.
+    /// Records the `result` of an admission check in [`Self::refused`]. A refusal has further
+    /// effects only if its reason has changed.
     fn record_result(
         &self,
         certificate: PeerCertificate,
         address: SocketAddr,
-        result: Result<(), HandshakeRefusal>,
-    ) -> Result<(), HandshakeRefusal> {
+        result: &Result<(), HandshakeRefusal>,
+    ) {
         let PeerCertificate { node, role, keys } = certificate;
-        let changed = self.refused.send_if_modified(|refused| match &result {
-            Ok(()) => refused.remove(&node).is_some(),
-            Err(reason) => {
-                let peer = RefusedPeer {
-                    address,
-                    role,
-                    key: keys.current,
-                    reason: reason.clone(),
-                };
-                let previous = refused.insert(node, peer);
-                previous.is_none_or(|last| last.reason != *reason)
-            }
+        let Err(reason) = result else {
+            self.refused
+                .send_if_modified(|refused| refused.remove(&node).is_some());
+            return;
+        };
+
+        let peer = RefusedPeer {
+            address,
+            role,
+            key: keys.current,
+            reason: reason.clone(),
+        };
+        let is_new_reason = self.refused.send_if_modified(|refused| {
+            let previous = refused.insert(node, peer);
+            previous.is_none_or(|last| last.reason != *reason)
         });
-        if !changed {
-            return result;
+        if !is_new_reason {
+            return;
         }
 
         // Dial the peer at once after these refusals. Only the peer's response shows whether its
         // log lists this node as a member, and a former sole voter reacts only to being dialed.
-        if matches!(
-            result,
-            Err(HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. })
-        ) && let Some(dialer) = self.state().dialers.get(&node)
-        {
+        let needs_dial = matches!(
+            reason,
+            HandshakeRefusal::OtherLog { .. } | HandshakeRefusal::FormerSoleVoter { .. }
+        );
+        if needs_dial && let Some(dialer) = self.state().dialers.get(&node) {
             dialer.retry_now.notify_one();
         }
 
         // An unknown node is not logged: it is usually a new member that is not yet listed here.
-        if let Err(reason) = &result
-            && *reason != HandshakeRefusal::Unknown
-        {
+        if *reason != HandshakeRefusal::Unknown {
             tracing::warn!(
                 node = %self.node_name(node),
                 %address,
@@ -1038,8 +1057,6 @@ impl ConnectionManager {
                 "peer connection refused"
             );
         }
-
-        result
     }
 
     /// Publishes that a connection to `node` is established or, with `None`, closed.

@@ -538,35 +538,7 @@ impl ConnectionHandler for StreamHandler {
                 return;
             };
 
-            let request = timeout(JOIN_REQUEST_TIMEOUT, read_join_request(&connection)).await;
-            let (mut send, body) = match request {
-                Ok(Ok(request)) => request,
-                Ok(Err(error)) => {
-                    connection.close(REJECTED, error.to_string().as_bytes());
-                    return;
-                }
-                Err(_) => {
-                    connection.close(REJECTED, b"no join request in time");
-                    return;
-                }
-            };
-
-            let Ok(join) = join_slots.try_acquire() else {
-                connection.close(REJECTED, b"too many joins at once, try again");
-                return;
-            };
-
-            let responding = async {
-                let response = handler.handle_join(connection.remote_address(), body).await;
-                // Free the slot before waiting for the client to read the response.
-                drop(join);
-                write_join_response(&mut send, &response).await
-            };
-            match timeout(JOIN_TIMEOUT, responding).await {
-                Ok(Ok(())) => connection.close(0u32.into(), b"done"),
-                Ok(Err(error)) => connection.close(REJECTED, error.to_string().as_bytes()),
-                Err(_) => connection.close(REJECTED, b"the join took too long"),
-            }
+            serve_join(&connection, &*handler, &join_slots).await;
         })
     }
 }
@@ -613,23 +585,64 @@ async fn serve_call(
     mut send: SendStream,
     mut recv: RecvStream,
 ) {
-    let (status, response) = match read_message(&mut recv).await {
-        Ok((kind, body)) => {
-            send.set_priority(kind.priority()).ok();
-            match handler.handle_call(member, kind, body).await {
-                Ok(response) if response.len() <= kind.limit() => (STATUS_OK, response),
-                Ok(response) => (
-                    STATUS_ERROR,
-                    format!("response of {} bytes is too long", response.len()).into_bytes(),
-                ),
-                Err(error) => (STATUS_ERROR, error.to_string().into_bytes()),
-            }
-        }
+    let (status, response) = match answer_call(member, &*handler, &mut send, &mut recv).await {
+        Ok(response) => (STATUS_OK, response),
         Err(error) => (STATUS_ERROR, error.to_string().into_bytes()),
     };
 
     if let Err(error) = frame::write_last(&mut send, status, &response).await {
         tracing::debug!(%member, %error, "cannot send response");
+    }
+}
+
+/// Reads a request, gives `send` the priority of its kind, and returns the response of `handler`.
+async fn answer_call(
+    member: NodeId,
+    handler: &dyn MeshHandler,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Result<Vec<u8>, HandlerError> {
+    let (kind, body) = read_message(recv).await?;
+    send.set_priority(kind.priority()).ok();
+
+    let response = handler.handle_call(member, kind, body).await?;
+    if response.len() > kind.limit() {
+        return Err(format!("response of {} bytes is too long", response.len()).into());
+    }
+
+    Ok(response)
+}
+
+/// Responds to one join request, and closes the connection.
+async fn serve_join(connection: &Connection, handler: &dyn MeshHandler, join_slots: &Semaphore) {
+    let request = timeout(JOIN_REQUEST_TIMEOUT, read_join_request(connection)).await;
+    let (mut send, body) = match request {
+        Ok(Ok(request)) => request,
+        Ok(Err(error)) => {
+            connection.close(REJECTED, error.to_string().as_bytes());
+            return;
+        }
+        Err(_) => {
+            connection.close(REJECTED, b"no join request in time");
+            return;
+        }
+    };
+
+    let Ok(slot) = join_slots.try_acquire() else {
+        connection.close(REJECTED, b"too many joins at once, try again");
+        return;
+    };
+
+    let responding = async {
+        let response = handler.handle_join(connection.remote_address(), body).await;
+        // Free the slot before waiting for the client to read the response.
+        drop(slot);
+        write_join_response(&mut send, &response).await
+    };
+    match timeout(JOIN_TIMEOUT, responding).await {
+        Ok(Ok(())) => connection.close(0u32.into(), b"done"),
+        Ok(Err(error)) => connection.close(REJECTED, error.to_string().as_bytes()),
+        Err(_) => connection.close(REJECTED, b"the join took too long"),
     }
 }
 

@@ -23,11 +23,11 @@ mod variables;
 use super::lexer::Statement;
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::raw::RawConfig;
+use crate::redact::enclosing_lines;
 use crate::schema::{Track, TrackTarget};
 use crate::source::SourceFile;
 use operation::Operation;
 use scan::{Call, Position, Scanner};
-use std::ops::Range;
 use std::sync::Arc;
 
 /// Contains 1 while the node must not hold VIPs, and 0 otherwise.
@@ -215,7 +215,7 @@ impl Advisor {
             Span::at(&call.file, call.range.clone())
         };
 
-        let lines = whole_lines(&span.file.text, span.range.as_ref()?);
+        let lines = enclosing_lines(&span.file.text, span.range.as_ref()?);
         if span.file.text[lines].contains(IGNORE_MARK) {
             return None;
         }
@@ -306,7 +306,7 @@ impl Advisor {
     /// Returns the lines that contain `call`, after the replacement of all `calls` in them.
     fn rewrite(&self, call: &Call, calls: &[Call]) -> String {
         let text = &call.file.text;
-        let lines = whole_lines(text, &call.range);
+        let lines = enclosing_lines(text, &call.range);
         let mut output = String::new();
         let mut offset = lines.start;
 
@@ -369,18 +369,6 @@ fn warning_message(operation: Operation) -> &'static str {
             "the script tests for a keepalived process, which does not exist under hamesh"
         }
     }
-}
-
-/// Extends `range` to the start of its first line and the end of its last.
-fn whole_lines(text: &str, range: &Range<usize>) -> Range<usize> {
-    let start = text[..range.start]
-        .rfind('\n')
-        .map_or(0, |newline| newline + 1);
-    let end = text[range.end..]
-        .find('\n')
-        .map_or(text.len(), |newline| range.end + newline);
-
-    start..end
 }
 
 /// Quotes `argv` in a way that both keepalived and a shell split into the same words.

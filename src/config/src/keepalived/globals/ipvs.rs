@@ -94,7 +94,8 @@ impl IpvsOptions {
     fn parse_sync_daemon(&mut self, line: &Statement, cx: &ParseContext) {
         let mut words = line.arguments.iter();
         let Some(interface) = words.next().map(|word| word.value.clone()) else {
-            return cx.error(line.span(), "`lvs_sync_daemon` needs an interface");
+            cx.error(line.span(), "`lvs_sync_daemon` needs an interface");
+            return;
         };
 
         let sync = self.config.sync.insert(IpvsSyncConfig {

@@ -108,7 +108,8 @@ impl Globals {
                 group.value,
                 line.keyword()
             );
-            return cx.error(&group.span, message);
+            cx.error(&group.span, message);
+            return;
         }
 
         self.mcast_groups.insert(family, group);

@@ -325,37 +325,44 @@ impl<'a> Preprocessor<'a> {
     fn push_repetition(&mut self, mut line: Line) {
         let span = line.span(&line.text);
         let Some(close) = find_closing_parenthesis(&line.text) else {
-            return self
-                .cx
+            self.cx
                 .warn(&span, "unclosed parenthesis; the line is ignored");
+            return;
         };
 
         let rest = Line {
             text: line.text.split_off(close + 1),
             ..line.clone()
         };
+        // `parse_repetition` expects no closing parenthesis.
         line.text.pop();
-        let span = line.span(&line.text);
 
-        let substitution = self.substitute(&mut line);
+        if let Some(repetition) = self.expand_repetition(line) {
+            self.inputs.push(Input::Repeat { repetition, rest });
+        }
+    }
+
+    /// Substitutes the parameters in a `~SEQ` or `~LST` directive, and parses it. Returns `None`,
+    /// after a diagnostic, if it is invalid.
+    fn expand_repetition(&mut self, mut directive: Line) -> Option<Repetition> {
+        let span = directive.span(&directive.text);
+        let substitution = self.substitute(&mut directive);
         if substitution == Substitution::Consumed {
-            return self.cx.error(
-                &span,
-                "the arguments of a sequence or list must expand to a single line",
-            );
+            let message = "the arguments of a sequence or list must expand to a single line";
+            return self.cx.fail(&span, message);
         }
 
-        let text: String = line.text.iter().map(|ch| ch.c).collect();
-        let Some(repetition) = parse_repetition(&text) else {
+        let text: String = directive.text.iter().map(|ch| ch.c).collect();
+        let repetition = parse_repetition(&text);
+        if repetition.is_none() {
             let message = "invalid sequence or list; the line is ignored";
             let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or \
                         ~LST({NAME, ...}, {VALUE, ...}, ...)";
-            return self
-                .cx
+            self.cx
                 .report(Diagnostic::warning(&span, message).help(help));
-        };
+        }
 
-        self.inputs.push(Input::Repeat { repetition, rest });
+        repetition
     }
 
     /// Whether `path` is in the chain of includes that leads to the current line.
@@ -387,7 +394,12 @@ impl<'a> Preprocessor<'a> {
             return false;
         };
 
-        let pattern = argument.trim();
+        self.include_files(line, keyword, argument.trim(), checks);
+        true
+    }
+
+    /// Pushes the files that the directive `KEYWORD PATTERN` on `line` includes.
+    fn include_files(&mut self, line: &Line, keyword: &str, pattern: &str, checks: IncludeChecks) {
         let span = line.span(&line.text);
         if pattern.starts_with(['"', '\'']) {
             let message = format!(
@@ -397,8 +409,9 @@ impl<'a> Preprocessor<'a> {
             self.cx
                 .report(Diagnostic::warning(&span, message).help("remove the quotes"));
             // Lets a reload detect that a previously included file is now skipped.
-            self.cx
-                .record_include(&span.file.resolve(pattern.trim_matches(['"', '\''])), false);
+            let unquoted = span.file.resolve(pattern.trim_matches(['"', '\'']));
+            let has_content = false;
+            self.cx.record_include(&unquoted, has_content);
         } else if pattern.is_empty() {
             self.cx.warn(
                 &span,
@@ -410,8 +423,6 @@ impl<'a> Preprocessor<'a> {
             let files = include::read_matching(pattern, checks, &span, self.cx);
             self.push_files(files, line.depth + 1, &span);
         }
-
-        true
     }
 
     /// Pushes included files as new input, so that the first of them is read next.

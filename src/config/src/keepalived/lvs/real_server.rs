@@ -80,17 +80,16 @@ pub(super) fn parse(
         }
     }
 
-    // Each checker may override `alpha`. The server starts as down if any checker has it.
-    let alpha =
-        checkers.iter().any(
-            |checker| match with_keyword(checker.children(), "alpha").last() {
-                Some(line) => value::flag(line, cx),
-                None => settings.server.alpha,
-            },
-        );
+    // The server starts as down if any checker has `alpha`.
+    let has_alpha = checkers
+        .iter()
+        .any(|checker| parse_alpha(checker, settings.server.alpha, cx));
 
-    let parse_checker = |checker| check::parse(checker, settings.check.clone(), definitions, cx);
-    let mut checks: Vec<_> = checkers.into_iter().flat_map(parse_checker).collect();
+    let mut checks = Vec::new();
+    for checker in checkers {
+        let options = settings.check.clone();
+        checks.extend(check::parse(checker, options, definitions, cx));
+    }
 
     let configured_port = address.value.port();
     let address = resolve_port(address, settings.server.forwarding, service_port, cx);
@@ -101,7 +100,7 @@ pub(super) fn parse(
         }
     }
 
-    let alpha = alpha && !checks.is_empty();
+    let alpha = has_alpha && !checks.is_empty();
     let checks = if checks.is_empty() {
         // Servers without checks share one allocation.
         Arc::default()
@@ -120,6 +119,14 @@ pub(super) fn parse(
         checks,
         ..settings.server
     }))
+}
+
+/// Returns the last `alpha` of `checker`, or else the setting that it inherits from its server.
+fn parse_alpha(checker: &Statement, inherited: bool, cx: &ParseContext) -> bool {
+    match with_keyword(checker.children(), "alpha").last() {
+        Some(line) => value::flag(line, cx),
+        None => inherited,
+    }
 }
 
 /// Parses a line of a `real_server` that is not a checker.
@@ -195,14 +202,14 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
         "NAT" => Forwarding::Nat,
         "DR" => Forwarding::Direct,
         "TUN" => {
-            let syntax = "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`";
-            let tunnel = parse_tunnel(&line.arguments[1..]);
-            let tunnel = tunnel.or_else(|| {
+            let Some(tunnel) = parse_tunnel(&line.arguments[1..]) else {
+                let syntax = "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`";
                 cx.recover("ipip is used, as in keepalived", || {
-                    cx.fail(&method.span, syntax)
-                })
-            });
-            return Some(Forwarding::Tunnel(tunnel.unwrap_or(Tunnel::Ipip)));
+                    cx.error(&method.span, syntax);
+                });
+                return Some(Forwarding::Tunnel(Tunnel::Ipip));
+            };
+            return Some(Forwarding::Tunnel(tunnel));
         }
         _ => {
             return cx.fail(

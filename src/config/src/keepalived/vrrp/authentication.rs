@@ -152,7 +152,8 @@ impl HmacOptions {
 /// Parses `key ID TEXT|hex:DIGITS|file:PATH`.
 fn parse_key(line: &Statement, keys: &mut BTreeMap<u8, Key>, cx: &ParseContext) {
     let [id, secret] = line.arguments.as_slice() else {
-        return cx.error(line.span(), "expected `key ID VALUE`");
+        cx.error(line.span(), "expected `key ID VALUE`");
+        return;
     };
 
     let key = match secret.value.strip_prefix("file:") {

@@ -43,22 +43,25 @@ fn remove_repeated_interfaces(
 ) {
     let mut seen = BTreeSet::new();
     for group in groups {
-        group.interfaces.retain(|Word { value: name, span }| {
+        for interface in std::mem::take(&mut group.interfaces) {
+            let Word { value: name, span } = &interface;
             let is_new = seen.insert(name.clone());
             if !is_new {
                 let message = format!(
                     "`{name}` is already in a `garp_group`; the first is used, as in keepalived"
                 );
                 cx.warn(span, message);
-            } else if !instances.iter().any(|instance| runs_on(instance, name)) {
+                continue;
+            }
+
+            if !instances.iter().any(|instance| runs_on(instance, name)) {
                 let message = format!(
                     "no instance runs on `{name}`; VIPs on it use the interval of their instance"
                 );
                 cx.warn(span, message);
             }
-
-            is_new
-        });
+            group.interfaces.push(interface);
+        }
     }
 }
 

@@ -98,22 +98,7 @@ pub(super) fn parse(
         }
     }
 
-    if options.interface.is_none() {
-        refuse_missing("interface", block, &seen, cx);
-    }
-    if options.vrid.is_none() {
-        refuse_missing("virtual_router_id", block, &seen, cx);
-    }
-    if options.addresses.is_omitted() && !options.no_virtual_ipaddress {
-        cx.warn(
-            &name.span,
-            format!(
-                "`vrrp_instance {}` has no `virtual_ipaddress` to advertise",
-                name.value
-            ),
-        );
-    }
-
+    options.report_missing(&name, block, &seen, cx);
     options.build(name, globals, cx)
 }
 
@@ -269,24 +254,44 @@ impl InstanceOptions {
         };
 
         match state.as_str() {
-            "BACKUP" if self.state == Some(InitialState::Master) => {
-                return cx.warn(
-                    &span,
-                    "`state BACKUP` is ignored after `state MASTER`, as in keepalived",
-                );
-            }
-            "MASTER" | "BACKUP" => {}
-            _ => cx.warn(
+            "MASTER" => self.state = Some(InitialState::Master),
+            "BACKUP" if self.state == Some(InitialState::Master) => cx.warn(
                 &span,
-                format!("unknown state `{state}` is treated as BACKUP, as in keepalived"),
+                "`state BACKUP` is ignored after `state MASTER`, as in keepalived",
             ),
+            "BACKUP" => self.state = Some(InitialState::Backup),
+            _ => {
+                cx.warn(
+                    &span,
+                    format!("unknown state `{state}` is treated as BACKUP, as in keepalived"),
+                );
+                self.state = Some(InitialState::Backup);
+            }
+        }
+    }
+
+    /// Reports the required settings that `block` lacks. `seen` is as for [`refuse_missing`].
+    fn report_missing(
+        &self,
+        name: &Word,
+        block: &Statement,
+        seen: &BTreeMap<&str, &Span>,
+        cx: &ParseContext,
+    ) {
+        if self.interface.is_none() {
+            refuse_missing("interface", block, seen, cx);
+        }
+        if self.vrid.is_none() {
+            refuse_missing("virtual_router_id", block, seen, cx);
         }
 
-        self.state = Some(if state == "MASTER" {
-            InitialState::Master
-        } else {
-            InitialState::Backup
-        });
+        if self.addresses.is_omitted() && !self.no_virtual_ipaddress {
+            let message = format!(
+                "`vrrp_instance {}` has no `virtual_ipaddress` to advertise",
+                name.value
+            );
+            cx.warn(&name.span, message);
+        }
     }
 
     /// Applies the defaults, and resolves contradictory settings as keepalived does.
@@ -338,10 +343,11 @@ impl InstanceOptions {
             .hmac
             .and_then(|hmac| cx.without_recovery(|| hmac.build(interval.value, cx)));
         let interval = round_interval(interval, version, cx);
-        let priority = if self.transport.lacks_required_peer(cx) {
-            None
+        let lacks_peer = self.transport.lacks_required_peer(cx);
+        let legacy_peers = if ignores_adverts {
+            LegacyPeers::Only(Vec::new())
         } else {
-            Some(priority)
+            LegacyPeers::Any
         };
 
         RawInstance {
@@ -362,15 +368,11 @@ impl InstanceOptions {
             excluded: self.addresses.excluded,
             advertised_only: self.addresses.advertised_only,
             address_options: self.addresses.options,
-            priority,
+            priority: (!lacks_peer).then_some(priority),
             accept: self.accept.unwrap_or(!strict) || is_owner,
             nopreempt: self.nopreempt.is_some(),
             checksum,
-            legacy_peers: if ignores_adverts {
-                LegacyPeers::Only(Vec::new())
-            } else {
-                LegacyPeers::Any
-            },
+            legacy_peers,
             localnode: false,
             source: self.transport.source.clone(),
             track_src_ip: self.transport.tracks_source(),

@@ -125,31 +125,39 @@ pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext
         }
 
         for list in block.block.iter_mut().flatten() {
-            let Some(references) = &mut list.block else {
-                continue;
-            };
+            remove_later_names(list, index, &definitions, cx);
+        }
+    }
+}
 
-            references.retain(|reference| {
-                let name = reference.keyword();
-                let key = TrackedName {
-                    list: list.head.value.clone(),
-                    name: name.to_owned(),
-                };
-                let Some(definition) = definitions.get(&key) else {
-                    return true;
-                };
-                if definition.index <= index {
-                    return true;
-                }
+/// Removes the entries of `list` that are defined after the top-level statement at `index`.
+fn remove_later_names(
+    list: &mut Statement,
+    index: usize,
+    definitions: &BTreeMap<TrackedName, Definition>,
+    cx: &ParseContext,
+) {
+    let Some(references) = &mut list.block else {
+        return;
+    };
 
+    for reference in std::mem::take(references) {
+        let name = reference.keyword();
+        let key = TrackedName {
+            list: list.head.value.clone(),
+            name: name.to_owned(),
+        };
+
+        match definitions.get(&key) {
+            Some(definition) if definition.index > index => {
                 let message = format!(
                     "`{name}` is defined after its use and is not tracked, as in keepalived"
                 );
                 let warning = Diagnostic::warning(reference.span(), message)
                     .related(&definition.span, "defined here");
                 cx.report(warning.help("to track it, move the definition above this block"));
-                false
-            });
+            }
+            Some(_) | None => references.push(reference),
         }
     }
 }

@@ -39,27 +39,24 @@ pub(super) struct TransportOptions {
 impl TransportOptions {
     /// Parses a line with one of [`KEYWORDS`].
     pub fn parse_line(&mut self, line: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
-        // Every address must have the instance's family, or sets it.
-        let mut admit = |address: &Spanned<IpAddr>| family.admit(address.value, &address.span, cx);
         match line.keyword() {
             "unicast_peer" => {
                 self.unicast_peer = Some(line.span().clone());
                 for peer in line.children() {
-                    let Some(address) = value::host_address(&peer.head, cx) else {
-                        continue;
-                    };
-                    let has_right_family = admit(&address);
-                    if has_right_family {
+                    let address = admit(value::host_address(&peer.head, cx), family, cx);
+                    if let Some(address) = address {
                         self.add_peer(address.value, peer, cx);
                     }
                 }
             }
             "unicast_src_ip" => {
                 self.unicast_src_ip = Some(line.span().clone());
-                self.source = value::ip_address(line, cx).filter(admit);
+                self.source = admit(value::ip_address(line, cx), family, cx);
             }
-            "mcast_dst_ip" => self.mcast_dst_ip = value::multicast_group(line, cx).filter(admit),
-            "mcast_src_ip" => self.source = value::ip_address(line, cx).filter(admit),
+            "mcast_dst_ip" => {
+                self.mcast_dst_ip = admit(value::multicast_group(line, cx), family, cx)
+            }
+            "mcast_src_ip" => self.source = admit(value::ip_address(line, cx), family, cx),
             "unicast_ttl" => {
                 self.unicast_ttl = value::exact_number(line, 1..=255, cx).map(|ttl| ttl.value);
             }
@@ -157,4 +154,15 @@ impl TransportOptions {
             span: self.unicast_peer?,
         })
     }
+}
+
+/// Returns `address` if it has the instance's `family`. The first address sets that family.
+fn admit(
+    address: Option<Spanned<IpAddr>>,
+    family: &mut InstanceFamily,
+    cx: &ParseContext,
+) -> Option<Spanned<IpAddr>> {
+    let address = address?;
+    let has_right_family = family.admit(address.value, &address.span, cx);
+    has_right_family.then_some(address)
 }

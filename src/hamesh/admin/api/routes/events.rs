@@ -185,10 +185,12 @@ fn follow(history: History, mut filter: EventFilter) -> (u64, impl Stream<Item =
         None => newest,
     };
     filter.after = Some(start);
+    // The limit applies only to past events, and there are none to send.
     if start == newest {
         filter.limit = None;
     }
 
+    // The first batch must not wait for a new event.
     sequences.mark_changed();
     let cursor = Cursor {
         history,
