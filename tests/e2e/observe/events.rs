@@ -4,7 +4,7 @@
 use super::service::two_server_service;
 use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::variant::VrrpVariant;
@@ -299,10 +299,15 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
         LB2,
         &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
     )?;
+
+    // Any director may receive the next grant, including lb1.
     wait_for("the end of the outage", || {
-        (holders(&bed, LB2)?.len() > 1)
-            .then_some(())
-            .context("there is no event")
+        let events = bed.cluster.command(LB2, &["events", "--vip", "web"])?;
+        let since_outage = events.rsplit("cannot renew its lease").next();
+        let has_ended =
+            since_outage.is_some_and(|text| text.contains("-> lb") || text.contains("stays with"));
+        ensure!(has_ended, "the events are:\n{events}");
+        Ok(())
     })
 }
 
