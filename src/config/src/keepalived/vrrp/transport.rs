@@ -54,7 +54,7 @@ impl TransportOptions {
                 self.source = admit(value::ip_address(line, cx), family, cx);
             }
             "mcast_dst_ip" => {
-                self.mcast_dst_ip = admit(value::multicast_group(line, cx), family, cx)
+                self.mcast_dst_ip = admit(value::multicast_group(line, cx), family, cx);
             }
             "mcast_src_ip" => self.source = admit(value::ip_address(line, cx), family, cx),
             "unicast_ttl" => {
