@@ -782,12 +782,14 @@ impl Grantor {
 
     /// Makes `sid` a suspect, and queries the voters about it at most once per [`QUERY_INTERVAL`].
     fn query_voters(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        let round = self.round + 1;
+        // Each suspicion has a round of its own, so that reports on an earlier one do not count.
+        if !self.suspects.contains_key(&sid) {
+            self.round += 1;
+        }
         let suspect = self.suspects.entry(sid).or_insert_with(|| Suspect {
-            round,
+            round: self.round,
             ..Suspect::default()
         });
-        self.round = self.round.max(suspect.round);
 
         let is_query_due = suspect
             .queried_at

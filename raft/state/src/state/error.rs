@@ -57,6 +57,8 @@ pub enum CommandError {
     NotCandidate(String, GroupName),
     #[error("{0} is drained")]
     Drained(String),
+    /// An anycast director has lowered its priority to 0, which it does when its path to the real
+    /// servers is degraded, and a fit director announces the VIP.
     #[error("{0} cannot reach real servers that other directors reach")]
     Yielding(String),
     #[error("{0} belongs to vip.{1}, which is held")]

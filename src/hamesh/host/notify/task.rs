@@ -136,19 +136,19 @@ impl NotifyTask {
 
         loop {
             tokio::select! {
-                            request = requests.recv() => match request {
-                                Some(Request::Notify(input)) => self.handle(input).await,
-                                Some(Request::Reload(config, fifos)) => self.reload(config, fifos).await,
-                                Some(Request::Finish { stopped, done }) => {
-                                    self.finish(stopped, done).await;
-            return;
-                                }
-                                None => return,
-                            },
-                            Some(queue) = self.scripts.next_finished() => {
-                                self.handle(Input::ScriptFinished(queue)).await;
-                            }
-                        }
+                request = requests.recv() => match request {
+                    Some(Request::Notify(input)) => self.handle(input).await,
+                    Some(Request::Reload(config, fifos)) => self.reload(config, fifos).await,
+                    Some(Request::Finish { stopped, done }) => {
+                        self.finish(stopped, done).await;
+                        return;
+                    }
+                    None => return,
+                },
+                Some(queue) = self.scripts.next_finished() => {
+                    self.handle(Input::ScriptFinished(queue)).await;
+                }
+            }
         }
     }
 

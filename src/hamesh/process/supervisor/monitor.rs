@@ -70,9 +70,9 @@ enum Phase {
     Running {
         started: LeaseInstant,
         /// The time of the last heartbeat of the tokio runtime, which runs Raft and the mesh.
-        runtime_heard: Option<LeaseInstant>,
+        last_runtime_heartbeat: Option<LeaseInstant>,
         /// The time of the last heartbeat of the lease thread.
-        lease_thread_heard: Option<LeaseInstant>,
+        last_lease_heartbeat: Option<LeaseInstant>,
     },
     /// A hung daemon has been sent SIGKILL, but has not exited yet.
     Killed { started: LeaseInstant },
@@ -140,17 +140,22 @@ impl Monitor {
     }
 
     pub fn on_runtime_heartbeat(&mut self, now: LeaseInstant) {
-        if let Phase::Running { runtime_heard, .. } = &mut self.phase {
-            *runtime_heard = Some(now);
+        if let Phase::Running {
+            last_runtime_heartbeat,
+            ..
+        } = &mut self.phase
+        {
+            *last_runtime_heartbeat = Some(now);
         }
     }
 
     pub fn on_lease_heartbeat(&mut self, now: LeaseInstant) {
         if let Phase::Running {
-            lease_thread_heard, ..
+            last_lease_heartbeat,
+            ..
         } = &mut self.phase
         {
-            *lease_thread_heard = Some(now);
+            *last_lease_heartbeat = Some(now);
 
             // By its first heartbeat, the daemon has removed everything that it does not resume.
             if self.orphans.is_empty() {
@@ -207,13 +212,14 @@ impl Monitor {
     /// Records the exit of the daemon, and schedules either the next start or
     /// the supervisor's exit.
     pub fn on_exit(&mut self, now: LeaseInstant, ending: Ending) {
-        let (started, has_run) = match self.phase {
+        // A daemon that exits before its first heartbeat may have failed on its configuration.
+        let (started, is_config_suspect) = match self.phase {
             Phase::Running {
                 started,
-                lease_thread_heard,
+                last_lease_heartbeat,
                 ..
-            } => (started, lease_thread_heard.is_some()),
-            Phase::Killed { started } => (started, true),
+            } => (started, last_lease_heartbeat.is_none()),
+            Phase::Killed { started } => (started, false),
             Phase::Waiting { .. } | Phase::Exiting => return,
         };
 
@@ -228,7 +234,7 @@ impl Monitor {
         if now.since(started) >= STABLE_RUN_TIME {
             self.restart_delay = Duration::ZERO;
         }
-        let rereads_config = ending == Ending::Failed || !has_run;
+        let rereads_config = ending == Ending::Failed || is_config_suspect;
         self.phase = Phase::Waiting {
             until: now + self.restart_delay,
             rereads_config,
@@ -269,8 +275,8 @@ impl Monitor {
             } if now.reached(until) => {
                 self.phase = Phase::Running {
                     started: now,
-                    runtime_heard: None,
-                    lease_thread_heard: None,
+                    last_runtime_heartbeat: None,
+                    last_lease_heartbeat: None,
                 };
                 Some(Action::Start { rereads_config })
             }
@@ -291,18 +297,18 @@ impl Monitor {
     fn restart_timeouts(&mut self, now: LeaseInstant) {
         let Phase::Running {
             started,
-            runtime_heard,
-            lease_thread_heard,
+            last_runtime_heartbeat,
+            last_lease_heartbeat,
         } = &mut self.phase
         else {
             return;
         };
 
         *started = now;
-        if let Some(heard) = runtime_heard {
+        if let Some(heard) = last_runtime_heartbeat {
             *heard = now;
         }
-        if let Some(heard) = lease_thread_heard {
+        if let Some(heard) = last_lease_heartbeat {
             *heard = now;
         }
     }
@@ -322,8 +328,8 @@ impl Monitor {
     fn find_hung_threads(&self, now: LeaseInstant, is_cleanup_due: bool) -> Option<&'static str> {
         let Phase::Running {
             started,
-            runtime_heard,
-            lease_thread_heard,
+            last_runtime_heartbeat,
+            last_lease_heartbeat,
         } = self.phase
         else {
             return None;
@@ -336,18 +342,18 @@ impl Monitor {
             HANG_TIMEOUT
         };
 
-        if lease_thread_heard.is_some_and(|heard| now.since(heard) >= lease_thread_timeout) {
+        if last_lease_heartbeat.is_some_and(|heard| now.since(heard) >= lease_thread_timeout) {
             return Some("the lease thread");
         }
-        if runtime_heard.is_some_and(|heard| now.since(heard) >= HANG_TIMEOUT) {
+        if last_runtime_heartbeat.is_some_and(|heard| now.since(heard) >= HANG_TIMEOUT) {
             return Some("the worker threads");
         }
 
         // A daemon that is still starting gets less time if it delays the cleanup of the orphans.
         let run_time = now.since(started);
         let delays_cleanup =
-            lease_thread_heard.is_none() && is_cleanup_due && run_time >= HANG_TIMEOUT;
-        let has_not_started = runtime_heard.is_none() && run_time >= START_TIMEOUT;
+            last_lease_heartbeat.is_none() && is_cleanup_due && run_time >= HANG_TIMEOUT;
+        let has_not_started = last_runtime_heartbeat.is_none() && run_time >= START_TIMEOUT;
         (delays_cleanup || has_not_started).then_some("the main thread")
     }
 

@@ -307,7 +307,7 @@ impl Admission {
                 .is_some_and(|member| member.incarnation == hello.incarnation)
     }
 
-    /// Like [`Self::admit`], but does not record the incarnation.
+    /// Like [`Self::admit`], but records only the peer's certificate, and not its incarnation.
     pub fn check(
         &mut self,
         certificate: PeerCertificate,
