@@ -45,11 +45,10 @@ const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
 /// several.
 ///
 /// Every method that returns a `Result` can fail with [`GateError::Rejected`] or [`GateError::Io`].
-/// After a rejection the kernel is unchanged; after an I/O error its state is unknown.
+/// A rejected transaction changes nothing. After an I/O error its outcome is unknown.
 ///
-/// A method updates the handle's copy first, so that a repair includes the change, and restores
-/// the copy if the change fails. A group that may be open always stays in [`Gate::held`], so that
-/// the caller can still release it.
+/// Methods that change the held groups update the handle's copy first, so that a repair includes
+/// the change, and restore it after a rejection.
 pub struct Gate {
     pub(super) socket: NftSocket,
     pub(super) _lock: Lock,
