@@ -459,12 +459,20 @@ impl CommandHandler {
 
     async fn undrain_node(&self, name: &str) -> Result<String, AdminError> {
         let node = self.find_node(name)?;
+        let was_drained = self.cluster.state().is_drained(node);
+
+        // The local state may lag, so the command is proposed in any case.
         self.propose(Command::Drain {
             node,
             drained: false,
         })
         .await?;
-        Ok(format!("{name} is back in service"))
+
+        if was_drained {
+            Ok(format!("{name} is back in service"))
+        } else {
+            Ok(format!("{name} is in service"))
+        }
     }
 
     /// Connects to a member that has moved to `address`, and gives it this node's address.
