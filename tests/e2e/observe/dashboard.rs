@@ -128,7 +128,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     bed.cluster.kill(LB1)?;
     browser.wait_text(
         "#events tbody tr",
-        &["web", "lb1 -> lb2", "lb1 stopped renewing its lease"],
+        &["web", "lb1 -> lb2", "no renewal from lb1 reached a quorum"],
     )?;
     let selection = browser.evaluate(
         "['value', 'selectionStart', 'selectionEnd'].map((p) => document.activeElement[p])",

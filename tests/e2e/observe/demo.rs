@@ -55,7 +55,7 @@ fn demo_shows_gossip_failovers_and_events(dir: &Path) -> Result<()> {
     demo.expect("web2 is started again")?;
     demo.expect(r"^kill -9 .* lb2 takes over after")?;
     demo.expect(r"^lb1\$ hamesh events")?;
-    demo.expect(r"web lb1 -> lb2: lb1 stopped renewing its lease \(token \d+\)")?;
+    demo.expect(r"web lb1 -> lb2: no renewal from lb1 reached a quorum \(token \d+\)")?;
     demo.expect(NO_OVERLAP)?;
     demo.ensure_success()?;
     demo.wait_nothing_left()
@@ -120,7 +120,7 @@ fn injects_node_faults(demo: &mut Demo, dashboards: &[SocketAddr]) -> Result<()>
         "explain",
         &[
             r"^lb3\$ hamesh explain web",
-            "lb1 stopped renewing its lease",
+            "no renewal from lb1 reached a quorum",
         ],
     )?;
     demo.send("start lb1", &fails_back)?;
@@ -145,7 +145,10 @@ fn injects_node_faults(demo: &mut Demo, dashboards: &[SocketAddr]) -> Result<()>
     demo.send("status lb2", &[r"^lb2\$ hamesh status", "witness"])?;
     demo.send(
         "events lb2",
-        &[r"^lb2\$ hamesh events", "lb1 stopped renewing its lease"],
+        &[
+            r"^lb2\$ hamesh events",
+            "no renewal from lb1 reached a quorum",
+        ],
     )
 }
 

@@ -160,7 +160,7 @@ fn process_faults(dir: &Path) -> Result<()> {
     expect_event(
         &bed,
         LB3,
-        &["web lb1 -> lb2: lb1 stopped renewing its lease (token "],
+        &["web lb1 -> lb2: no renewal from lb1 reached a quorum (token "],
     )?;
     expect_event(&bed, LB3, &["lb2 cannot reach lb1"])?;
     bed.cluster.start(LB1, &[])?;
@@ -233,7 +233,7 @@ fn network_faults(dir: &Path) -> Result<()> {
     expect_event(
         &bed,
         LB3,
-        &["web lb1 -> lb2: lb1 stopped renewing its lease"],
+        &["web lb1 -> lb2: no renewal from lb1 reached a quorum"],
     )?;
     expect_event(&bed, LB1, &["lb1 has no quorum"])?;
     expect_event(&bed, LB1, &["web lb1 -> none: lb1 stopped serving"])?;
@@ -304,8 +304,8 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
     wait_for("the end of the outage", || {
         let events = bed.cluster.command(LB2, &["events", "--vip", "web"])?;
         let since_outage = events.rsplit("cannot renew its lease").next();
-        let has_ended =
-            since_outage.is_some_and(|text| text.contains("-> lb") || text.contains("stays with"));
+        let has_ended = since_outage
+            .is_some_and(|text| text.contains("-> lb") || text.contains("lb1 holds it again"));
         ensure!(has_ended, "the events are:\n{events}");
         Ok(())
     })

@@ -183,7 +183,10 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
         witness,
         "events --json",
         0,
-        &["vip_lost", "withdrew web: lb2 stopped renewing its lease"],
+        &[
+            "vip_lost",
+            "withdrew web: no renewal from lb2 reached a quorum",
+        ],
     )?;
     wait_announcers(&cluster, LB1, "lb1", &[])
 }

@@ -34,7 +34,7 @@ pub struct Event {
     pub severity: Severity,
     /// The name of a VIP, sync group, node or service.
     pub subject: String,
-    /// One line of text, such as `lb1 -> lb2: lb1 stopped renewing its lease (token 66)`.
+    /// One line of text, such as `lb1 -> lb2: no renewal from lb1 reached a quorum (token 66)`.
     pub message: String,
     /// The VIPs that the event concerns. Empty if it concerns a whole node.
     pub vips: Vec<String>,
@@ -133,7 +133,7 @@ pub struct Transfer {
     pub token: u64,
     /// The type of cause.
     pub cause: TransferCause,
-    /// The cause in words, such as `lb1 stopped renewing its lease`.
+    /// The cause in words, such as `no renewal from lb1 reached a quorum`.
     pub reason: String,
     /// For an anycast VIP, the director's own lease, such as `web@lb1`. Otherwise absent: the
     /// subject names the lease.
@@ -277,14 +277,16 @@ fn describe_change(transfer: &Transfer, mode: VipMode, vip: &str) -> String {
     } = transfer;
 
     match (mode, from.as_deref(), to.as_deref()) {
-        (VipMode::Vrrp, Some(from), Some(to)) if from == to => format!("stays with {to}: {reason}"),
+        (VipMode::Vrrp, Some(from), Some(to)) if from == to => {
+            format!("{to} holds it again: {reason}")
+        }
         (VipMode::Vrrp, from, to) => format!(
             "{} -> {}: {reason}",
             from.unwrap_or("none"),
             to.unwrap_or("none")
         ),
         (VipMode::Routed, Some(from), Some(to)) if from == to => {
-            format!("route stays with {to}: {reason}")
+            format!("{to} announces the route again: {reason}")
         }
         (VipMode::Routed, Some(from), Some(to)) => {
             format!("route moved from {from} to {to}: {reason}")

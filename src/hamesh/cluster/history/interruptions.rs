@@ -386,7 +386,7 @@ mod tests {
     fn lease_that_outlives_a_crash_is_recorded() {
         assert_eq!(
             events(true, &[(0, CLOSED), (1, OPEN), (2, OPEN)]),
-            [(1, "stays with lb1".into())]
+            [(1, "lb1 holds it again".into())]
         );
         let without_quorum = [(0, CLOSED), (3, CLOSED), (9, OPEN)];
         assert_eq!(

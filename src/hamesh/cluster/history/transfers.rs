@@ -243,7 +243,7 @@ impl Release<'_> {
             }
             ReleaseCause::Fenced(FenceCause::Idle) => (
                 TransferCause::LeaseExpired,
-                format!("{holder} stopped renewing its lease"),
+                format!("no renewal from {holder} reached a quorum"),
             ),
             ReleaseCause::Fenced(FenceCause::Lagging) => (
                 TransferCause::LeaseExpired,

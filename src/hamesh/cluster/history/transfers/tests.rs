@@ -270,7 +270,7 @@ fn expired_lease_names_the_holder_despite_its_outdated_report() {
     });
     assert_eq!(
         cluster.messages(),
-        ["lb1 -> lb2: lb1 stopped renewing its lease (token 12)"]
+        ["lb1 -> lb2: no renewal from lb1 reached a quorum (token 12)"]
     );
 }
 
@@ -412,7 +412,7 @@ fn new_lease_of_the_same_holder_is_no_move() {
 
     assert_eq!(
         cluster.messages(),
-        ["stays with lb1: hamesh restarted on lb1 (token 14)"]
+        ["lb1 holds it again: hamesh restarted on lb1 (token 14)"]
     );
 }
 
@@ -519,6 +519,6 @@ fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
     });
     assert_eq!(
         summary(&mut cluster),
-        "warning vip_withdrawn: lb1 withdrew web: lb1 stopped renewing its lease"
+        "warning vip_withdrawn: lb1 withdrew web: no renewal from lb1 reached a quorum"
     );
 }
