@@ -123,7 +123,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
 
     // The search box must keep its focus and selection while the list below it changes.
     browser.click("nav a[href='#/events']")?;
-    browser.fill(SEARCH, "renewing")?;
+    browser.fill(SEARCH, "renewal")?;
     browser.evaluate("document.activeElement.setSelectionRange(2, 5)")?;
     bed.cluster.kill(LB1)?;
     browser.wait_text(
@@ -134,7 +134,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
         "['value', 'selectionStart', 'selectionEnd'].map((p) => document.activeElement[p])",
     )?;
     ensure!(
-        selection == json!(["renewing", 2, 5]),
+        selection == json!(["renewal", 2, 5]),
         "the search box changed to {selection}"
     );
     browser.save_screenshots("events")?;
