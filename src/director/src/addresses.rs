@@ -204,7 +204,8 @@ impl Addresses {
         }
     }
 
-    /// The lifetime that suits the installed addresses, without the lease's extension.
+    /// The lifetime of an address before `lease_extension` is added: one lease, or more if there
+    /// are many addresses; see [`LIFETIME_PER_ADDRESS`].
     fn base_lifetime(&self) -> Duration {
         let may_linger = self.persistent_gate && self.announced.is_empty();
         if !may_linger {

@@ -78,7 +78,8 @@ pub(super) enum LinkProgress {
 }
 
 impl LinkProgress {
-    /// Succeeds if no entry is `unfinished`. Otherwise the first one decides.
+    /// Returns success if `unfinished` is empty. Otherwise returns the error of its first entry,
+    /// or `Pending` if that entry has not failed.
     fn of<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Self {
         let Some(first) = unfinished.next() else {
             return Self::Finished(Ok(()));

@@ -191,7 +191,8 @@ fn thread_cpu_time() -> Duration {
 
 /// Spaces the jobs, so that they stay within the share that [`CPU_SHARE_DIVISOR`] allows.
 struct CpuBudget {
-    /// The earliest start of the next job. It lies in the past while time is saved up.
+    /// The earliest start of the next job. After an idle period it is in the past, which allows a
+    /// burst of jobs.
     next_start: Instant,
 }
 

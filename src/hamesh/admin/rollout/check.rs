@@ -128,7 +128,7 @@ fn check_vips(
 /// The combined effect of an instance's trackers.
 #[derive(Default)]
 struct TrackerEffect {
-    /// The amount that they add to the priority.
+    /// The sum of the trackers' priority adjustments. It can be negative.
     delta: i64,
     /// The reason of the last tracker that causes FAULT.
     fault: Option<String>,

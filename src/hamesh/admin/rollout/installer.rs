@@ -80,9 +80,10 @@ pub async fn run(rollout: &Rollout) {
     }
 }
 
-/// Waits for `delay`, and returns the delay for the next failure.
+/// Waits for `delay`, and returns the next delay: twice as long, up to [`MAX_RETRY_DELAY`].
 ///
-/// A change of the `revisions` ends the wait early, because the end of a trial must not be delayed.
+/// A change of the `revisions` ends the wait and resets the delay, so that the end of a trial takes
+/// effect immediately.
 async fn wait_before_retry(
     views: &mut watch::Receiver<ClusterView>,
     revisions: &Revisions,

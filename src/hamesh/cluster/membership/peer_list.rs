@@ -108,7 +108,7 @@ struct Installer {
     relocations: Relocations,
     /// The members with their registered addresses.
     registered: BTreeMap<NodeId, Peer>,
-    /// The list in use, which has the relocations applied.
+    /// The list in use: `registered`, with the new address of each member that has moved.
     installed: BTreeMap<NodeId, Peer>,
     unsaved: watch::Sender<BTreeMap<NodeId, Peer>>,
 }
