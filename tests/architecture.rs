@@ -120,13 +120,14 @@ const CORE: [&str; 5] = [
     "src/director/src",
 ];
 /// The source directories of the other product crates.
-const SHELL: [&str; 7] = [
+const SHELL: [&str; 8] = [
     "raft/src",
     "gossip/src",
     "fencing/gate/src",
     "src/config/src",
     "src/kernel/src",
     "src/mesh/src",
+    "src/node/src",
     "src/hamesh",
 ];
 
@@ -141,7 +142,7 @@ fn files_have_no_import_cycles() {
 #[test]
 fn modules_import_only_the_rows_below_them_in_the_readme() {
     let (_, table) = include_str!("../src/README.md")
-        .split_once("## The binary's modules")
+        .split_once("## The modules of")
         .unwrap();
     // A group's own files have the row of the group.
     let row = |module: &[String]| {
@@ -153,7 +154,8 @@ fn modules_import_only_the_rows_below_them_in_the_readme() {
         row.unwrap_or_else(|| panic!("{} is not in the table", module.join("/")))
     };
 
-    for (module, imports) in import_graph("src/hamesh") {
+    let graphs = ["src/hamesh", "src/node/src"].map(import_graph);
+    for (module, imports) in graphs.into_iter().flatten() {
         for imported in imports.iter().filter(|imported| !imported.is_empty()) {
             assert!(
                 module.is_empty() || row(imported) >= row(&module),

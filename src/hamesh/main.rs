@@ -1,4 +1,8 @@
-//! The `hamesh` binary: both the daemon and its client.
+//! The `hamesh` binary: the commands that an operator runs. `hamesh run` starts [`hamesh_node`].
+
+mod cli;
+mod doctor;
+mod setup;
 
 use std::panic;
 use std::process::{ExitCode, abort, exit};
@@ -21,5 +25,5 @@ fn main() -> ExitCode {
         abort();
     }));
 
-    hamesh::commands::cli::main()
+    cli::main()
 }

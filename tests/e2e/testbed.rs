@@ -4,7 +4,7 @@
 use crate::harness::{hamesh, report_latency};
 use crate::vrrp::{ensure_owned_since, run_on};
 use anyhow::{Context, Result, bail, ensure};
-use hamesh::checks::health::ServiceStatus;
+use hamesh_node::checks::health::ServiceStatus;
 use hamesh_lab::VIP;
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Host;

@@ -7,7 +7,7 @@ use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, ensure_contains};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::BoxFuture;
-use hamesh::cluster::rpc::{
+use hamesh_node::cluster::rpc::{
     self, Call, CheckText, GetStoredText, MAX_MESSAGE_BYTES, Propose, Reply, Request, Response,
     RolloutReply, RotateCa, SignCertificate, StageText,
 };

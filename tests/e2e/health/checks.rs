@@ -3,7 +3,7 @@
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, anyhow, ensure};
-use hamesh::checks::health::CheckResult;
+use hamesh_node::checks::health::CheckResult;
 use hamesh_config::Check;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
@@ -350,7 +350,7 @@ fn checks_classify_real_servers(dir: &Path) -> Result<()> {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            Ok(runtime.block_on(hamesh::checks::health::probe::run(address, &check)))
+            Ok(runtime.block_on(hamesh_node::checks::health::probe::run(address, &check)))
         })?;
         let matches = match &result.result {
             CheckResult::Up(_) => expected.is_empty(),

@@ -2,7 +2,7 @@
 
 use crate::testbed::{LB1, Testbed};
 use anyhow::{Result, ensure};
-use hamesh::checks::health::{ServerState, ServiceStatus};
+use hamesh_node::checks::health::{ServerState, ServiceStatus};
 use hamesh_lab::metrics::metrics;
 use hamesh_lab::wait::wait_for;
 use std::collections::BTreeMap;

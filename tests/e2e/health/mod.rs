@@ -14,7 +14,7 @@ use crate::testbed::{
     network,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh::checks::health::{ObservationStatus, ServerState, ServiceStatus};
+use hamesh_node::checks::health::{ObservationStatus, ServerState, ServiceStatus};
 use hamesh_lab::cluster::edit;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;

@@ -4,7 +4,7 @@ use super::{ServerPool, config, metrics, start, states, weights};
 use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, LB1, LB3, Testbed};
 use anyhow::{Result, ensure};
-use hamesh::checks::health::ServiceStatus;
+use hamesh_node::checks::health::ServiceStatus;
 use hamesh_lab::wait::{holds_for, wait_for};
 use std::fs;
 use std::path::Path;

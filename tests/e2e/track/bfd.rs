@@ -4,7 +4,7 @@
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
-use hamesh::checks::bfd::SessionStatus;
+use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::keepalived;

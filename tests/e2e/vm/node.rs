@@ -4,7 +4,7 @@ use super::daemon::{Daemon, EMPTY_TABLE, LEASE, TableSize, service_toml, vips_to
 use super::network::{Network, SERVER_NAMES, SERVERS, V4, V6, VIP, service_addr, socket_addr};
 use super::table::{open_ipvs, saved_rules, tcp_key};
 use anyhow::{Context, Result, ensure};
-use hamesh::checks::health::ServiceStatus;
+use hamesh_node::checks::health::ServiceStatus;
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use nix::sys::signal::Signal;

@@ -6,7 +6,7 @@ use super::network::{
     DualStack, Network, SECOND_DIRECTOR, SERVERS, V4, VIP, accept_vips, service_addr,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh::checks::health::{ServerState, ServiceStatus};
+use hamesh_node::checks::health::{ServerState, ServiceStatus};
 use hamesh_lab::host::Host;
 use hamesh_lab::keepalived;
 use hamesh_lab::wait::wait_for;

@@ -3,7 +3,7 @@
 
 use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;
-use hamesh::checks::bfd::packet as bfd;
+use hamesh_node::checks::bfd::packet as bfd;
 use hamesh_fencing::message::{Message, Renew, SessionQuery};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_mesh::join::JoinToken;

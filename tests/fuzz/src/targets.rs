@@ -1,8 +1,8 @@
 //! One function per fuzz target. No input may cause a panic or a hang.
 
 use crate::{sandbox, vrrp};
-use hamesh::checks::bfd;
-use hamesh::checks::health::probe::{dns, ping, smtp};
+use hamesh_node::checks::bfd;
+use hamesh_node::checks::health::probe::{dns, ping, smtp};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_gossip::observation;
@@ -138,7 +138,7 @@ pub fn state_files(input: &[u8]) {
 
 /// The contents of a tracked file.
 pub fn track_file(input: &[u8]) {
-    consume(hamesh::checks::health::probe::local::parse_number(
+    consume(hamesh_node::checks::health::probe::local::parse_number(
         &String::from_utf8_lossy(input),
     ));
 }

@@ -1,4 +1,4 @@
-//! Runs the real [`Director`] against a simulated host, in place of `src/hamesh/failover`.
+//! Runs the real [`Director`] against a simulated host, in place of `src/node/src/failover`.
 //!
 //! Each action that matters for safety is a separate step. Time passes before a step, so the
 //! process can be paused or killed between any two. Slow kernel operations run on two workers and

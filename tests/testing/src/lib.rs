@@ -2,6 +2,7 @@
 
 pub mod ipvs;
 mod property;
+pub mod status;
 pub mod veth;
 mod wait;
 

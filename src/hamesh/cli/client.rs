@@ -1,0 +1,311 @@
+//! An HTTP client for the daemon's admin socket.
+//!
+//! The methods block, and each request uses a new connection and a runtime of its own.
+
+use super::exit::{ErrorCode, Failure};
+use hamesh_node::admin::api::command::{AdminCommand, CommandResponse};
+use hamesh_node::admin::api::error::ErrorResponse;
+use hamesh_node::admin::status::report::Status;
+use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_config::MAX_LEASE_TTL;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::handshake;
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::net::UnixStream;
+use tokio::runtime::Builder;
+use tokio::time::{sleep, timeout};
+
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The default time limit for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which [`Client::wait_for_startup`] retries the connection.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Sends requests to the local daemon.
+pub struct Client {
+    socket: PathBuf,
+    /// The time limit for the response to a GET request, and between two parts of a stream.
+    timeout: Duration,
+    /// A failed connection is retried until this time.
+    retry_connect_until: Instant,
+    /// Where to look for the reason why the daemon does not run.
+    data_dir: Option<DataDir>,
+}
+
+impl Client {
+    pub fn new(socket: PathBuf) -> Self {
+        Self {
+            socket,
+            timeout: RESPONSE_TIMEOUT,
+            retry_connect_until: Instant::now(),
+            data_dir: None,
+        }
+    }
+
+    /// Sets the node's data directory, which may record why the daemon does not run.
+    pub fn with_data_dir(self, data_dir: &Path) -> Self {
+        Self {
+            data_dir: Some(DataDir::new(data_dir)),
+            ..self
+        }
+    }
+
+    /// Gives a daemon that has just been started time to create its socket.
+    pub fn wait_for_startup(self) -> Self {
+        Self {
+            retry_connect_until: Instant::now() + STARTUP_TIMEOUT,
+            ..self
+        }
+    }
+
+    /// Sets the time to wait for the response to a GET request.
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Requests `path` and parses the JSON response.
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        self.request(Method::GET, path, Vec::new(), self.timeout)
+    }
+
+    /// Sends `body` to `path` as JSON, and waits up to `limit` for the JSON response.
+    pub fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        limit: Duration,
+    ) -> Result<T, Failure> {
+        self.request(Method::POST, path, serde_json::to_vec(body)?, limit)
+    }
+
+    /// Returns the status with all real servers.
+    pub fn status(&self) -> Result<Status, Failure> {
+        self.get("/v1/status")
+    }
+
+    /// Returns the status without real servers, which is much cheaper.
+    pub fn summary(&self) -> Result<Status, Failure> {
+        self.get("/v1/status?servers=false")
+    }
+
+    /// Reads server-sent events from `path`, until `receive` returns [`ControlFlow::Break`].
+    ///
+    /// `receive` is called for every line: with the parsed JSON of a `data:` line, and with `None`
+    /// for any other. The end of the stream is an error with the code `DaemonUnreachable`.
+    pub fn stream<T: DeserializeOwned, B>(
+        &self,
+        path: &str,
+        mut receive: impl FnMut(Option<T>) -> ControlFlow<B>,
+    ) -> Result<B, Failure> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let response = self.send(Method::GET, path, Vec::new());
+            let mut body = self.within(self.timeout, response).await?;
+            let mut line = Vec::new();
+
+            while let Some(data) = self.read_frame(&mut body).await? {
+                for part in data.split_inclusive(|byte| *byte == b'\n') {
+                    line.extend(part);
+                    if !line.ends_with(b"\n") {
+                        continue;
+                    }
+
+                    let event = match line.strip_prefix(b"data:") {
+                        Some(json) => Some(serde_json::from_slice(json)?),
+                        None => None,
+                    };
+                    if let ControlFlow::Break(result) = receive(event) {
+                        return Ok(result);
+                    }
+                    line.clear();
+                }
+            }
+
+            Err(self.disconnected("the stream has ended"))
+        })
+    }
+
+    /// Sends `command` and prints its output.
+    pub fn execute(&self, command: &AdminCommand) -> Result<(), Failure> {
+        println!("{}", self.call(command)?);
+        Ok(())
+    }
+
+    /// Sends `command` and returns its output.
+    pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
+        // A command that can move VIPs may have to wait until a lease has expired.
+        let may_wait_for_leases = !matches!(
+            command,
+            AdminCommand::Reload | AdminCommand::CreateToken { .. }
+        );
+        let limit = if may_wait_for_leases {
+            RESPONSE_TIMEOUT + MAX_LEASE_TTL * 2
+        } else {
+            RESPONSE_TIMEOUT
+        };
+
+        let response: CommandResponse = self.post("/v1/commands", command, limit)?;
+        Ok(response.output)
+    }
+
+    fn request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<T, Failure> {
+        let exchange = async { self.read_body(self.send(method, path, body).await?).await };
+        let body = Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(self.within(limit, exchange))?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// Sends a request, and returns the body of a successful response.
+    ///
+    /// Any other response becomes a [`Failure`] with the matching exit code.
+    async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Incoming, Failure> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "hamesh")
+            .header("content-type", "application/json")
+            .body(Full::<Bytes>::from(body))?;
+
+        let stream = TokioIo::new(self.connect().await?);
+        let (mut sender, connection) = handshake(stream)
+            .await
+            .map_err(|error| self.disconnected(error))?;
+        tokio::spawn(connection);
+
+        let (head, body) = sender
+            .send_request(request)
+            .await
+            .map_err(|error| self.disconnected(error))?
+            .into_parts();
+
+        let code = match head.status {
+            StatusCode::OK => return Ok(body),
+            StatusCode::SERVICE_UNAVAILABLE => ErrorCode::NoQuorum,
+            StatusCode::FORBIDDEN => ErrorCode::NotPermitted,
+            StatusCode::NOT_FOUND => ErrorCode::NotFound,
+            StatusCode::CONFLICT => ErrorCode::Refused,
+            _ => ErrorCode::Failed,
+        };
+
+        let reason = match serde_json::from_slice(&self.read_body(body).await?) {
+            Ok(ErrorResponse { error }) => error,
+            Err(_) => format!("the daemon responded with {}", head.status),
+        };
+        Err(Failure::new(code, reason))
+    }
+
+    /// Returns the data in the next frame of a stream, or `None` at its end.
+    async fn read_frame(&self, body: &mut Incoming) -> Result<Option<Bytes>, Failure> {
+        // An idle daemon sends comment lines, so a timeout means that it hangs.
+        let next = async { Ok(body.frame().await) };
+        let Some(frame) = self.within(self.timeout, next).await? else {
+            return Ok(None);
+        };
+
+        let frame = frame.map_err(|error| self.disconnected(error))?;
+        Ok(Some(frame.into_data().unwrap_or_default()))
+    }
+
+    async fn read_body(&self, body: Incoming) -> Result<Bytes, Failure> {
+        Ok(Limited::new(body, MAX_RESPONSE_BYTES)
+            .collect()
+            .await
+            .map_err(|error| self.disconnected(error))?
+            .to_bytes())
+    }
+
+    /// Runs `step`, and reports the daemon as unreachable if that takes longer than `limit`.
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        step: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        timeout(limit, step).await.map_err(|_| {
+            let message = format!(
+                "the daemon at {} did not respond within {limit:?}",
+                self.socket.display()
+            );
+            Failure::new(ErrorCode::DaemonUnreachable, message)
+        })?
+    }
+
+    /// The failure for a connection that broke after it was established.
+    fn disconnected(&self, cause: impl Display) -> Failure {
+        let message = format!(
+            "lost the connection to the daemon at {}: {cause}",
+            self.socket.display()
+        );
+        Failure::new(ErrorCode::DaemonUnreachable, message)
+            .with_advice("The command may have taken effect. Check `hamesh status`.")
+    }
+
+    /// Connects to the admin socket, and retries until `retry_connect_until`.
+    async fn connect(&self) -> Result<UnixStream, Failure> {
+        loop {
+            let error = match UnixStream::connect(&self.socket).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => error,
+            };
+
+            if Instant::now() >= self.retry_connect_until
+                || error.kind() == ErrorKind::PermissionDenied
+            {
+                return Err(self.explain_connect_error(&error));
+            }
+            sleep(CONNECT_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Describes a failed connection, with its likely cause or the next step.
+    fn explain_connect_error(&self, error: &io::Error) -> Failure {
+        if let Some(refusal) = self.data_dir.as_ref().and_then(DataDir::read_refusal) {
+            let message = format!("the daemon cannot start: {refusal}");
+            return Failure::new(ErrorCode::DaemonUnreachable, message);
+        }
+
+        let (code, hint) = if error.kind() == ErrorKind::PermissionDenied {
+            (
+                ErrorCode::NotPermitted,
+                "Run this command as root. Members of the group hamesh have read-only access",
+            )
+        } else {
+            (
+                ErrorCode::DaemonUnreachable,
+                "If it is not running, use `systemctl start hamesh` or `hamesh run`",
+            )
+        };
+        let socket = self.socket.display();
+        let message = format!("cannot connect to the daemon at {socket}: {error}. {hint}");
+        Failure::new(code, message)
+    }
+}
+
+/// Percent-encodes a name for use in a path or a query (RFC 3986 section 2.1).
+pub fn encode(name: &str) -> String {
+    let encode_byte = |byte: u8| {
+        if byte.is_ascii_alphanumeric() {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
+    name.bytes().map(encode_byte).collect()
+}

@@ -1,0 +1,169 @@
+//! `hamesh config`: validates and converts configuration files.
+//!
+//! The subcommands that change the configuration of the cluster are in [`super::revisions`].
+
+use super::exit::Failure;
+use super::revisions::RevisionCommand;
+use hamesh_node::admin::status::problem_kind::forwarding_problem;
+use hamesh_node::process::daemon::format_check::is_upgrade_check;
+use hamesh_config::{Config, Probe, ServiceConfig};
+use hamesh_gate::{Gate, GateError};
+use hamesh_kernel::process::check_runnable;
+use hamesh_state::command::Role;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+#[derive(clap::Subcommand)]
+pub enum ConfigCommand {
+    #[command(flatten)]
+    Revision(RevisionCommand),
+    /// Validate a hamesh.toml, cluster.toml or keepalived.conf.
+    #[command(after_help = "Examples:
+  hamesh config check /etc/hamesh/hamesh.toml
+  hamesh config check /etc/keepalived/keepalived.conf")]
+    Check {
+        #[command(flatten)]
+        input: InputArgs,
+        /// Fail if there are warnings.
+        #[arg(long)]
+        strict: bool,
+    },
+    /// Print a keepalived.conf as an equivalent cluster.toml.
+    #[command(after_help = "Examples:
+  hamesh config convert /etc/keepalived/keepalived.conf --node lb1 > cluster.toml")]
+    Convert {
+        #[command(flatten)]
+        input: InputArgs,
+        /// The node that receives the file's priorities. Defaults to the short host name.
+        #[arg(long, value_name = "NAME")]
+        node: Option<String>,
+    },
+}
+
+#[derive(clap::Args)]
+pub struct InputArgs {
+    /// The file to read.
+    file: PathBuf,
+    /// Selects the `@` lines of a keepalived.conf, like `keepalived -i`. Defaults to the short host
+    /// name.
+    #[arg(long, short)]
+    id: Option<String>,
+}
+
+impl ConfigCommand {
+    pub fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Revision(command) => command.run()?,
+            Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,
+            Self::Convert { input, node } => {
+                let converted =
+                    hamesh_config::convert(&input.file, node.as_deref(), input.id.as_deref())?;
+                print!("{converted}");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Validates `file`, and prints its warnings. With `strict`, a warning is an error.
+///
+/// `id` selects the `@` lines of a keepalived.conf.
+fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
+    // The daemon runs this command to validate an upgrade. It ignores warnings, so the slow host
+    // checks are skipped in that case.
+    let check_host = !is_upgrade_check()?;
+    let mut warnings: Vec<_> = hamesh_config::check(file, id)?
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+
+    // Only a hamesh.toml passes `load`, and is compared with this host. Other files may be meant
+    // for another host.
+    if check_host
+        && let Ok(config) = hamesh_config::load(file)
+        && config.node.role == Role::Director
+    {
+        for warning in host_warnings(&config) {
+            warnings.push(format!("warning: {warning}"));
+        }
+    }
+
+    for warning in &warnings {
+        println!("{warning}");
+    }
+
+    if strict && !warnings.is_empty() {
+        return Err(format!(
+            "{} has warnings, which --strict treats as errors",
+            file.display()
+        )
+        .into());
+    }
+
+    println!("{}: ok", file.display());
+    Ok(())
+}
+
+/// Finds the parts of `config` that will not work on this host, such as missing
+/// interfaces or scripts.
+pub fn host_warnings(config: &Config) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, interface) in hamesh_config::missing_interfaces(config) {
+        warnings.push(format!(
+            "vip.{name} will be in FAULT: interface {interface} does not exist"
+        ));
+    }
+
+    for (name, script) in &config.scripts {
+        if let Err(error) = check_runnable(&script.command) {
+            warnings.push(format!("track_script.{name} will fail: {error}"));
+        }
+
+        let argv = &script.command.argv;
+        if !config.node.guard && argv.windows(2).any(|args| args == ["guard", "--check"]) {
+            warnings.push(format!(
+                "track_script.{name} will fail: `guard --check` requires guard mode. \
+                 Remove the script"
+            ));
+        }
+    }
+
+    if let Some(fencing) = &config.power_fencing
+        && let Err(error) = check_runnable(&fencing.off.command)
+    {
+        warnings.push(format!("power_fencing.agent will fail: {error}"));
+    }
+
+    for (name, service) in &config.services {
+        for error in check_script_errors(service) {
+            warnings.push(format!(
+                "service.{name} has a check script that cannot run: {error}"
+            ));
+        }
+    }
+
+    warnings.extend(forwarding_problem(config).map(|warning| warning.to_string()));
+
+    // An unprivileged user cannot query nf_tables, and gets no warning.
+    if matches!(Gate::is_supported(), Ok(false)) {
+        warnings.push(GateError::NoNfTables.to_string());
+    }
+
+    warnings
+}
+
+/// Returns the distinct reasons why the check scripts of `service` cannot run.
+fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
+    let mut errors = BTreeSet::new();
+    for server in &service.servers {
+        for check in server.checks.iter() {
+            if let Probe::Script { command, .. } = &check.probe
+                && let Err(error) = check_runnable(command)
+            {
+                errors.insert(error.to_string());
+            }
+        }
+    }
+
+    errors
+}

@@ -1,0 +1,208 @@
+//! `hamesh doctor`: runs the checks of [`crate::doctor`], and prints their findings.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use super::options::ConfigOption;
+use super::output::{self, BAD, DIM, GOOD, PLAIN, WARNING, paint};
+use super::status::RESPONSE_TIMEOUT;
+use hamesh_node::admin::status::report::Status;
+use crate::doctor::{self, Check, Finding, Findings, Outcome};
+use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_config::Config;
+use nix::unistd::Uid;
+use serde::Serialize;
+use std::path::Path;
+use std::process::ExitCode;
+
+const OUTCOME_WIDTH: usize = 7;
+const CHECK_WIDTH: usize = 13;
+/// The column at which a message starts: after the outcome and the check, each with two spaces.
+const INDENT: usize = OUTCOME_WIDTH + 2 + CHECK_WIDTH + 2;
+
+#[derive(clap::Args)]
+pub struct DoctorArgs {
+    #[command(flatten)]
+    config: ConfigOption,
+    /// Print JSON. Its field names are stable.
+    #[arg(long)]
+    json: bool,
+}
+
+/// One finding in the output, with the check that produced it.
+#[derive(Serialize)]
+struct Row {
+    check: Check,
+    #[serde(flatten)]
+    finding: Finding,
+}
+
+/// A daemon that has responded.
+struct Daemon {
+    client: Client,
+    status: Status,
+}
+
+impl DoctorArgs {
+    pub fn run(&self) -> Result<ExitCode, Failure> {
+        let mut rows = Vec::new();
+        for (check, findings) in examine(self.config.existing_path()?) {
+            rows.extend(findings.into_iter().map(|finding| Row { check, finding }));
+        }
+        let passed = count(&rows, Outcome::Failed) == 0;
+
+        let text = if self.json {
+            let report = serde_json::json!({ "passed": passed, "findings": rows });
+            serde_json::to_string_pretty(&report)?
+        } else {
+            render(&rows)
+        };
+        output::print(&text)?;
+
+        Ok(if passed {
+            ExitCode::SUCCESS
+        } else {
+            ErrorCode::Failed.into()
+        })
+    }
+}
+
+/// Runs all checks for the node configured in `file`.
+///
+/// The checks that need a valid configuration or a running daemon are skipped without one.
+fn examine(file: &Path) -> Findings {
+    let (config, config_findings) = load_config(file);
+    let mut findings = Findings::from([(Check::Configuration, config_findings)]);
+
+    let daemon = connect(file);
+    let status = daemon.as_ref().ok().map(|daemon| &daemon.status);
+
+    // The host checks come first, because they enter the daemon's network namespace.
+    findings.extend(match &config {
+        Some(config) => doctor::check_host(config, status),
+        None => doctor::skip_host("needs the configuration"),
+    });
+
+    let daemon_finding = match daemon {
+        Ok(Daemon { client, status }) => {
+            findings.extend(doctor::check_cluster(&status, || {
+                client.get("/v1/survey").map_err(Failure::into_message)
+            }));
+            Finding::ok(format!("hamesh {} runs as {}", status.version, status.node))
+        }
+        Err(finding) => {
+            findings.extend(doctor::skip_cluster("needs the daemon"));
+            finding
+        }
+    };
+    findings.insert(Check::Daemon, vec![daemon_finding]);
+
+    findings
+}
+
+/// Loads the configuration if possible, and returns it with the findings about it.
+fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
+    let config = match hamesh_config::load_with_script_scan(hamesh_config::Disk, file) {
+        Ok(config) => config,
+        Err(errors) => return (None, vec![diagnose_load_errors(&errors.to_string())]),
+    };
+
+    let mut findings = Vec::new();
+    for warning in &config.warnings {
+        findings.push(Finding::warning(
+            warning,
+            "Edit the file, and run `hamesh reload`",
+        ));
+    }
+    if findings.is_empty() {
+        findings.push(Finding::ok(format!("{} is valid", file.display())));
+    }
+
+    (Some(config), findings)
+}
+
+/// Returns the finding for a configuration that failed to load with `errors`.
+fn diagnose_load_errors(errors: &str) -> Finding {
+    // Files with passwords and keys are readable only by root.
+    if !Uid::effective().is_root() && errors.contains("Permission denied") {
+        return Finding::skipped("only root can read all of its files");
+    }
+
+    Finding::failed(
+        errors,
+        "Correct the file. hamesh cannot restart or reload with it",
+    )
+}
+
+/// Requests the status from the daemon. The error is the finding that explains a failure.
+fn connect(file: &Path) -> Result<Daemon, Finding> {
+    let (node, admin) = hamesh_config::load_node_settings(file)
+        .map_err(|_| Finding::skipped("needs the configuration"))?;
+    if let Some(refusal) = DataDir::new(&node.data_dir).read_refusal() {
+        let finding = Finding::failed(
+            refusal.to_string(),
+            "Create a token on a member with `hamesh token`",
+        );
+        return Err(finding.with_command("hamesh join TOKEN"));
+    }
+
+    let client = Client::new(admin.socket).with_timeout(RESPONSE_TIMEOUT);
+    match client.summary() {
+        Ok(status) => Ok(Daemon { client, status }),
+        Err(failure) if failure.code() == ErrorCode::NotPermitted => {
+            Err(Finding::skipped(failure.into_message()))
+        }
+        Err(failure) => {
+            let finding = Finding::failed(
+                failure.into_message(),
+                "Read `journalctl -u hamesh`, and start it again",
+            );
+            Err(finding.with_command("systemctl restart hamesh"))
+        }
+    }
+}
+
+fn count(rows: &[Row], outcome: Outcome) -> usize {
+    rows.iter()
+        .filter(|row| row.finding.outcome == outcome)
+        .count()
+}
+
+/// Formats the findings as a table, followed by the number of each outcome.
+fn render(rows: &[Row]) -> String {
+    let mut lines = Vec::new();
+    for Row { check, finding } in rows {
+        let style = match finding.outcome {
+            Outcome::Ok => GOOD,
+            Outcome::Skipped => DIM,
+            Outcome::Warning => WARNING,
+            Outcome::Failed => BAD,
+        };
+
+        let mut text = finding.message.trim_end().to_owned();
+        if let Some(fix) = &finding.fix {
+            text += &format!("\nFix: {fix}");
+        }
+        if let Some(command) = &finding.command {
+            text += &format!(":\n  {command}");
+        }
+
+        let text = paint(PLAIN, text.replace('\n', &format!("\n{:INDENT$}", "")));
+        let outcome = paint(
+            style,
+            format!("{:OUTCOME_WIDTH$}", finding.outcome.to_string()),
+        );
+        lines.push(format!(
+            "{outcome}  {:CHECK_WIDTH$}  {text}",
+            check.to_string()
+        ));
+    }
+
+    let totals = [
+        Outcome::Ok,
+        Outcome::Skipped,
+        Outcome::Warning,
+        Outcome::Failed,
+    ]
+    .map(|outcome| format!("{outcome}: {}", count(rows, outcome)));
+    format!("{}\n\n{}", lines.join("\n"), totals.join(", "))
+}

@@ -1,0 +1,598 @@
+//! `hamesh migrate`: replaces keepalived on this host, or returns to it.
+//!
+//! A migration first prints its plan and checks for blockers. It then creates or joins a cluster,
+//! and stores a [`Record`] of how to undo the change. Only then does it stop keepalived and start
+//! hamesh. If hamesh does not become ready, the host returns to keepalived.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use super::pair::{self, CHOICES, Choice};
+use super::provision::{self, LeasePort, TokenOption};
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::status::report::{NodeStatus, Status};
+use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
+use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
+use crate::setup::keepalived::Keepalived;
+use crate::setup::migration::{self, Departure, Record};
+use crate::setup::readiness::{Faults, election_time};
+use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
+use hamesh_node::failover::{MemberAddresses, choose_tie_breaker};
+use anyhow::{Context, ensure};
+use hamesh_config::{Config, NodeConfig};
+use hamesh_kernel::netns;
+use hamesh_mesh::join::JoinToken;
+use hamesh_mesh::pki::identity::ensure_not_member;
+use hamesh_state::command::Role;
+use nix::sys::signal::{SigSet, Signal};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::thread;
+use tokio::runtime::Builder;
+
+/// Stands in for the node's address in a configuration that is loaded for its other values.
+const PLACEHOLDER_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT);
+
+#[derive(clap::Args)]
+#[command(after_help = "Examples:
+  hamesh migrate --dry-run    # on every host first
+  hamesh migrate              # on the first host; prints the command for the next
+  hamesh migrate TOKEN --pair tie-breaker  # on the second of two hosts
+  hamesh migrate TOKEN        # on any further host
+  hamesh migrate --rollback")]
+pub struct MigrateArgs {
+    #[command(flatten)]
+    token: TokenOption,
+    /// Show what would differ from keepalived, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Leave the cluster and return this host to keepalived.
+    #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "pair", "Overrides"])]
+    rollback: bool,
+    /// The display name of the cluster that the first host creates. Defaults to `hamesh`.
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "join_token")]
+    name: Option<String>,
+    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS,
+    /// power-fencing or none.
+    #[arg(long, value_name = "CHOICE")]
+    pair: Option<Choice>,
+    #[command(flatten)]
+    overrides: Overrides,
+}
+
+impl MigrateArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        if !self.dry_run {
+            provision::require_root()?;
+        }
+
+        if self.rollback {
+            roll_back()
+        } else {
+            self.migrate()
+        }
+    }
+
+    /// Migrates this host. Running it again completes an interrupted migration.
+    fn migrate(&self) -> Result<(), Failure> {
+        let token = self.token.read()?;
+        if let Some(token) = &token
+            && token.role == Role::Witness
+        {
+            return Err(
+                "the token is for a witness, which holds no VIPs. Use `hamesh join` on another \
+                 machine"
+                    .into(),
+            );
+        }
+
+        let keepalived = Keepalived::find()?;
+        let mut file = self.load_node_file(&keepalived, token.as_ref())?;
+        file.scan_scripts()?;
+        let config = &file.config;
+        netns::enter(config.net_namespace.as_deref())?;
+
+        let is_member =
+            provision::check_membership(&config.node, token.as_ref(), self.name.as_deref())?;
+        if is_member && keepalived.pid.is_none() && HAMESH.is_enabled() {
+            println!("this host has been migrated");
+            if self.dry_run {
+                return Ok(());
+            }
+            HAMESH.start()?;
+            let status = provision::wait_until_ready(config, HAMESH, Faults::Allowed)?;
+            return self.finish(config, &status);
+        }
+
+        let creates_cluster = token.is_none() && !is_member;
+        print_plan(&keepalived, config, creates_cluster);
+        ensure_no_blockers(&keepalived, config)?;
+        if self.dry_run {
+            println!("this host can be migrated; nothing was changed");
+            return Ok(());
+        }
+
+        let join_token = if is_member { None } else { token.as_ref() };
+        self.check_pair_choice(config, join_token)?;
+        if let Some(token) = join_token {
+            provision::join_cluster(config, token, LeasePort::Probe)?;
+        } else if !is_member {
+            provision::create_cluster(&config.node, self.name.as_deref())?;
+        }
+
+        // The record of an earlier attempt describes the original state, so it is kept.
+        let record = Record::read(&config.node.data_dir)?.unwrap_or_else(|| Record {
+            keepalived_enabled: KEEPALIVED.is_enabled(),
+            node_file: file.draft.clone(),
+        });
+        record.write(&config.node.data_dir)?;
+        file.save()?;
+        systemd::apply_role(Role::Director)?;
+
+        let status = take_over(&keepalived, config, &record)?;
+        self.finish(config, &status)
+    }
+
+    /// Validates `--pair` before anything is changed.
+    ///
+    /// A requested tie-breaker must be usable. A second director must make a choice, because a pair
+    /// without one is less available than under keepalived. `token` is `None` unless this node is
+    /// about to join.
+    fn check_pair_choice(&self, config: &Config, token: Option<&JoinToken>) -> Result<(), Failure> {
+        if let Some(Choice::TieBreaker(address)) = self.pair {
+            return check_tie_breaker(config, address, token);
+        }
+
+        if self.pair.is_none()
+            && let Some(token) = token
+            && config.power_fencing.is_none()
+            && provision::would_form_bare_pair(config, token)?
+        {
+            return Err(refuse_pair(format!(
+                "this host would be the second director. Only one of two votes, and its \
+                 failure takes all VIPs down, unless you choose:\n\n{CHOICES}\n\nRun the \
+                 command again with --pair CHOICE. To do without, or if a third director \
+                 follows, use --pair none"
+            )));
+        }
+
+        Ok(())
+    }
+
+    /// Applies `--pair` on the running node, and prints the command for the next host.
+    fn finish(&self, config: &Config, status: &Status) -> Result<(), Failure> {
+        provision::print_ready(status);
+        println!("`hamesh migrate --rollback` returns this host to keepalived");
+
+        match self.pair {
+            Some(choice) => choice.apply(&Client::new(config.admin.socket.clone()))?,
+            None => pair::offer_choices(status),
+        }
+
+        let directors = status
+            .nodes
+            .iter()
+            .filter(|node| node.role == Role::Director);
+        if directors.count() == 1 {
+            let client = Client::new(config.admin.socket.clone());
+            let token = provision::create_token(&client, Role::Director)?;
+            println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {token}");
+        } else {
+            println!(
+                "\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate \
+                 TOKEN` there."
+            );
+        }
+        Ok(())
+    }
+
+    /// Loads `hamesh.toml`, or drafts one that refers to keepalived's configuration.
+    fn load_node_file(
+        &self,
+        keepalived: &Keepalived,
+        token: Option<&JoinToken>,
+    ) -> anyhow::Result<NodeFile> {
+        let path = &keepalived.config_file;
+        if let Some(file) = NodeFile::load(&self.overrides)? {
+            let uses_keepalived_config = files::configured_keepalived()?
+                .is_some_and(|source| source.path == *path && source.id == keepalived.config_id);
+            ensure!(
+                uses_keepalived_config,
+                "{NODE_FILE} does not use keepalived's configuration. Move it away, or set \
+                 `keepalived_config` to {path:?} and `keepalived_id` to the value of `keepalived \
+                 -i`, if any"
+            );
+            return Ok(file);
+        }
+
+        ensure!(
+            path.exists(),
+            "{} does not exist. On a host without keepalived, use `hamesh init`",
+            path.display()
+        );
+        self.draft_node_file(keepalived, token)
+    }
+
+    /// Drafts a `hamesh.toml` with this host's detected name, addresses and interface.
+    fn draft_node_file(
+        &self,
+        keepalived: &Keepalived,
+        token: Option<&JoinToken>,
+    ) -> anyhow::Result<NodeFile> {
+        // The detection needs the VIPs, so the configuration is first loaded with placeholders.
+        let source =
+            VipSource::Keepalived(&keepalived.config_file, keepalived.config_id.as_deref());
+        let placeholder = Detected {
+            name: "node".into(),
+            listen: PLACEHOLDER_ADDRESS,
+            second_link: None,
+            interface: String::new(),
+        };
+        let config = NodeFile::draft(&placeholder, source)?.config;
+        netns::enter(config.net_namespace.as_deref())?;
+
+        // The node's own address must not be a VIP or a static address, because these disappear
+        // while neither daemon runs.
+        let statics = config
+            .statics
+            .addresses
+            .values()
+            .flatten()
+            .map(|vip| vip.address);
+        let transient: Vec<_> = config.vips().into_iter().chain(statics).collect();
+
+        let first_interface = || {
+            config
+                .instances
+                .values()
+                .next()
+                .map(|instance| instance.interface.clone())
+        };
+        let overrides = Overrides {
+            interface: self.overrides.interface.clone().or_else(first_interface),
+            ..self.overrides.clone()
+        };
+
+        let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
+        let detected = host.detect_links(&overrides, &transient, token)?;
+        NodeFile::draft(&detected, source)
+    }
+}
+
+/// Checks that `address`, or else the gateway, can serve as the tie-breaker.
+fn check_tie_breaker(
+    config: &Config,
+    address: Option<IpAddr>,
+    token: Option<&JoinToken>,
+) -> Result<(), Failure> {
+    let ips = token
+        .iter()
+        .flat_map(|token| &token.addresses)
+        .map(SocketAddr::ip)
+        .collect();
+    let members = MemberAddresses {
+        ips,
+        ..MemberAddresses::default()
+    };
+
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    match runtime.block_on(choose_tie_breaker(config, address, &members)) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(refuse_pair(format!(
+            "{error}, with --pair tie-breaker=ADDRESS"
+        ))),
+    }
+}
+
+fn refuse_pair(reason: String) -> Failure {
+    Failure::new(ErrorCode::Refused, reason)
+        .with_advice("keepalived is untouched, and nothing was changed")
+}
+
+/// Fails with a list of everything in the configuration or on the host that prevents a migration.
+fn ensure_no_blockers(keepalived: &Keepalived, config: &Config) -> Result<(), Failure> {
+    let blockers = [
+        migration::config_blockers(keepalived, config),
+        migration::host_blockers(keepalived, config),
+    ]
+    .concat();
+    if !blockers.is_empty() {
+        let message = format!(
+            "cannot migrate this host, and nothing was changed:\n  {}",
+            blockers.join("\n  ")
+        );
+        return Err(Failure::new(ErrorCode::Refused, message));
+    }
+
+    Ok(())
+}
+
+/// Prints what will be migrated, the warnings, and how hamesh will differ from keepalived.
+fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
+    let id = keepalived
+        .config_id
+        .as_ref()
+        .map(|id| format!(", ID {id}"))
+        .unwrap_or_default();
+    let state = if keepalived.pid.is_some() {
+        "running"
+    } else {
+        "not running"
+    };
+    println!(
+        "keepalived  {}{id} ({state})",
+        keepalived.config_file.display()
+    );
+    provision::print_node(&config.node);
+
+    let host = Host::inspect(&[]);
+    let mut is_master = false;
+    for (name, instance) in &config.instances {
+        let is_held = instance
+            .all_addresses()
+            .any(|vip| host.interface_with(vip.addr()).is_some());
+        let addresses: Vec<_> = instance
+            .all_addresses()
+            .map(|vip| vip.to_string())
+            .collect();
+        println!(
+            "instance    {name}: {} on {}{}",
+            addresses.join(" "),
+            instance.interface,
+            if is_held { " (MASTER)" } else { "" }
+        );
+        is_master |= is_held;
+    }
+    println!("services    {}\n", config.services.len());
+
+    for warning in &config.warnings {
+        println!("{warning}");
+    }
+    for warning in super::config::host_warnings(config) {
+        println!("warning: {warning}");
+    }
+
+    print_differences(config, creates_cluster, is_master);
+}
+
+/// Prints how hamesh will differ from keepalived, and the outages that the switch causes.
+fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
+    println!("What will differ:");
+    if creates_cluster {
+        println!(
+            "- This host creates a new cluster. If another host has been migrated, pass a token \
+             from that host."
+        );
+    }
+    println!(
+        "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power \
+         fencing."
+    );
+    println!("- Each instance must have the same name on all hosts.");
+    println!("- Split brain remains possible until keepalived is replaced on all hosts.");
+    println!(
+        "- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default."
+    );
+
+    if is_master {
+        println!(
+            "- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh \
+             starts."
+        );
+        println!(
+            "  Without a healthy BACKUP, they are down for about {} s.",
+            election_time(config).as_secs() + 1
+        );
+    }
+    if config
+        .services
+        .values()
+        .any(|service| service.vip.is_none())
+    {
+        println!(
+            "- Virtual servers without a VRRP instance are down on this host until hamesh has \
+             started."
+        );
+    }
+    println!();
+}
+
+/// Stops keepalived and starts hamesh. Returns to keepalived unless the node becomes ready.
+fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Result<Status, Failure> {
+    println!("stopping keepalived and starting hamesh");
+    defer_interruptions()?;
+
+    let cause = match try_take_over(keepalived, config) {
+        Ok(status) => return Ok(status),
+        Err(cause) => cause,
+    };
+
+    let departure = migration::switch_to_keepalived(&config.node, record).map_err(|error| {
+        format!(
+            "{cause:#}\nThe return to keepalived also failed: {error:#}\n\
+             Run `hamesh migrate --rollback`"
+        )
+    })?;
+    thread::sleep(election_time(config));
+    print_departure(&config.node, &departure, None);
+
+    let message =
+        format!("{cause:#}\nThis host has returned to keepalived. Fix the cause and migrate again");
+    Err(message.into())
+}
+
+/// Performs the steps of [`take_over`], up to the first that fails.
+fn try_take_over(keepalived: &Keepalived, config: &Config) -> anyhow::Result<Status> {
+    migration::switch_to_hamesh(keepalived, config)?;
+    let status = provision::wait_until_ready(config, HAMESH, Faults::Forbidden)?;
+    migration::commit()?;
+    Ok(status)
+}
+
+/// Blocks the signals that would terminate this command.
+///
+/// Ctrl-C, or the loss of an SSH session to a VIP, could otherwise leave the host
+/// without either daemon.
+fn defer_interruptions() -> nix::Result<()> {
+    SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
+}
+
+/// Hands over the VIPs if possible, leaves the cluster, and starts keepalived again.
+fn roll_back() -> Result<(), Failure> {
+    let path = Path::new(NODE_FILE);
+    // An interrupted command can leave a record without the file.
+    let (node, admin) = if path.exists() {
+        hamesh_config::load_node_settings(path)?
+    } else {
+        (
+            NodeConfig::new("node", PLACEHOLDER_ADDRESS),
+            hamesh_config::AdminConfig::default(),
+        )
+    };
+
+    let Some(record) = find_record(path, &node)? else {
+        println!("this host is not a member of a cluster; there is nothing to roll back");
+        return Ok(());
+    };
+    ensure_keepalived_installed()?;
+
+    let client = Client::new(admin.socket);
+    let status = client.summary().ok();
+
+    // keepalived probably fails on a file that hamesh rejects, so a working daemon is not
+    // stopped for it.
+    let config = match hamesh_config::load(path) {
+        Err(errors) if status.is_some() => {
+            let message = format!(
+                "keepalived may be unable to start with this file, so nothing was \
+                 changed:\n{errors}\nCorrect the file. To roll back regardless, run `systemctl \
+                 stop hamesh` and this command again"
+            );
+            return Err(Failure::new(ErrorCode::Refused, message));
+        }
+        config => config.ok(),
+    };
+    let namespace = config
+        .as_ref()
+        .and_then(|config| config.net_namespace.as_deref());
+    netns::enter(namespace)?;
+
+    // Without a daemon or a quorum this node serves nothing, so there is nothing to hand over.
+    if status.as_ref().is_some_and(has_successor) {
+        drain(&client, &node.name)?;
+    }
+
+    record.write(&node.data_dir)?;
+    println!("stopping hamesh and starting keepalived");
+    defer_interruptions()?;
+    let departure = migration::switch_to_keepalived(&node, &record)
+        .context("the rollback is incomplete; run it again")?;
+
+    // Wait for keepalived's election, because the next host may be rolled back as soon as
+    // this command returns.
+    thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
+    print_departure(&node, &departure, status.as_ref());
+    Ok(())
+}
+
+/// Returns the record of the migration to undo, or `None` if the host is not in a cluster.
+///
+/// `node` has the settings of the node file at `path`.
+fn find_record(path: &Path, node: &NodeConfig) -> Result<Option<Record>, Failure> {
+    if let Some(record) = Record::read(&node.data_dir)? {
+        return Ok(Some(record));
+    }
+    if ensure_not_member(&node.data_dir).is_ok() {
+        return Ok(None);
+    }
+
+    // A host that was migrated by hand has no record, but uses keepalived's configuration.
+    if path.exists() && !node.guard && files::configured_keepalived()?.is_some() {
+        return Ok(Some(Record {
+            keepalived_enabled: true,
+            node_file: None,
+        }));
+    }
+
+    Err("this node did not replace a keepalived. See \"Removing a node\" in the manual".into())
+}
+
+fn ensure_keepalived_installed() -> Result<(), Failure> {
+    let keepalived_file = Keepalived::find()?.config_file;
+    if !KEEPALIVED.is_installed() || !keepalived_file.exists() {
+        let file = keepalived_file.display();
+        return Err(format!(
+            "a rollback needs {KEEPALIVED} and {file}. Restore them; nothing was changed"
+        )
+        .into());
+    }
+
+    Ok(())
+}
+
+/// Whether the cluster has a quorum, and another director that could take over the VIPs.
+fn has_successor(status: &Status) -> bool {
+    let is_successor = |node: &NodeStatus| {
+        node.name != status.node && node.role == Role::Director && node.reachable
+    };
+    status.cluster.quorum && status.nodes.iter().any(is_successor)
+}
+
+/// Moves the VIPs and the only vote to another director. After a failure, it undrains the node.
+fn drain(client: &Client, node: &str) -> Result<(), Failure> {
+    // The cluster shrinks on purpose, so its last standby may leave.
+    let command = AdminCommand::DrainNode {
+        node: node.to_owned(),
+        force: true,
+    };
+    let Err(failure) = client.execute(&command) else {
+        return Ok(());
+    };
+
+    client.execute(&AdminCommand::UndrainNode {
+        node: node.to_owned(),
+    })?;
+    Err(failure.with_advice(
+        "Nothing was changed. Roll back the other directors first, or accept an outage of a few \
+         seconds: run `systemctl stop hamesh` and this command again",
+    ))
+}
+
+/// Reports the return to keepalived, and the steps that remain on other hosts.
+///
+/// `before` is the last status of the daemon, if it responded.
+fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Status>) {
+    println!(
+        "keepalived runs on this host again; the node's former keys are in {}",
+        departure.archive.display()
+    );
+
+    if departure.was_removed {
+        println!("{} has left the cluster", node.name);
+        return;
+    }
+
+    let is_other_director =
+        |other: &NodeStatus| other.name != node.name && other.role == Role::Director;
+    if let Some(status) = before
+        && !status.nodes.iter().any(is_other_director)
+    {
+        for other in &status.nodes {
+            if other.name != node.name && other.role == Role::Witness {
+                println!(
+                    "this was the last director; run `systemctl disable --now hamesh` on {}",
+                    other.name
+                );
+            }
+        }
+        return;
+    }
+
+    println!(
+        "warning: if hamesh runs on another host, run `hamesh node remove {} --force` there now.",
+        node.name
+    );
+    println!(
+        "Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too."
+    );
+}

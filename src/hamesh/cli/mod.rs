@@ -1,0 +1,318 @@
+//! The command line.
+//!
+//! Each command has a module with its arguments and a `run` function. Most commands send a request
+//! to the daemon through `client`, and all report errors as an `exit::Failure`.
+//!
+//! The doc comments on commands and arguments are the `--help` texts.
+
+mod client;
+mod config;
+mod doctor;
+mod events;
+mod exit;
+mod explain;
+mod generate;
+mod guard;
+mod log;
+mod migrate;
+mod node;
+mod options;
+mod output;
+mod pair;
+mod provision;
+mod recovery;
+mod revisions;
+mod rotate;
+mod service;
+mod setup;
+mod status;
+mod table;
+mod token;
+mod upgrade;
+mod vip;
+
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::host::lvs::IpvsMode;
+use hamesh_node::process::{daemon, supervisor};
+use clap::{CommandFactory, Parser};
+use std::process::ExitCode;
+
+/// Failover for virtual IPs and load balancers: VRRP on the LAN, fenced by quorum leases.
+#[derive(Parser)]
+#[command(name = "hamesh", version, propagate_version = true)]
+#[command(after_help = "Examples:
+  hamesh init --vip 192.0.2.10/24                      # create a cluster
+  hamesh status                                        # show the nodes and who holds each VIP
+  hamesh vip move web --to lb2                         # move a VIP
+  hamesh migrate --dry-run                             # check a host that runs keepalived
+  hamesh help init                                     # show the examples of a command")]
+enum Command {
+    /// Create a cluster with this node as its first member, and start the service.
+    Init(setup::InitArgs),
+    /// Print a token that lets a node join the cluster, or list and revoke tokens.
+    Token(token::TokenArgs),
+    /// Add this node to an existing cluster, and start the service.
+    Join(setup::JoinArgs),
+    /// Replace keepalived on this host while the VIPs stay up, or return to it.
+    ///
+    /// Migrate one host at a time, in any order. The first host creates the cluster, and the others
+    /// join it with a token. If hamesh does not become ready, the host returns to keepalived.
+    Migrate(migrate::MigrateArgs),
+    /// Choose how two directors survive the failure of either: a witness, a tie-breaker or power
+    /// fencing.
+    Pair(pair::PairArgs),
+    /// Run the daemon and its supervisor in the foreground.
+    #[command(after_help = "Examples:
+  hamesh run
+  hamesh run --config ./hamesh.toml --no-ipvs")]
+    Run(RunArgs),
+    /// The child process of `hamesh run`.
+    #[command(hide = true)]
+    Daemon(IpvsOption),
+    /// Run the daemon in guard mode, to fence an unmodified keepalived.
+    ///
+    /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their
+    /// lease. Requires `guard = true` in the node configuration.
+    #[command(after_help = "Examples:
+  hamesh guard --check web  # as a vrrp_script of keepalived
+  hamesh guard --off        # before other software takes over the VIPs")]
+    Guard(guard::GuardArgs),
+    /// Show the cluster's health, problems, nodes, VIPs and services.
+    ///
+    /// Exits with 1 if the health is critical, with 3 if the daemon does not respond, and with 4
+    /// without a quorum.
+    #[command(after_help = "Examples:
+  hamesh status
+  hamesh status --watch
+  hamesh status --wait=2m --check  # before you continue with the next node
+  hamesh status --json | jq -r '.vips[].holder'")]
+    Status(status::StatusArgs),
+    /// Show the history of the cluster: failovers with their causes, faults, reloads and commands.
+    #[command(after_help = "Examples:
+  hamesh events --since 1h
+  hamesh events --vip web --follow
+  hamesh events --json | jq 'select(.transfer)'")]
+    Events(events::EventsArgs),
+    /// Show who holds a VIP and why, why each other node does not, and who would take over.
+    #[command(after_help = "Examples:
+  hamesh explain web
+  hamesh explain 192.0.2.10 --json")]
+    Explain(explain::ExplainArgs),
+    /// Test this host and the network between all nodes, and print a fix for each failure.
+    ///
+    /// Changes no setting and runs no script, except a fence agent to read the power state. The
+    /// host checks also work while the daemon is stopped. Exits with 1 if a check fails.
+    #[command(after_help = "Examples:
+  hamesh doctor
+  hamesh doctor --json | jq '.findings[] | select(.outcome == \"failed\")'")]
+    Doctor(doctor::DoctorArgs),
+    /// Reload this node's configuration. If it is invalid, the running configuration stays in
+    /// effect.
+    #[command(after_help = "Examples:\n  hamesh reload")]
+    Reload(options::DaemonOptions),
+    /// Restart the daemon in place with the installed binary. No VIP moves.
+    ///
+    /// If the new binary rejects the configuration or the cluster's format level, the old daemon
+    /// keeps running and the command exits with 1.
+    #[command(after_help = "Examples:
+  hamesh upgrade             # after replacing /usr/bin/hamesh
+  hamesh upgrade --finalize  # once, after all nodes are upgraded")]
+    Upgrade(upgrade::UpgradeOptions),
+    /// Restore service on this director after the quorum is lost for good.
+    ///
+    /// This node continues the cluster as its only voter, with higher fencing tokens. The other
+    /// members rejoin by themselves. The daemon need not be running.
+    #[command(after_help = "Examples:\n  hamesh recover\n  hamesh recover --yes --exclude lb2")]
+    Recover(recovery::RecoverArgs),
+    /// Save this director's keys, its configuration and the cluster's state to a file.
+    #[command(after_help = "Examples:\n  hamesh backup /root/hamesh.backup")]
+    Backup(recovery::BackupArgs),
+    /// Recreate a director from its backup after all nodes are lost.
+    ///
+    /// The node continues the cluster as its only voter, with higher fencing tokens. Surviving
+    /// members rejoin by themselves.
+    #[command(after_help = "Examples:\n  hamesh restore /root/hamesh.backup")]
+    Restore(recovery::RestoreArgs),
+    /// Inspect virtual services and manage their real servers.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh service show web
+  hamesh service drain web 10.0.5.11:80")]
+    Service(service::ServiceCommand),
+    /// Move VIP groups between nodes.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh vip move web --to lb2
+  hamesh vip unpin web")]
+    Vip(vip::VipCommand),
+    /// Drain, remove or reconnect nodes.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh node drain lb1    # before maintenance
+  hamesh node undrain lb1  # afterwards")]
+    Node(node::NodeCommand),
+    /// Rotate this node's key and certificate.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:\n  hamesh cert rotate")]
+    Cert(rotate::CertCommand),
+    /// Rotate the cluster's certificate authority.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:\n  hamesh ca rotate  # after removing a director")]
+    Ca(rotate::CaCommand),
+    /// Print this node's Raft log. The daemon must be stopped.
+    #[command(after_help = "Examples:
+  hamesh log | grep granted
+  hamesh log --json")]
+    Log(log::LogArgs),
+    /// Change the configuration of the cluster, or validate or convert files.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh config apply new.toml
+  hamesh config check /etc/hamesh/hamesh.toml
+  hamesh config convert /etc/keepalived/keepalived.conf > cluster.toml")]
+    Config(config::ConfigCommand),
+    /// Write the man pages and shell completions.
+    #[command(hide = true)]
+    Generate(generate::GenerateArgs),
+    /// Show load balancing and failover of a small cluster in private network namespaces. Needs no
+    /// configuration.
+    #[cfg(feature = "demo")]
+    #[command(after_help = "Examples:
+  hamesh demo
+  hamesh demo --interactive
+  hamesh demo --versus keepalived")]
+    Demo(hamesh_lab::demo::Options),
+}
+
+#[derive(clap::Args)]
+struct RunArgs {
+    #[command(flatten)]
+    config: options::ConfigOption,
+    #[command(flatten)]
+    ipvs: IpvsOption,
+}
+
+#[derive(clap::Args)]
+struct IpvsOption {
+    /// Run and report health checks, but do not program IPVS.
+    ///
+    /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but
+    /// balances no traffic, and `hamesh status` shows a warning. The flag stays in effect across
+    /// reloads and restarts in place.
+    #[arg(long)]
+    no_ipvs: bool,
+}
+
+impl IpvsOption {
+    fn mode(&self) -> IpvsMode {
+        if self.no_ipvs {
+            IpvsMode::Disabled
+        } else {
+            IpvsMode::Enabled
+        }
+    }
+}
+
+/// Runs the command given in the process arguments.
+pub fn main() -> ExitCode {
+    execute(Command::parse()).unwrap_or_else(exit::Failure::report)
+}
+
+/// Runs `command`. A command that has no exit code of its own succeeds with 0.
+fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
+    match command {
+        Command::Init(args) => args.run()?,
+        Command::Token(args) => args.run()?,
+        Command::Join(args) => args.run()?,
+        Command::Migrate(args) => args.run()?,
+        Command::Pair(args) => args.run()?,
+        Command::Run(args) => {
+            return supervisor::run(&args.config.path, args.ipvs.mode())
+                .map_err(exit::Failure::from_daemon);
+        }
+        Command::Daemon(ipvs) => daemon::run(ipvs.mode()).map_err(exit::Failure::from_daemon)?,
+        Command::Guard(args) => return args.run(),
+        Command::Events(args) => args.run()?,
+        Command::Status(args) => return args.run(),
+        Command::Explain(args) => args.run()?,
+        Command::Doctor(args) => return args.run(),
+        Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,
+        Command::Upgrade(options) => upgrade::run(&options)?,
+        Command::Recover(args) => args.run()?,
+        Command::Backup(args) => args.run()?,
+        Command::Restore(args) => args.run()?,
+        Command::Service(command) => command.run()?,
+        Command::Vip(command) => command.run()?,
+        Command::Node(command) => command.run()?,
+        Command::Cert(command) => command.run()?,
+        Command::Ca(command) => command.run()?,
+        Command::Log(args) => args.run()?,
+        Command::Config(command) => command.run()?,
+        Command::Generate(args) => args.run(Command::command())?,
+        #[cfg(feature = "demo")]
+        Command::Demo(options) => return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?),
+    }
+
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Tests whether IPVS is usable, by listing its services.
+#[cfg(feature = "demo")]
+fn probe_ipvs() -> Result<(), std::io::ErrorKind> {
+    let mut ipvs = hamesh_kernel::ipvs::Ipvs::open().map_err(|error| error.kind())?;
+    ipvs.services().map_err(|error| error.kind())?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the arguments of each `hamesh` line in a help text, up to a comment, a pipe or a
+    /// redirection.
+    fn parse_examples(help: &str) -> Vec<Vec<&str>> {
+        let lines = help.lines().filter(|line| line.starts_with("  hamesh "));
+        lines
+            .map(|line| {
+                line.split_whitespace()
+                    .take_while(|word| !word.starts_with(['#', '|', '<', '>']))
+                    .collect()
+            })
+            .collect()
+    }
+
+    fn check_examples(command: &clap::Command, path: &[&str]) {
+        let path = [path, &[command.get_name()]].concat();
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let examples = parse_examples(&help);
+        assert!(
+            examples.iter().any(|example| example.starts_with(&path)),
+            "`{}` has no example",
+            path.join(" ")
+        );
+        for example in examples {
+            if let Err(error) = Command::try_parse_from(&example) {
+                assert_eq!(
+                    error.kind(),
+                    clap::error::ErrorKind::DisplayHelp,
+                    "{}: {error}",
+                    example.join(" ")
+                );
+            }
+        }
+        for subcommand in command
+            .get_subcommands()
+            .filter(|subcommand| !subcommand.is_hide_set())
+        {
+            check_examples(subcommand, &path);
+        }
+    }
+
+    #[test]
+    fn every_command_has_valid_examples() {
+        check_examples(&Command::command(), &[]);
+    }
+}

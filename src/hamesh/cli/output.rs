@@ -1,0 +1,52 @@
+//! Styled standard output.
+//!
+//! Styles apply only on a terminal, and follow `NO_COLOR` and `CLICOLOR_FORCE`.
+
+use hamesh_node::admin::status::report::Health;
+use hamesh_node::cluster::history::Severity;
+use anstyle::{AnsiColor, Style};
+use std::io::{self, ErrorKind, Write};
+
+pub const PLAIN: Style = Style::new();
+pub const HEADING: Style = Style::new().bold();
+pub const DIM: Style = Style::new().dimmed();
+pub const GOOD: Style = AnsiColor::Green.on_default();
+pub const WARNING: Style = AnsiColor::Yellow.on_default();
+pub const BAD: Style = AnsiColor::Red.on_default().bold();
+
+pub fn health_style(health: Health) -> Style {
+    match health {
+        Health::Ok => GOOD,
+        Health::Degraded => WARNING,
+        Health::Critical => BAD,
+    }
+}
+
+pub fn severity_style(severity: Severity) -> Style {
+    match severity {
+        Severity::Info => PLAIN,
+        Severity::Warning => WARNING,
+        Severity::Critical => BAD,
+    }
+}
+
+/// Wraps `text` in the escape sequences of `style`.
+///
+/// Control characters other than newlines become spaces, because `text` can contain the output of a
+/// script on another node.
+pub fn paint(style: Style, text: impl ToString) -> String {
+    let text = text
+        .to_string()
+        .replace(|c: char| c.is_control() && c != '\n', " ");
+    format!("{style}{text}{style:#}")
+}
+
+/// Prints `text` and a newline.
+///
+/// Returns false if the reader has closed the pipe, which is not an error.
+pub fn print(text: &str) -> io::Result<bool> {
+    match anstream::stdout().write_all(format!("{text}\n").as_bytes()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+        result => result.map(|()| true),
+    }
+}

@@ -1,0 +1,344 @@
+//! The steps that `hamesh init`, `join` and `migrate` share.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::status::report::Status;
+use crate::setup::migration::{self, Record};
+use crate::setup::readiness::{self, Faults};
+use crate::setup::systemd::Unit;
+use hamesh_node::process::daemon::data_dir::DataDir;
+use anyhow::{Context, bail};
+use hamesh_config::{Config, NodeConfig};
+use hamesh_kernel::netns;
+use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
+use hamesh_mesh::pki::identity::{Identity, IdentityError};
+use hamesh_mesh::wall_now;
+use hamesh_state::command::Role;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+use tokio::runtime::Builder;
+
+const DEFAULT_CLUSTER_NAME: &str = "hamesh";
+/// The lifetime of the tokens that [`create_token`] creates.
+pub const TOKEN_TTL: Duration = Duration::from_hours(1);
+/// The time that a node may need to become ready, in addition to its VRRP elections.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whether a join requires that the cluster can reach this node's lease port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LeasePort {
+    /// The join fails unless a probe reaches the port.
+    Probe,
+    /// The node joins regardless, but cannot vote while the port is blocked.
+    Skip,
+}
+
+#[derive(clap::Args)]
+#[group(id = "join_token", multiple = false)]
+pub struct TokenOption {
+    /// The join token, or `-` to read it from standard input. Other users can see an argument in
+    /// `ps`.
+    token: Option<String>,
+    /// Read the join token from a file.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenOption {
+    /// Reads the token from the argument, standard input or a file. Returns `None` if
+    /// none was given.
+    ///
+    /// Only the last word of the input is used, so the whole output of `hamesh init`
+    /// is accepted too.
+    pub fn read(&self) -> anyhow::Result<Option<JoinToken>> {
+        let text = match (self.token.as_deref(), &self.token_file) {
+            (Some("-"), _) => io::read_to_string(io::stdin())
+                .context("cannot read the token from standard input")?,
+            (Some(token), _) => token.to_owned(),
+            (None, Some(file)) => fs::read_to_string(file)
+                .with_context(|| format!("cannot read {}", file.display()))?,
+            (None, None) => return Ok(None),
+        };
+
+        let last_word = text.split_whitespace().last().unwrap_or_default();
+        Ok(Some(JoinToken::parse(last_word)?))
+    }
+}
+
+pub fn require_root() -> Result<(), Failure> {
+    if nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+
+    Err(Failure::new(
+        ErrorCode::NotPermitted,
+        "this command configures and starts a system service. Run it as root",
+    ))
+}
+
+/// Returns whether the node is already a member of a cluster.
+///
+/// Fails if its stored identity contradicts `node`, `token` or `cluster_name`. If a `token` is
+/// given and the cluster has permanently refused the identity, it is archived so that the node
+/// can join again.
+pub fn check_membership(
+    node: &NodeConfig,
+    token: Option<&JoinToken>,
+    cluster_name: Option<&str>,
+) -> Result<bool, Failure> {
+    let data_dir = DataDir::new(&node.data_dir);
+    if token.is_some() && data_dir.read_refusal().is_some() {
+        let archive = data_dir.archive("refused-identity", migration::RECORD_FILE)?;
+        println!(
+            "the cluster has refused this node; its former identity is now in {}",
+            archive.display()
+        );
+        return Ok(false);
+    }
+
+    let identity = match Identity::load(&node.data_dir) {
+        Err(IdentityError::NotAMember(_)) => return Ok(false),
+        identity => identity?,
+    };
+    let record = &identity.record;
+    let membership = format!(
+        "a member of cluster {} as {} ({})",
+        record.cluster_name, record.name, record.role
+    );
+
+    let conflict = if token.is_some_and(|token| token.cluster != record.cluster) {
+        "the token is for another cluster".to_owned()
+    } else if let Some(token) = token
+        && token.role != record.role
+    {
+        format!("the token is for a {}", token.role)
+    } else if let Some(name) = cluster_name
+        && name != record.cluster_name
+    {
+        format!("--name is {name}")
+    } else if node.name != record.name {
+        format!("the node name is {}", node.name)
+    } else {
+        println!("this node is already {membership}");
+        return Ok(true);
+    };
+
+    let advice = reset_advice(node)?;
+    Err(format!("{conflict}, but this node is {membership}. Nothing was changed.\n{advice}").into())
+}
+
+/// Describes how to discard the node's identity, so that it can create or join a cluster again.
+fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
+    if Record::read(&node.data_dir)?.is_some() {
+        return Ok("To start again, run `hamesh migrate --rollback`".to_owned());
+    }
+
+    let name = &node.name;
+    let directory = node.data_dir.display();
+    Ok(format!(
+        "To start again, stop its service and move {directory} away. If other nodes still list \
+         this one, run `hamesh node remove {name}` on one of them"
+    ))
+}
+
+/// Creates the CA of a new cluster and this node's identity.
+pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failure> {
+    if node.role == Role::Witness {
+        let reason = "a witness cannot create a cluster, because it must not have the CA key. \
+                      Run `hamesh init` on a director, and join this node with a token from \
+                      `hamesh token --role witness`";
+        return Err(Failure::new(ErrorCode::Refused, reason));
+    }
+
+    let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
+    // The identity comes last, because it marks the command as complete.
+    DataDir::new(&node.data_dir).request_bootstrap()?;
+    Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
+
+    println!(
+        "created cluster {name}; this node is {}, its only voter",
+        node.name
+    );
+    Ok(())
+}
+
+/// Exchanges `token` for an identity, and copies a missing `cluster.toml`.
+pub fn join_cluster(
+    config: &Config,
+    token: &JoinToken,
+    lease_port: LeasePort,
+) -> Result<Joined, Failure> {
+    netns::enter(config.net_namespace.as_deref())?;
+    let joiner = joiner(config, lease_port);
+    if let Some(directory) = joiner.cluster_file.as_deref().and_then(Path::parent) {
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+    }
+
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let joined = runtime
+        .block_on(join::join(token, &joiner))
+        .map_err(join_failure)?;
+
+    let record = &joined.record;
+    println!(
+        "joined cluster {} as {} ({}, {})",
+        record.cluster_name, record.name, record.id, record.role
+    );
+    if joined.copied_cluster_file
+        && let Some(path) = joiner.cluster_file
+    {
+        println!("copied the cluster's configuration to {}", path.display());
+    }
+    if joined.has_tie_breaker && joined.members.len() > 2 {
+        println!(
+            "warning: the tie-breaker has no effect with more than two members, even if one of \
+             them is off. If this node replaces another, run `hamesh node remove` for that one"
+        );
+    }
+
+    Ok(joined)
+}
+
+/// Whether this node would be the second director of a cluster without a tie-breaker.
+///
+/// This contacts the cluster, but does not use up `token`.
+pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime
+        .block_on(join::would_form_bare_pair(
+            token,
+            &joiner(config, LeasePort::Skip),
+        ))
+        .map_err(join_failure)
+}
+
+/// Describes this node for the join protocol.
+fn joiner(config: &Config, lease_port: LeasePort) -> Joiner {
+    let NodeConfig {
+        data_dir,
+        name,
+        role,
+        rack,
+        address,
+        ..
+    } = config.node.clone();
+    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
+    Joiner {
+        data_dir,
+        cluster_file,
+        name,
+        role,
+        rack,
+        address,
+        probe_lease_port: lease_port == LeasePort::Probe,
+    }
+}
+
+fn join_failure(error: JoinError) -> Failure {
+    let code = if matches!(error, JoinError::Refused(_)) {
+        ErrorCode::Refused
+    } else {
+        ErrorCode::Failed
+    };
+    Failure::new(code, error)
+}
+
+/// Prints the values that were detected, or read from an existing file.
+pub fn print_node(node: &NodeConfig) {
+    println!("node name   {} ({})", node.name, node.role);
+    println!("address     {}", node.address);
+    if let Some(interface) = &node.interface {
+        println!("interface   {interface}");
+    }
+}
+
+/// Polls the daemon until [`readiness::obstacle`] finds nothing, and returns its status.
+///
+/// After a timeout, the error describes the last obstacle, or quotes the log of `unit`.
+pub fn wait_until_ready(config: &Config, unit: Unit<'_>, faults: Faults) -> anyhow::Result<Status> {
+    let client = Client::new(config.admin.socket.clone());
+    let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
+
+    loop {
+        if let Ok(status) = client.summary() {
+            let Some(obstacle) = readiness::obstacle(&status, faults) else {
+                return Ok(status);
+            };
+            if Instant::now() >= deadline {
+                let explanation = explain_not_ready(&config.node, &status, obstacle)?;
+                bail!("{explanation}");
+            }
+        } else if Instant::now() >= deadline {
+            bail!(
+                "the daemon does not respond. Its log ends with:\n{}",
+                unit.recent_log()
+            );
+        }
+
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Describes a node that still has `obstacle` after the timeout.
+fn explain_not_ready(
+    node: &NodeConfig,
+    status: &Status,
+    obstacle: impl Display,
+) -> anyhow::Result<String> {
+    if readiness::is_removed(status) {
+        let advice = reset_advice(node)?;
+        return Ok(format!(
+            "this node has been removed from its cluster. {advice}"
+        ));
+    }
+
+    let warnings: String = status
+        .warnings
+        .iter()
+        .map(|warning| format!("\n  {warning}"))
+        .collect();
+    Ok(format!("this node is not ready: {obstacle}{warnings}"))
+}
+
+/// Prints the location of each VIP, and the reasons why this node cannot hold one.
+pub fn print_ready(status: &Status) {
+    let voters = status.nodes.iter().filter(|node| node.voter).count();
+    println!(
+        "{} is ready; nodes in the cluster: {}, voters: {voters}",
+        status.node,
+        status.nodes.len()
+    );
+
+    for vip in &status.vips {
+        let holders = vip.holders().join(", ");
+        let location = if !holders.is_empty() {
+            holders
+        } else if let Some(address) = vip.external_master {
+            format!("the VRRP router at {address}")
+        } else {
+            "no node".to_owned()
+        };
+        println!("vip.{} is on {location}", vip.name);
+
+        for track in vip.track.iter().filter(|track| track.fault) {
+            println!(
+                "warning: this node cannot hold vip.{} while {} is {}",
+                vip.name, track.object, track.state
+            );
+        }
+    }
+}
+
+/// Creates a token that admits one node within an hour.
+pub fn create_token(client: &Client, role: Role) -> Result<String, Failure> {
+    client.call(&AdminCommand::CreateToken {
+        role,
+        ttl: TOKEN_TTL,
+        count: None,
+    })
+}

@@ -1,0 +1,392 @@
+//! `hamesh recover`, `hamesh backup` and `hamesh restore`.
+//!
+//! `recover` and `restore` both continue the cluster with one director as its only voter. They
+//! begin a new epoch, whose fencing tokens are higher than all earlier ones. `recover` uses the
+//! node's own data directory, and `restore` a file from `backup`.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use super::options::ConfigOption;
+use super::provision::{print_ready, wait_until_ready};
+use super::upgrade::{RestartGoal, wait_for_restart};
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::status::recovery::{Obstacle, export_state};
+use hamesh_node::admin::status::report::Status;
+use hamesh_node::cluster::history::summarize_names;
+use hamesh_node::process::daemon::backup::Backup;
+use crate::setup::readiness::Faults;
+use crate::setup::systemd::HAMESH;
+use crate::setup::{files, lan};
+use hamesh_node::process::daemon::data_dir::DataDir;
+use anyhow::anyhow;
+use hamesh_config::{Config, VipMode};
+use hamesh_kernel::netns;
+use hamesh_mesh::pki::identity::{Identity, ensure_not_member, read_members};
+use hamesh_raft::{Store, store};
+use hamesh_state::command::Role;
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::thread;
+
+/// The options of both commands that begin a new epoch.
+#[derive(clap::Args)]
+struct EpochOptions {
+    /// Refuse this member for good, instead of letting it rejoin. May be repeated.
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    exclude: Vec<String>,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+impl EpochOptions {
+    /// Returns the names given with `--exclude`. Fails unless each is one of `members`, other than
+    /// the `survivor` that continues the cluster.
+    fn excluded(
+        &self,
+        survivor: &str,
+        members: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let others = other_members(survivor, members);
+        for name in &self.exclude {
+            if !others.contains(&name.as_str()) {
+                let message = format!(
+                    "cannot exclude {name}: the other members are {}",
+                    list_or_none(&others)
+                );
+                return Err(Failure::new(ErrorCode::NotFound, message));
+            }
+        }
+
+        Ok(self.exclude.iter().cloned().collect())
+    }
+
+    /// States the effect and the risk of a new epoch, and reads the operator's answer unless
+    /// `--yes` was given.
+    fn confirm(&self, survivor: &str, members: &BTreeSet<String>) -> Result<(), Failure> {
+        let (excluded, readmitted): (Vec<_>, Vec<_>) = other_members(survivor, members)
+            .into_iter()
+            .partition(|name| self.exclude.iter().any(|excluded| excluded == name));
+
+        println!("{survivor} will continue the cluster as its only voter.");
+        println!(
+            "readmitted: {} (they discard their logs and rejoin by themselves)",
+            list_or_none(&readmitted)
+        );
+        println!(
+            "excluded:   {} (they stop when they reach {survivor}; see --exclude)",
+            list_or_none(&excluded)
+        );
+        println!(
+            "RISK: if a majority still runs and cannot reach {survivor}, both sides serve the \
+             VIPs until they meet."
+        );
+        if self.yes {
+            return Ok(());
+        }
+
+        print!("Type yes to continue: ");
+        io::stdout().flush()?;
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer)?;
+
+        if answer.trim() == "yes" {
+            return Ok(());
+        }
+        Err(Failure::new(
+            ErrorCode::Refused,
+            "not confirmed, and nothing was changed. In a script, pass --yes",
+        ))
+    }
+}
+
+fn other_members<'a>(survivor: &str, members: &'a BTreeSet<String>) -> Vec<&'a str> {
+    members
+        .iter()
+        .map(String::as_str)
+        .filter(|name| *name != survivor)
+        .collect()
+}
+
+fn list_or_none(names: &[&str]) -> String {
+    if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.join(", ")
+    }
+}
+
+#[derive(clap::Args)]
+pub struct RecoverArgs {
+    #[command(flatten)]
+    config: ConfigOption,
+    #[command(flatten)]
+    epoch: EpochOptions,
+    /// Proceed even if this node seems to be cut off or is in FAULT, or another host seems to serve
+    /// a VIP.
+    #[arg(long)]
+    force: bool,
+}
+
+impl RecoverArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let path = self.config.existing_path()?;
+        let config = hamesh_config::load(path)?;
+        let name = &config.node.name;
+        if config.node.role == Role::Witness {
+            return Err(refused(Obstacle::Witness));
+        }
+
+        let client = Client::new(config.admin.socket.clone());
+        let running = match client.summary() {
+            Err(failure) if failure.code() == ErrorCode::DaemonUnreachable => None,
+            status => Some(status?),
+        };
+        if running.as_ref().is_some_and(is_only_voter) {
+            println!("{name} is already the only voter");
+            print_ready(&wait_until_ready(&config, HAMESH, Faults::Allowed)?);
+            return Ok(());
+        }
+
+        let members = known_members(&config, running.as_ref())?;
+        let exclude = self.epoch.excluded(name, &members)?;
+        if !self.force {
+            check_lan(&config, running.is_some())?;
+        }
+
+        warn_of_host_routes(&config);
+        warn_of_tie_breaker(&members);
+        self.epoch.confirm(name, &members)?;
+
+        // A running daemon recovers by restarting. Otherwise, the next start finds the request in
+        // the data directory.
+        match running {
+            Some(before) => {
+                client.call(&AdminCommand::Recover {
+                    force: self.force,
+                    exclude,
+                })?;
+                wait_for_restart(&client, &before, RestartGoal::Registered)?;
+            }
+            None => {
+                DataDir::new(&config.node.data_dir).request_recovery(&exclude)?;
+                if path != Path::new(files::NODE_FILE) || !HAMESH.is_installed() {
+                    println!(
+                        "\nnext: hamesh run --config {}, which completes the recovery",
+                        path.display()
+                    );
+                    return Ok(());
+                }
+                HAMESH.start()?;
+            }
+        }
+
+        report_recovery(&config);
+        Ok(())
+    }
+}
+
+/// Waits until the node is ready, and prints the result and the next step.
+fn report_recovery(config: &Config) {
+    // The recovery is complete, even if this node cannot serve yet.
+    match wait_until_ready(config, HAMESH, Faults::Allowed) {
+        Ok(status) => print_ready(&status),
+        Err(error) => println!("the cluster is recovered, but {error:#}"),
+    }
+    println!("Run `hamesh node remove` for each readmitted member that will not return");
+}
+
+fn refused(reason: impl std::fmt::Display) -> Failure {
+    Failure::new(ErrorCode::Refused, format!("recovery refused: {reason}"))
+}
+
+/// Whether the node that reported `status` has a quorum and is the only voter.
+fn is_only_voter(status: &Status) -> bool {
+    status.cluster.quorum
+        && status
+            .nodes
+            .iter()
+            .all(|node| node.voter == (node.name == status.node))
+}
+
+/// Returns the names of the members.
+///
+/// They come from the status of the `running` daemon if that lists any, and otherwise from
+/// the data directory.
+fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<String>, Failure> {
+    if let Some(status) = running
+        && !status.nodes.is_empty()
+    {
+        return Ok(status.nodes.iter().map(|node| node.name.clone()).collect());
+    }
+
+    // If the node has no usable identity, this error explains what to do.
+    Identity::load(&config.node.data_dir)?;
+    let members = read_members(&config.node.data_dir)?;
+    Ok(members.into_values().map(|member| member.name).collect())
+}
+
+/// Fails if the LAN suggests that other members still serve the VIPs.
+///
+/// A node that is cut off from the LAN cannot rule that out, so it is refused too. Other owners of
+/// a VIP are searched for only if the daemon is not running.
+fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
+    netns::enter(config.net_namespace.as_deref())?;
+    let members = read_members(&config.node.data_dir)?;
+    let addresses: Vec<_> = members
+        .values()
+        .flat_map(|member| member.address.listen())
+        .map(|link| link.ip())
+        .collect();
+
+    let mut obstacle = lan::find_disconnection(config, &addresses)?;
+    if obstacle.is_none() && !is_running {
+        obstacle = lan::find_other_owner(config)?;
+    }
+
+    match obstacle {
+        Some(obstacle) => {
+            Err(refused(obstacle).with_advice("If no other member serves, add --force."))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Warns that the recovery of a pair removes its tie-breaker.
+fn warn_of_tie_breaker(members: &BTreeSet<String>) {
+    if members.len() == 2 {
+        println!(
+            "If the pair has a tie-breaker, the recovery removes it. Choose it again with \
+             `hamesh pair`."
+        );
+    }
+}
+
+/// Warns about the VIPs that are announced as host routes, which [`check_lan`] cannot detect.
+fn warn_of_host_routes(config: &Config) {
+    let names: Vec<_> = config
+        .instances
+        .iter()
+        .filter(|(_, instance)| instance.mode != VipMode::Vrrp)
+        .map(|(name, _)| name.clone())
+        .collect();
+    let routed = summarize_names(&names);
+
+    if !routed.is_empty() {
+        println!(
+            "hamesh cannot detect whether another node still announces vip.{routed}. Look for the \
+             host routes on your routers."
+        );
+    }
+}
+
+#[derive(clap::Args)]
+pub struct BackupArgs {
+    /// The file to write. It contains private keys.
+    file: PathBuf,
+    #[command(flatten)]
+    config: ConfigOption,
+}
+
+impl BackupArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let config = hamesh_config::load(self.config.existing_path()?)?;
+        if config.node.role == Role::Witness {
+            return Err(Failure::new(
+                ErrorCode::Refused,
+                "a witness cannot restore the service. Back up a director",
+            ));
+        }
+
+        let data_dir = &config.node.data_dir;
+        let client = Client::new(config.admin.socket.clone());
+        let state = match client.call(&AdminCommand::ExportState) {
+            // Without a daemon, read the log directly. It must exist, because `Store::open` would
+            // create an empty one.
+            Err(failure)
+                if failure.code() == ErrorCode::DaemonUnreachable
+                    && data_dir.join(store::FILE).exists() =>
+            {
+                let (index, state) = Store::open(data_dir)?.latest_state();
+                export_state(index, &state)
+            }
+            exported => exported?,
+        };
+
+        Backup::collect(&self.config.path, &config, state)?.write(&self.file)?;
+        println!(
+            "saved {} to {}. Keep it secret: it contains private keys",
+            config.node.name,
+            self.file.display()
+        );
+        Ok(())
+    }
+}
+
+#[derive(clap::Args)]
+pub struct RestoreArgs {
+    /// A file from `hamesh backup`.
+    file: PathBuf,
+    #[command(flatten)]
+    config: ConfigOption,
+    #[command(flatten)]
+    epoch: EpochOptions,
+}
+
+impl RestoreArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let backup = Backup::read(&self.file)?;
+        let path = self.config.path.as_path();
+        let has_node_file = path.exists();
+        let config = if has_node_file {
+            hamesh_config::load_for_join(path)
+        } else {
+            hamesh_config::load_draft(path, &backup.node_config)
+        }?;
+
+        let node = &config.node;
+        ensure_not_member(&node.data_dir)
+            .map_err(|error| Failure::new(ErrorCode::Refused, error))?;
+        if node.name != backup.node || node.role != Role::Director {
+            let file = path.display();
+            let name = &backup.node;
+            return Err(anyhow!(
+                "the backup is of the director {name}. Set that name and role in {file}"
+            )
+            .into());
+        }
+
+        println!("the backup of {} is from {}", backup.node, backup.created);
+        let members = backup.members()?;
+        let excluded = self.epoch.excluded(&backup.node, &members)?;
+        self.epoch.confirm(&backup.node, &members)?;
+
+        // The gate of a node that has just been killed stays open until its lease ends.
+        let wait = config.longest_promise(&backup.cluster_state()?);
+        println!("waiting {} s for the last leases to end", wait.as_secs());
+        thread::sleep(wait);
+
+        // Existing configuration files take precedence over those in the backup.
+        if !has_node_file {
+            files::write(path, &backup.node_config)?;
+        }
+        if let Some(file) = config.cluster_file
+            && file.text.is_none()
+            && let Some(text) = &backup.cluster_config
+        {
+            files::write(&file.path, text)?;
+        }
+
+        let epoch = backup.restore(&node.data_dir, &excluded)?;
+        println!(
+            "restored {} as the only voter (epoch {})",
+            node.name, epoch.counter
+        );
+        println!(
+            "\nnext: systemctl enable --now hamesh, or hamesh run --config {}",
+            path.display()
+        );
+        Ok(())
+    }
+}

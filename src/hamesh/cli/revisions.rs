@@ -1,0 +1,361 @@
+//! The subcommands of `hamesh config` that change or show the configuration of the whole cluster.
+//!
+//! Each applied `cluster.toml` is a numbered revision. A new revision is first on trial, in the
+//! state `Pending`, until the cluster or the operator confirms it or rolls it back.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use super::options::{DaemonOptions, QueryOptions};
+use super::output::{BAD, GOOD, PLAIN, WARNING, paint, print};
+use super::table::styled_table;
+use hamesh_node::admin::api::revisions::{
+    ConfigText, Decision, RevisionEntry, RevisionList, RevisionState,
+};
+use hamesh_node::admin::rollout::{Change, Plan};
+use anstyle::Style;
+use chrono::Local;
+use hamesh_config::{parse_duration, redact_lines};
+use similar::TextDiff;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time to wait for the end of a trial. A trial lasts this long only without a leader, or with
+/// very long advertisement intervals.
+const TRIAL_TIMEOUT: Duration = Duration::from_mins(5);
+/// The time limit for a change: its validation and transfer on all directors, and the commit.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
+/// The number of characters of a digest that the history shows.
+const DIGEST_CHARS: usize = 8;
+
+/// The operator's decision about the revision on trial.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Confirm,
+    RollBack,
+}
+
+#[derive(clap::Subcommand)]
+pub enum RevisionCommand {
+    /// Validate a cluster.toml on all directors, and put it into effect on all nodes.
+    ///
+    /// Each director first probes the new addresses, and runs the new checks and tracking scripts
+    /// once. The change is rolled back automatically if a VIP is left without a holder, a critical
+    /// problem begins, or a director fails.
+    #[command(after_help = "Examples:
+  hamesh config apply new.toml --dry-run
+  hamesh config apply new.toml
+  hamesh config apply new.toml --confirm-within 5m")]
+    Apply {
+        /// The new cluster.toml.
+        file: PathBuf,
+        #[command(flatten)]
+        options: ApplyOptions,
+    },
+    /// Keep the revision that was applied with --confirm-within.
+    #[command(after_help = "Examples:\n  hamesh config confirm")]
+    Confirm {
+        #[command(flatten)]
+        daemon: DaemonOptions,
+    },
+    /// Undo the pending revision, or apply the text of an earlier one.
+    #[command(
+        after_help = "Examples:\n  hamesh config rollback\n  hamesh config rollback 4 --dry-run"
+    )]
+    Rollback {
+        /// The revision to return to. Defaults to the one before the revision in effect.
+        revision: Option<u64>,
+        #[command(flatten)]
+        options: ApplyOptions,
+    },
+    /// Print the cluster.toml that this node runs, or that of a revision.
+    #[command(after_help = "Examples:\n  hamesh config show > new.toml\n  hamesh config show 4")]
+    Show {
+        /// A number from `hamesh config history`.
+        revision: Option<u64>,
+        #[command(flatten)]
+        daemon: DaemonOptions,
+    },
+    /// List the recent revisions of cluster.toml.
+    #[command(after_help = "Examples:\n  hamesh config history")]
+    History(QueryOptions),
+}
+
+#[derive(clap::Args)]
+pub struct ApplyOptions {
+    /// Only print the differences and their effects.
+    #[arg(long)]
+    dry_run: bool,
+    /// Roll the change back unless `hamesh config confirm` is run within this time.
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    confirm_within: Option<u32>,
+    /// Proceed despite the listed risks. The automatic rollback still applies.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    daemon: DaemonOptions,
+}
+
+impl RevisionCommand {
+    pub fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Apply { file, options } => {
+                let text = fs::read_to_string(&file)
+                    .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+                let client = options.daemon.client()?;
+                apply(&client, text, &file.display().to_string(), &options)
+            }
+            Self::Confirm { daemon } => confirm_last(&daemon.client()?),
+            Self::Rollback { revision, options } => roll_back(revision, &options),
+            Self::Show { revision, daemon } => {
+                print!("{}", fetch_text(&daemon.client()?, revision)?);
+                Ok(())
+            }
+            Self::History(options) => print_history(&options),
+        }
+    }
+}
+
+/// Parses a duration of at least one second into whole seconds.
+fn parse_seconds(text: &str) -> Result<u32, String> {
+    let duration = parse_duration(text).map_err(|error| error.to_string())?;
+    match u32::try_from(duration.as_secs()) {
+        Ok(seconds) if seconds > 0 => Ok(seconds),
+        Ok(_) | Err(_) => Err("use a duration such as 30s or 5m".to_owned()),
+    }
+}
+
+/// Confirms the latest revision. Fails if it has already been rolled back.
+fn confirm_last(client: &Client) -> Result<(), Failure> {
+    let last = revisions(client)?
+        .pop()
+        .ok_or_else(|| refused("no configuration has been applied"))?;
+
+    match last.state {
+        RevisionState::RolledBack => Err(rolled_back(&last)),
+        RevisionState::Local | RevisionState::Pending | RevisionState::Confirmed => {
+            decide(client, last.number, Verdict::Confirm)
+        }
+    }
+}
+
+fn print_history(options: &QueryOptions) -> Result<(), Failure> {
+    let list = RevisionList {
+        revisions: revisions(&options.daemon.client()?)?,
+    };
+
+    let text = if options.json {
+        serde_json::to_string_pretty(&list)?
+    } else {
+        format_history(&list.revisions)
+    };
+    print(&text)?;
+    Ok(())
+}
+
+/// Prints the plan for `text` and, if that is acceptable, applies it and waits for the trial.
+///
+/// `label` names the text in the diff.
+fn apply(
+    client: &Client,
+    text: String,
+    label: &str,
+    options: &ApplyOptions,
+) -> Result<(), Failure> {
+    let change = Change {
+        text,
+        dry_run: true,
+        force: options.force,
+        confirm_within_secs: options.confirm_within,
+    };
+    let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
+    print_plan(&plan, &change.text, label)?;
+
+    if !plan.is_acceptable(options.force) {
+        let advice = if plan.errors.is_empty() {
+            "Correct the file, or accept the risks with --force"
+        } else {
+            "Correct the errors"
+        };
+        return Err(refused(&format!("nothing was changed. {advice}")));
+    }
+    if options.dry_run {
+        return Ok(());
+    }
+
+    let change = Change {
+        dry_run: false,
+        ..change
+    };
+    let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
+    let revision = plan.revision.ok_or("the daemon named no revision")?;
+    wait_for_trial(client, revision)
+}
+
+/// Prints the diff from the running text with secrets redacted, and then the effects and problems.
+fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
+    let running = redact_lines(&plan.running, 0..plan.running.len());
+    let text = redact_lines(text, 0..text.len());
+    let diff = TextDiff::from_lines(&running, &text)
+        .unified_diff()
+        .header("running", label)
+        .to_string();
+
+    for line in diff.lines() {
+        let style = match line.chars().next() {
+            Some('+') => GOOD,
+            Some('-') => BAD,
+            _ => PLAIN,
+        };
+        print(&paint(style, line))?;
+    }
+
+    print_lines(PLAIN, "", &plan.effects)?;
+    print_lines(WARNING, "warning: ", &plan.warnings)?;
+    print_lines(BAD, "risk: ", &plan.risks)?;
+    print_lines(BAD, "error: ", &plan.errors)
+}
+
+fn print_lines(style: Style, prefix: &str, lines: &[String]) -> Result<(), Failure> {
+    for line in lines {
+        print(&paint(style, format!("{prefix}{line}")))?;
+    }
+    Ok(())
+}
+
+/// Waits until revision `number` is confirmed, or is in full effect and awaits the operator.
+///
+/// Fails if it is rolled back, or is still pending after [`TRIAL_TIMEOUT`].
+fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
+    const ADVICE: &str =
+        "The cluster confirms or rolls back the revision by itself. See `hamesh config history`";
+
+    let start = Instant::now();
+    let mut is_announced = false;
+    while start.elapsed() < TRIAL_TIMEOUT {
+        let list = revisions(client).map_err(|failure| failure.with_advice(ADVICE))?;
+        if let Some(entry) = list.iter().find(|entry| entry.number == number) {
+            if entry.state == RevisionState::RolledBack {
+                return Err(rolled_back(entry));
+            }
+            if entry.state == RevisionState::Confirmed {
+                print(&format!("revision {number} is confirmed"))?;
+                return Ok(());
+            }
+            if entry.needs_confirmation && entry.reason.is_none() {
+                print(&format!(
+                    "revision {number} is in effect. Run `hamesh config confirm` to keep it"
+                ))?;
+                return Ok(());
+            }
+        }
+
+        if !is_announced {
+            is_announced = print(&format!("revision {number} is pending"))?;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+
+    Err(Failure::from(format!("revision {number} is still pending")).with_advice(ADVICE))
+}
+
+/// Applies the text of `revision` again.
+///
+/// Without a number, it ends a pending trial, or else returns to the revision before the
+/// one in effect.
+fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failure> {
+    let client = options.daemon.client()?;
+    let mut list = revisions(&client)?;
+    list.retain(|entry| entry.state != RevisionState::RolledBack);
+
+    // If the last remaining revision is `Local`, the one after it has already been rolled back, and
+    // there is nothing to undo.
+    let number = match (revision, list.as_slice()) {
+        (Some(number), _) => number,
+        (None, [.., last]) if last.state == RevisionState::Pending && options.dry_run => {
+            print(&format!("revision {} would be rolled back", last.number))?;
+            return Ok(());
+        }
+        (None, [.., last]) if last.state == RevisionState::Pending => {
+            return decide(&client, last.number, Verdict::RollBack);
+        }
+        (None, [.., previous, last]) if last.state == RevisionState::Confirmed => previous.number,
+        (None, _) => {
+            return Err(refused(
+                "there is nothing to undo. Name a revision from `hamesh config history`",
+            ));
+        }
+    };
+
+    let text = fetch_text(&client, Some(number))?;
+    apply(&client, text, &format!("revision {number}"), options)
+}
+
+/// Ends the trial of `revision` with `verdict`.
+fn decide(client: &Client, revision: u64, verdict: Verdict) -> Result<(), Failure> {
+    let confirm = verdict == Verdict::Confirm;
+    let decision = Decision { revision, confirm };
+    client.post::<Decision>("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
+
+    let outcome = if confirm { "confirmed" } else { "rolled back" };
+    print(&format!("revision {revision} is {outcome}"))?;
+    Ok(())
+}
+
+/// Fetches the recent revisions, oldest first.
+fn revisions(client: &Client) -> Result<Vec<RevisionEntry>, Failure> {
+    let list: RevisionList = client.get("/v1/config/revisions")?;
+    Ok(list.revisions)
+}
+
+/// Fetches the text of `revision`, or else the running text.
+fn fetch_text(client: &Client, revision: Option<u64>) -> Result<String, Failure> {
+    let query = revision
+        .map(|number| format!("?revision={number}"))
+        .unwrap_or_default();
+    let config: ConfigText = client.get(&format!("/v1/config{query}"))?;
+    Ok(config.text)
+}
+
+fn refused(message: &str) -> Failure {
+    Failure::new(ErrorCode::Refused, message)
+}
+
+fn rolled_back(entry: &RevisionEntry) -> Failure {
+    let reason = paint(PLAIN, entry.reason.as_deref().unwrap_or_default());
+    format!(
+        "revision {} was rolled back: {reason}. See `hamesh events`",
+        entry.number
+    )
+    .into()
+}
+
+fn format_history(revisions: &[RevisionEntry]) -> String {
+    if revisions.is_empty() {
+        return "no configuration has been applied; each node runs its local files".to_owned();
+    }
+
+    let rows = revisions.iter().map(|entry| {
+        let time = entry
+            .time
+            .with_timezone(&Local)
+            .format("%Y-%m-%d %H:%M:%S")
+            .to_string();
+        let state = match &entry.reason {
+            Some(reason) => format!("{}: {reason}", entry.state),
+            None => entry.state.to_string(),
+        };
+        let digest = entry.digest.chars().take(DIGEST_CHARS).collect();
+
+        let cells = [
+            entry.number.to_string(),
+            time,
+            entry.author.clone(),
+            digest,
+            state,
+        ];
+        (PLAIN, cells)
+    });
+    styled_table(["REVISION", "TIME", "AUTHOR", "SHA-256", "STATE"], rows)
+}

@@ -1,0 +1,254 @@
+//! `hamesh service`: shows the virtual services, and overrides the settings of their real servers.
+
+use super::exit::{ErrorCode, Failure};
+use super::options::{DaemonOptions, QueryOptions};
+use super::table::{new_table, or_dash, yes_no};
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::api::error::NotFound;
+use hamesh_node::checks::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
+use hamesh_model::ipvs::{MAX_WEIGHT, Traffic};
+use hamesh_state::command::RealServerOverride;
+use std::net::SocketAddr;
+
+#[derive(clap::Subcommand)]
+pub enum ServiceCommand {
+    /// List the services and count their healthy servers.
+    #[command(after_help = "Examples:\n  hamesh service list")]
+    List(QueryOptions),
+    /// Show the check results and connections of each server of a service.
+    #[command(after_help = "Examples:
+  hamesh service show web
+  hamesh service show web --json")]
+    Show {
+        /// The service, as in `[service.NAME]`.
+        name: String,
+        #[command(flatten)]
+        options: QueryOptions,
+    },
+    /// Override the weight of a server.
+    #[command(after_help = "Examples:\n  hamesh service weight web 10.0.5.11:80 5")]
+    Weight {
+        #[command(flatten)]
+        server: ServerArgs,
+        /// The new weight. 0 stops new connections.
+        #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_WEIGHT)))]
+        weight: u32,
+    },
+    /// Stop new connections to a server. Existing ones may finish within the service's
+    /// `drain_timeout`.
+    #[command(after_help = "Examples:\n  hamesh service drain web 10.0.5.11:80")]
+    Drain(ServerArgs),
+    /// Remove a server from the pool immediately.
+    #[command(after_help = "Examples:\n  hamesh service disable web 10.0.5.11:80")]
+    Disable(ServerArgs),
+    /// Undo `weight`, `drain` or `disable`.
+    #[command(after_help = "Examples:\n  hamesh service enable web 10.0.5.11:80")]
+    Enable(ServerArgs),
+}
+
+#[derive(clap::Args)]
+pub struct ServerArgs {
+    /// The service, as in `[service.NAME]`.
+    service: String,
+    /// The address and port of the real server.
+    server: SocketAddr,
+    #[command(flatten)]
+    daemon: DaemonOptions,
+}
+
+impl ServiceCommand {
+    pub fn run(self) -> Result<(), Failure> {
+        let (target, setting) = match self {
+            Self::List(options) => return list(&options),
+            Self::Show { name, options } => return show(&name, &options),
+            Self::Weight { server, weight } => (server, Some(RealServerOverride::Weight(weight))),
+            Self::Drain(server) => (server, Some(RealServerOverride::Drain)),
+            Self::Disable(server) => (server, Some(RealServerOverride::Disable)),
+            Self::Enable(server) => (server, None),
+        };
+
+        let client = target.daemon.client()?;
+        client.execute(&AdminCommand::OverrideServer {
+            service: target.service,
+            server: target.server,
+            setting,
+        })
+    }
+}
+
+/// Prints one row for each service.
+fn list(options: &QueryOptions) -> Result<(), Failure> {
+    let client = options.daemon.client()?;
+    if options.json {
+        let services = client.status()?.services;
+        println!("{}", serde_json::to_string_pretty(&services)?);
+        return Ok(());
+    }
+
+    let mut table = new_table([
+        "SERVICE",
+        "VIP",
+        "LISTEN",
+        "PROTOCOL",
+        "SCHEDULER",
+        "UP",
+        "QUORUM",
+    ]);
+    for service in client.summary()?.services {
+        let counts = &service.server_counts;
+        // A server without a result stays in the pool, so it counts as up.
+        let up = counts.up + counts.unknown;
+        table.add_row([
+            service.name,
+            or_dash(service.vip),
+            service.listen,
+            service.protocol,
+            service.scheduler,
+            format!("{up} of {}", counts.total()),
+            yes_no(service.quorum),
+        ]);
+    }
+
+    println!("{table}");
+    Ok(())
+}
+
+/// Prints the service called `name`, with one row for each real server.
+fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
+    let services = options.daemon.client()?.status()?.services;
+    let Some(service) = services.iter().find(|service| service.name == name) else {
+        let names = services.iter().map(|service| &service.name);
+        return Err(Failure::new(
+            ErrorCode::NotFound,
+            NotFound::new("service", name, names),
+        ));
+    };
+
+    if options.json {
+        println!("{}", serde_json::to_string_pretty(service)?);
+    } else {
+        print_service(service);
+    }
+    Ok(())
+}
+
+fn print_service(service: &ServiceStatus) {
+    let ServiceStatus {
+        name,
+        vip,
+        listen,
+        protocol,
+        scheduler,
+        ..
+    } = service;
+    let quorum = if service.quorum {
+        "server quorum met"
+    } else {
+        "SERVER QUORUM LOST"
+    };
+    let vip = vip
+        .as_ref()
+        .map_or_else(|| "standalone".to_owned(), |vip| format!("vip {vip}"));
+    println!("service {name}   {protocol} {listen}   {vip}   {scheduler}   {quorum}");
+
+    match &service.traffic {
+        Some(traffic) => println!("active on this node: {}\n", format_traffic(traffic)),
+        None => println!("not active on this node\n"),
+    }
+    if let Some(weight) = service.sorry_server_weight {
+        println!("the sorry server is in use, with weight {weight}\n");
+    }
+
+    let mut table = new_table([
+        "SERVER",
+        "WEIGHT",
+        "STATE",
+        "ACTIVE",
+        "INACTIVE",
+        "LATENCY",
+        "OBSERVATIONS",
+        "REASON",
+    ]);
+    for server in &service.servers {
+        table.add_row(server_cells(server));
+    }
+    println!("{table}");
+}
+
+/// Returns the row of `server` in the table of [`print_service`].
+fn server_cells(server: &ServerStatus) -> [String; 8] {
+    let state = match &server.admin_override {
+        Some(setting) => format!("{}, {setting}", server.state),
+        None => server.state.to_string(),
+    };
+    let observations: Vec<_> = server
+        .observations
+        .iter()
+        .map(|observation| format_observation(observation, server.weight))
+        .collect();
+
+    [
+        server.address.to_string(),
+        server.weight.to_string(),
+        state,
+        or_dash(server.connections.map(|connections| connections.active)),
+        or_dash(server.connections.map(|connections| connections.inactive)),
+        or_dash(server.response_ms.map(|ms| format!("{ms:.1} ms"))),
+        observations.join(", "),
+        format_reason(server),
+    ]
+}
+
+/// Formats one director's result. Its weight is shown only if it differs from `agreed_weight`.
+fn format_observation(observation: &ObservationStatus, agreed_weight: u32) -> String {
+    let ObservationStatus {
+        director,
+        state,
+        weight,
+        reason,
+    } = observation;
+    match (reason, weight) {
+        (Some(reason), _) => format!("{director} {state} ({reason})"),
+        (None, Some(weight)) if *weight != agreed_weight => {
+            format!("{director} {state} (weight {weight})")
+        }
+        (None, _) => format!("{director} {state}"),
+    }
+}
+
+/// Returns the REASON cell: the error of the local check, if there is one.
+///
+/// Unless all directors report the server as up, it also explains how the state was decided.
+fn format_reason(server: &ServerStatus) -> String {
+    let all_up = server
+        .observations
+        .iter()
+        .all(|observation| observation.state == ServerState::Up);
+    if all_up && server.state == ServerState::Up {
+        return server.reason.clone().unwrap_or_default();
+    }
+
+    match &server.reason {
+        Some(reason) => format!("{}: {reason}", server.explanation),
+        None => server.explanation.clone(),
+    }
+}
+
+fn format_traffic(traffic: &Traffic) -> String {
+    let Traffic {
+        connections,
+        packets_in,
+        packets_out,
+        bytes_in,
+        bytes_out,
+    } = traffic;
+    let received =
+        format!("{connections} connections, {packets_in} packets ({bytes_in} bytes) received");
+
+    // With direct routing and tunnelling, replies bypass the director.
+    if *packets_out == 0 {
+        received
+    } else {
+        format!("{received}, {packets_out} packets ({bytes_out} bytes) sent")
+    }
+}

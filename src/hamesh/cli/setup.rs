@@ -1,0 +1,445 @@
+//! `hamesh init` and `hamesh join`: create a cluster and add nodes to it.
+//!
+//! Without `--config`, `init` and `join` also write the configuration and start the service. Each
+//! step is skipped if its result exists, so running a command again completes it.
+
+use super::client::Client;
+use super::exit::Failure;
+use super::pair::{self, Choice};
+use super::provision::{self, LeasePort, TokenOption, check_membership};
+use hamesh_node::admin::status::report::Status;
+use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
+use crate::setup::host::{Host, Overrides};
+use crate::setup::readiness::Faults;
+use crate::setup::systemd::{self, HAMESH, Unit};
+use crate::setup::witness::WitnessInstance;
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use hamesh_config::{ClusterConfig, Config, Disk, NodeConfig};
+use hamesh_mesh::join::JoinToken;
+use hamesh_state::command::Role;
+use hamesh_vrrp::neighbour::format_mac;
+use ipnet::IpNet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+/// Stands in for the node's address in a configuration that is resolved only for its VIPs.
+const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 1);
+const ADD_NODE_ADVICE: &str =
+    "to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node";
+
+#[derive(Args)]
+struct NodeOptions {
+    #[command(flatten)]
+    overrides: Overrides,
+    /// Use this node configuration, and neither generate files nor start the service.
+    #[arg(long, value_name = "FILE", conflicts_with = "Overrides")]
+    config: Option<PathBuf>,
+}
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  hamesh init --vip 192.0.2.10/24
+  hamesh init --vip 192.0.2.10/24 --interface bond0 --node-name lb1 --address 10.0.0.11
+  hamesh init --name edge    # with the existing files in /etc/hamesh")]
+pub struct InitArgs {
+    /// A virtual IP address for the cluster to serve. May be repeated.
+    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip)]
+    #[arg(conflicts_with = "config")]
+    vips: Vec<IpNet>,
+    /// The VRRP router ID, which must be unique on the LAN. Defaults to the last byte of the VIP.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..), requires = "vips")]
+    vrid: Option<u8>,
+    /// The display name of the cluster. Defaults to `hamesh`.
+    #[arg(long, value_name = "CLUSTER")]
+    name: Option<String>,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// Parses the value of `--vip`. An address without a prefix length gets /32 or /128.
+fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
+    let vip = text
+        .parse()
+        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    let vip = vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")?;
+
+    // A /31 or /32 has no network or broadcast address (RFC 3021).
+    if vip.addr().is_ipv4()
+        && vip.prefix_len() < 31
+        && [vip.network(), vip.broadcast()].contains(&vip.addr())
+    {
+        return Err("expected a host address, not the network or broadcast address of the subnet");
+    }
+
+    Ok(vip)
+}
+
+/// Fails if `vip` is assigned to this host, or to another host on the LAN.
+fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
+    let advice = "Choose an unused address. To add this host to an existing cluster, \
+                  use `hamesh join`. To take over from keepalived, use `hamesh migrate`";
+    ensure!(
+        host.interface_with(vip).is_none(),
+        "{vip} is already assigned to this host. {advice}"
+    );
+
+    let user = host
+        .find_user_of(vip)
+        .with_context(|| format!("cannot probe the LAN for {vip}"))?;
+    match user {
+        Some(mac) => bail!(
+            "{vip} is in use by the host with the MAC address {}. {advice}",
+            format_mac(mac)
+        ),
+        None => Ok(()),
+    }
+}
+
+impl InitArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let name = self.name.as_deref();
+        if let Some(path) = &self.node.config {
+            return init_with_config(path, name);
+        }
+
+        provision::require_root()?;
+        let host = Host::inspect(&[]);
+        let vips: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
+        // With an existing configuration, the VIPs may be in use by this very cluster.
+        if !Path::new(NODE_FILE).exists() {
+            for vip in &vips {
+                check_unused(&host, *vip)?;
+            }
+        }
+
+        let file = match NodeFile::load(&self.node.overrides)? {
+            Some(file) => file,
+            None => draft_node_file(&host, &self.node.overrides, None, &vips)?,
+        };
+        let cluster_file = self.draft_cluster_file(&host, &file.config)?;
+        provision::print_node(&file.config.node);
+
+        let is_member = check_membership(&file.config.node, None, name)?;
+        if let Some((path, text)) = cluster_file {
+            files::write(path, &text)?;
+        }
+        file.save()?;
+        if !is_member {
+            provision::create_cluster(&file.config.node, name)?;
+        }
+
+        match start_service(file.config.node.role)? {
+            Some(_) => print_join_command(&file.config)?,
+            None => println!("{ADD_NODE_ADVICE}"),
+        }
+        Ok(())
+    }
+
+    /// Drafts a `cluster.toml` for the requested VIPs, and returns its path and text.
+    ///
+    /// Returns `None` if there is already a configuration, which must then have these VIPs.
+    fn draft_cluster_file<'a>(
+        &self,
+        host: &Host,
+        config: &'a Config,
+    ) -> anyhow::Result<Option<(&'a Path, String)>> {
+        let Some(path) = missing_cluster_file(config) else {
+            files::check_vips(config, &self.vips, self.vrid)?;
+            return Ok(None);
+        };
+        ensure!(
+            !self.vips.is_empty(),
+            "there is no VIP to serve. Pass one with --vip, or create {}",
+            path.display()
+        );
+
+        let addresses: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
+        let text = files::cluster_toml(&self.vips, self.vrid);
+        let interface = config
+            .node
+            .interface
+            .as_deref()
+            .or_else(|| host.interface_for(&addresses));
+        let interface = interface.with_context(|| {
+            format!("no subnet contains the VIP. Set `interface` in {NODE_FILE}")
+        })?;
+
+        // Validate the draft before anything is written.
+        let node = NodeConfig {
+            interface: Some(interface.to_owned()),
+            ..config.node.clone()
+        };
+        ClusterConfig::from_toml(&text)?.resolve(&node)?;
+        Ok(Some((path, text)))
+    }
+}
+
+/// Creates a token on the running node, and prints the command for the second director.
+fn print_join_command(config: &Config) -> Result<(), Failure> {
+    let client = Client::new(config.admin.socket.clone());
+    let token = provision::create_token(&client, Role::Director)?;
+
+    println!(
+        "\nFailover needs a second director. A token admits one node and expires after an hour;"
+    );
+    println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
+    Ok(())
+}
+
+/// Implements `hamesh init --config`, which only creates the cluster's CA and the node's identity.
+fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
+    let node = hamesh_config::load(path)?.node;
+    if !check_membership(&node, None, name)? {
+        provision::create_cluster(&node, name)?;
+        println!("its CA and identity are in {}", node.data_dir.display());
+    }
+
+    println!("\nnext: hamesh run --config {}", path.display());
+    println!("{ADD_NODE_ADVICE}");
+    Ok(())
+}
+
+#[derive(Args)]
+#[command(
+    mut_group("join_token", |group| group.required(true)),
+    after_help = "Examples:
+  hamesh join TOKEN
+  hamesh join TOKEN --pair tie-breaker
+  hamesh join --token-file /root/token --node-name lb2
+  hamesh join TOKEN --instance shop    # one of several witnesses on this host
+  ssh lb1 hamesh token | hamesh join -"
+)]
+pub struct JoinArgs {
+    #[command(flatten)]
+    token: TokenOption,
+    /// Run a witness as hamesh-witness@NAME. That is the default if this host is already in another
+    /// cluster.
+    #[arg(long, value_name = "NAME", conflicts_with = "config")]
+    instance: Option<WitnessInstance>,
+    /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS,
+    /// power-fencing or none.
+    #[arg(long, value_name = "CHOICE", conflicts_with_all = ["config", "instance"])]
+    pair: Option<Choice>,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+impl JoinArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let token = self.token.read()?.context("no join token was given")?;
+        if let Some(path) = &self.node.config {
+            return join_with_config(path, &token);
+        }
+
+        provision::require_root()?;
+        let host = Host::inspect(&token.addresses);
+        let overrides = &self.node.overrides;
+
+        // A witness runs as a separate instance on request, or if the host is in another cluster.
+        let is_requested = self.instance.is_some();
+        let instance = self
+            .instance
+            .or_else(|| WitnessInstance::for_cluster(token.cluster));
+        if let Some(instance) = instance
+            && (is_requested || token.role == Role::Witness)
+        {
+            return join_as_instance(&instance, &host, overrides, &token);
+        }
+
+        let load = || match NodeFile::load(overrides)? {
+            Some(file) => Ok(file),
+            None => draft_node_file(&host, overrides, Some(&token), &[]),
+        };
+        let mut file = load()?;
+        if !check_membership(&file.config.node, Some(&token), None)? {
+            check_cluster_file_available(&file.config, &token)?;
+            println!(
+                "joining as {} with the address {}",
+                file.config.node.name, file.config.node.address
+            );
+            provision::join_cluster(&file.config, &token, LeasePort::Probe)?;
+            // Load again, because the VIPs in the copied `cluster.toml` determine the interface.
+            // `start_service` reports any errors in that file.
+            file = load().unwrap_or(file);
+        }
+
+        provision::print_node(&file.config.node);
+        // Save only now, so that the values of a failed attempt do not affect the next one.
+        file.save()?;
+
+        match (start_service(file.config.node.role)?, self.pair) {
+            (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
+            (Some(status), None) => pair::offer_choices(&status),
+            (None, Some(_)) => println!(
+                "warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"
+            ),
+            (None, None) => {
+                println!("if the cluster has only two directors, then run `hamesh pair`");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Joins as a witness that has its own configuration file and systemd unit on this host.
+fn join_as_instance(
+    instance: &WitnessInstance,
+    host: &Host,
+    overrides: &Overrides,
+    token: &JoinToken,
+) -> Result<(), Failure> {
+    if token.role != Role::Witness {
+        return Err(
+            "--instance is for witnesses. Create the token with `hamesh token --role witness`"
+                .to_owned()
+                .into(),
+        );
+    }
+
+    let file = match NodeFile::load_from(instance.file(), overrides)? {
+        Some(file) => file,
+        None => instance.draft(&host.detect(overrides, &[])?)?,
+    };
+    if !check_membership(&file.config.node, Some(token), None)? {
+        provision::join_cluster(&file.config, token, LeasePort::Probe)?;
+    }
+
+    provision::print_node(&file.config.node);
+    file.save()?;
+
+    let unit = instance.unit();
+    if start_unit(Unit(&unit), &instance.file())?.is_some() {
+        println!(
+            "\nThis witness runs as {unit}. To reach it, add `--config {}` to a command.",
+            instance.file().display()
+        );
+    }
+    Ok(())
+}
+
+/// Implements `hamesh join --config`, which obtains an identity but does not start the service.
+fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
+    let config = hamesh_config::load_for_join(path)?;
+    if !check_membership(&config.node, Some(token), None)? {
+        let joined = provision::join_cluster(&config, token, LeasePort::Skip)?;
+        if !joined.copied_cluster_file
+            && let Some(missing) = missing_cluster_file(&config)
+        {
+            println!(
+                "no configuration was copied: the token is from a witness or a node without a \
+                 cluster.toml"
+            );
+            println!("copy cluster.toml from a director to {}", missing.display());
+        }
+
+        let is_pair = joined
+            .members
+            .values()
+            .map(|member| member.role)
+            .eq([Role::Director; 2]);
+        if is_pair && !joined.has_tie_breaker && config.power_fencing.is_none() {
+            pair::print_offer();
+        }
+    }
+
+    // The copied file can refer to files that are missing on this node.
+    match hamesh_config::load(path) {
+        Ok(_) => println!("\nnext: hamesh run --config {}", path.display()),
+        Err(errors) => println!(
+            "\n{errors}\nnext: fix these errors, then hamesh run --config {}",
+            path.display()
+        ),
+    }
+    Ok(())
+}
+
+/// Returns the path of `cluster.toml` if the configuration names one that does not exist yet.
+fn missing_cluster_file(config: &Config) -> Option<&Path> {
+    let file = config.cluster_file.as_ref()?;
+    file.text.is_none().then_some(file.path.as_path())
+}
+
+/// Fails if a director has no `cluster.toml` and cannot copy one with `token`. It could join, but
+/// would then be unable to start.
+fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
+    let Some(path) = missing_cluster_file(config) else {
+        return Ok(());
+    };
+
+    ensure!(
+        token.config_hash.is_some() || config.node.role == Role::Witness,
+        "the token is from a node without a cluster.toml to copy. If this host runs keepalived, \
+         use `hamesh migrate TOKEN`. Otherwise create the token on a director, or copy its file \
+         to {}",
+        path.display()
+    );
+    Ok(())
+}
+
+/// Generates `hamesh.toml` for the VIPs in an existing `cluster.toml`, or else for `new_vips`.
+fn draft_node_file(
+    host: &Host,
+    overrides: &Overrides,
+    token: Option<&JoinToken>,
+    new_vips: &[IpAddr],
+) -> anyhow::Result<NodeFile> {
+    if let Some(name) = &overrides.interface {
+        nix::net::if_::if_nametoindex(name.as_str())
+            .with_context(|| format!("cannot use the interface {name}"))?;
+    }
+
+    // Resolve the file as a witness, which sees all VIPs and depends on no interface. Errors are
+    // ignored here, because drafting the node file reports them.
+    let observer = NodeConfig {
+        role: Role::Witness,
+        ..NodeConfig::new("witness", UNUSED_ADDRESS)
+    };
+    let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE))
+        .and_then(|cluster| cluster.resolve(&observer));
+    let vips = match existing {
+        Ok(config) => config.vips().into_iter().collect(),
+        Err(_) => new_vips.to_vec(),
+    };
+
+    let source = if token.is_some_and(|token| token.role == Role::Witness) {
+        VipSource::None
+    } else {
+        VipSource::ClusterFile
+    };
+    let detected = host.detect_links(overrides, &vips, token)?;
+    NodeFile::draft(&detected, source)
+}
+
+/// Adapts `hamesh.service` to `role`, and starts it with [`start_unit`].
+fn start_service(role: Role) -> Result<Option<Status>, Failure> {
+    if HAMESH.is_installed() {
+        systemd::apply_role(role)?;
+    }
+    start_unit(HAMESH, Path::new(NODE_FILE))
+}
+
+/// Enables and starts `unit`, and waits until the node configured in `file` is ready.
+///
+/// If the unit is not installed, prints how to start the daemon and returns `None`.
+fn start_unit(unit: Unit<'_>, file: &Path) -> Result<Option<Status>, Failure> {
+    let start = || {
+        let config = hamesh_config::load(file)?;
+        if !unit.is_installed() {
+            println!(
+                "\nthis host has no systemd unit {unit}. Start the daemon with your service \
+                 manager:"
+            );
+            println!("\n  hamesh run --config {}\n", file.display());
+            return Ok(None);
+        }
+
+        unit.set_enabled(true)?;
+        unit.start()?;
+        let status = provision::wait_until_ready(&config, unit, Faults::Allowed)?;
+        provision::print_ready(&status);
+        anyhow::Ok(Some(status))
+    };
+
+    Ok(start().map_err(|error| format!("{error:#}\nFix the cause and run the command again"))?)
+}

@@ -1,0 +1,217 @@
+//! `hamesh status`: prints the state of the cluster once, or whenever it changes.
+//!
+//! The exit code reflects the cluster's health. `render` produces the text.
+
+mod render;
+
+pub use render::{guarantee_line, problem_list};
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use super::options::QueryOptions;
+use super::output::{self, BAD, paint};
+use hamesh_node::admin::status::report::{Health, Status};
+use hamesh_node::cluster::history::Severity;
+use std::io::{IsTerminal, stdout};
+use std::process::ExitCode;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+use terminal_size::{Height, Width, terminal_size};
+
+/// The time limit for a summary. A daemon that takes longer is probably frozen.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const WAIT_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of obstacles that a timeout of `--wait` reports.
+const MAX_OBSTACLES: usize = 5;
+/// The ANSI sequences that move the cursor to the top left corner and erase the screen.
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
+
+#[derive(clap::Args)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    query: QueryOptions,
+    /// Also exit with 1 if the cluster is degraded.
+    #[arg(long)]
+    check: bool,
+    /// First wait until the daemon responds and all VIPs are served, or with --check until the
+    /// cluster is healthy.
+    #[arg(long, value_name = "TIMEOUT", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "60s")]
+    wait: Option<humantime::Duration>,
+    /// Print the status again whenever it changes, until interrupted.
+    #[arg(long, conflicts_with_all = ["check", "wait"])]
+    watch: bool,
+    /// List all VIPs, services and problems, instead of the 20 most urgent of each.
+    #[arg(long)]
+    all: bool,
+}
+
+impl StatusArgs {
+    pub fn run(&self) -> Result<ExitCode, Failure> {
+        let client = self.query.daemon.client()?.with_timeout(RESPONSE_TIMEOUT);
+        if self.watch {
+            return self.watch(&client);
+        }
+        if let Some(timeout) = self.wait {
+            self.wait(&client, timeout.into())?;
+        }
+
+        let status = self.fetch(&client)?;
+        output::print(&self.format(&status)?)?;
+
+        match self.error_code(&status) {
+            Some(code) => Ok(code.into()),
+            None => Ok(ExitCode::SUCCESS),
+        }
+    }
+
+    /// Requests the status. Only JSON output includes the real servers.
+    fn fetch(&self, client: &Client) -> Result<Status, Failure> {
+        let summary = client.summary()?;
+        // Listing all real servers can be slow. The summary has shown that the daemon responds, so
+        // use a new client with the longer default timeout.
+        if self.query.json && !summary.services.is_empty() {
+            self.query.daemon.client()?.status()
+        } else {
+            Ok(summary)
+        }
+    }
+
+    fn format(&self, status: &Status) -> Result<String, Failure> {
+        if !self.query.json {
+            return Ok(render::render(status, self.all));
+        }
+
+        // With `--watch`, each status is one line of JSON.
+        if self.watch {
+            Ok(serde_json::to_string(status)?)
+        } else {
+            Ok(serde_json::to_string_pretty(status)?)
+        }
+    }
+
+    /// The exit code for `status`, or `None` for success.
+    fn error_code(&self, status: &Status) -> Option<ErrorCode> {
+        if !status.cluster.quorum {
+            return Some(ErrorCode::NoQuorum);
+        }
+
+        match status.health {
+            Health::Critical => Some(ErrorCode::Failed),
+            Health::Degraded => self.check.then_some(ErrorCode::Failed),
+            Health::Ok => None,
+        }
+    }
+
+    /// Implements `--wait`: polls until the exit code would be 0, for at most `timeout`.
+    fn wait(&self, client: &Client, timeout: Duration) -> Result<(), Failure> {
+        let start = Instant::now();
+        loop {
+            let readiness = client
+                .summary()
+                .and_then(|status| self.check_ready(&status));
+            let Err(failure) = readiness else {
+                return Ok(());
+            };
+
+            if failure.code() == ErrorCode::NotPermitted {
+                return Err(failure);
+            }
+            if start.elapsed() >= timeout {
+                let code = failure.code();
+                let timeout = humantime::format_duration(timeout);
+                let message = format!("timed out after {timeout}: {}", failure.into_message());
+                return Err(Failure::new(code, message));
+            }
+
+            sleep(WAIT_INTERVAL);
+        }
+    }
+
+    /// Fails with the problems that keep the exit code from being 0.
+    fn check_ready(&self, status: &Status) -> Result<(), Failure> {
+        let Some(code) = self.error_code(status) else {
+            return Ok(());
+        };
+
+        let obstacles = status
+            .problems
+            .iter()
+            .filter(|problem| problem.severity > Severity::Info)
+            .take(MAX_OBSTACLES);
+        let list: String = obstacles.map(|problem| format!("\n  {problem}")).collect();
+        Err(Failure::new(
+            code,
+            format!("the cluster is {}{list}", status.health),
+        ))
+    }
+
+    /// Implements `--watch`: prints each changed status, until the output is closed.
+    ///
+    /// It keeps running while the daemon is unreachable, so that it also shows a restart.
+    fn watch(&self, client: &Client) -> Result<ExitCode, Failure> {
+        let redraws = stdout().is_terminal() && !self.query.json;
+        let mut previous = String::new();
+        loop {
+            let mut frame = match self.fetch(client) {
+                Ok(status) => self.format(&status)?,
+                Err(failure) if failure.code() == ErrorCode::NotPermitted => return Err(failure),
+                Err(failure) if self.query.json => {
+                    serde_json::json!({ "error": failure.into_message() }).to_string()
+                }
+                Err(failure) => paint(BAD, failure.into_message()),
+            };
+            if redraws && let Some((Width(columns), Height(rows))) = terminal_size() {
+                frame = crop(&frame, columns.into(), rows.into());
+            }
+
+            if frame != previous {
+                if redraws {
+                    // This bypasses `output::print`, which strips escapes under `NO_COLOR`.
+                    print!("{CLEAR_SCREEN}");
+                }
+                let separator = if redraws || self.query.json { "" } else { "\n" };
+                if !output::print(&format!("{frame}{separator}"))? {
+                    return Ok(ExitCode::SUCCESS);
+                }
+                previous = frame;
+            }
+
+            sleep(WATCH_INTERVAL);
+        }
+    }
+}
+
+/// Returns the first lines of `frame` that fit a terminal, so that the top does not scroll away.
+///
+/// Long lines wrap and take several rows, and the last row is left for the cursor.
+fn crop(frame: &str, columns: usize, rows: usize) -> String {
+    let mut used = 0;
+    let mut lines = Vec::new();
+    for line in frame.lines() {
+        let width = anstream::adapter::strip_str(line)
+            .to_string()
+            .chars()
+            .count();
+        used += width.div_ceil(columns.max(1)).max(1);
+        if used >= rows {
+            break;
+        }
+        lines.push(line);
+    }
+
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cropping_counts_wrapped_lines_but_not_styles() {
+        let frame = format!("{}\n\n12345678\nlast", paint(BAD, "1234"));
+        assert_eq!(crop(&frame, 4, 6), frame);
+        assert_eq!(crop(&frame, 4, 5), frame.strip_suffix("\nlast").unwrap());
+    }
+}

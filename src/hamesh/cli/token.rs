@@ -1,0 +1,126 @@
+//! `hamesh token`: creates, lists and revokes join tokens.
+
+use super::exit::Failure;
+use super::options::{DaemonOptions, QueryOptions};
+use super::output::{PLAIN, print};
+use super::table::styled_table;
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::api::routes::TokenList;
+use chrono::Local;
+use clap::{Args, Subcommand, ValueEnum};
+use hamesh_mesh::join::{JoinToken, JoinTokenError};
+use hamesh_state::command::Role;
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+/// The length of a token ID in hexadecimal digits. A whole token is much longer.
+const ID_LEN: usize = 16;
+
+#[derive(Args)]
+#[command(args_conflicts_with_subcommands = true)]
+#[command(after_help = "Examples:
+  hamesh token
+  hamesh token --role witness --ttl 10m
+  hamesh token --count 10 --ttl 1d
+  hamesh token list")]
+pub struct TokenArgs {
+    #[command(subcommand)]
+    command: Option<TokenCommand>,
+    #[command(flatten)]
+    daemon: DaemonOptions,
+    /// The role of the joining node.
+    #[arg(long, default_value = "director")]
+    role: RoleArg,
+    /// How long the token is valid, such as 30m or 2h.
+    #[arg(long, value_name = "DURATION", default_value = "1h")]
+    #[arg(value_parser = hamesh_config::parse_duration)]
+    ttl: Duration,
+    /// How many nodes the token admits [default: 1].
+    #[arg(long, value_name = "NUMBER")]
+    count: Option<NonZeroU16>,
+}
+
+#[derive(Subcommand)]
+enum TokenCommand {
+    /// List the tokens that can still admit a node.
+    #[command(after_help = "Examples:\n  hamesh token list")]
+    List(QueryOptions),
+    /// Make a token invalid.
+    #[command(after_help = "Examples:\n  hamesh token revoke 5f0c2a9d41e7b386")]
+    Revoke {
+        /// An ID from `hamesh token list`, or the token itself.
+        id: String,
+        #[command(flatten)]
+        daemon: DaemonOptions,
+    },
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum RoleArg {
+    Director,
+    Witness,
+}
+
+impl TokenArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let role = match self.role {
+            RoleArg::Director => Role::Director,
+            RoleArg::Witness => Role::Witness,
+        };
+
+        match self.command {
+            None => {
+                let command = AdminCommand::CreateToken {
+                    role,
+                    ttl: self.ttl,
+                    count: self.count,
+                };
+                self.daemon.client()?.wait_for_startup().execute(&command)
+            }
+            Some(TokenCommand::List(options)) => list(&options),
+            Some(TokenCommand::Revoke { id, daemon }) => {
+                let client = daemon.client()?;
+                let id = parse_id(&id)?;
+                client.execute(&AdminCommand::RevokeToken { id })
+            }
+        }
+    }
+}
+
+/// Returns the ID in `text`, which is either an ID or a whole token.
+///
+/// A damaged token is an error. If it were sent as an ID, the daemon would record its secret
+/// in an event.
+fn parse_id(text: &str) -> Result<String, JoinTokenError> {
+    if text.len() <= ID_LEN {
+        Ok(text.to_owned())
+    } else {
+        Ok(JoinToken::parse(text)?.invitation.to_string())
+    }
+}
+
+fn list(options: &QueryOptions) -> Result<(), Failure> {
+    let list: TokenList = options.daemon.client()?.get("/v1/tokens")?;
+
+    let text = if options.json {
+        serde_json::to_string_pretty(&list)?
+    } else {
+        let rows = list.tokens.into_iter().map(|token| {
+            let expiry = token
+                .expires_at
+                .with_timezone(&Local)
+                .format("%Y-%m-%d %H:%M:%S");
+            let cells = [
+                token.id,
+                token.role.to_string(),
+                expiry.to_string(),
+                token.remaining.to_string(),
+            ];
+            (PLAIN, cells)
+        });
+        styled_table(["ID", "ROLE", "EXPIRES", "REMAINING"], rows)
+    };
+
+    print(&text)?;
+    Ok(())
+}

@@ -1,0 +1,305 @@
+//! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
+
+use super::finding::{Finding, abbreviate, or_ok, quote};
+use hamesh_node::admin::status::host_check;
+use hamesh_node::admin::status::problem_kind::{DISK_FAILED, DISK_SLOW};
+use hamesh_node::admin::status::report::Status;
+use crate::setup::keepalived::Keepalived;
+use crate::setup::systemd::KEEPALIVED;
+use hamesh_config::Config;
+use hamesh_gate::Gate;
+use hamesh_kernel::address::find_unassigned;
+use hamesh_state::command::Role;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::{InterfaceFlags, if_nametoindex};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use nix::sys::statvfs::FsFlags;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
+use tokio::runtime::Builder;
+
+const MIB: u64 = 1 << 20;
+/// Less free space is a failure. The Raft log reserves 8 MiB, and more as it grows.
+const MIN_FREE_BYTES: u64 = 16 * MIB;
+/// Less free space is a warning.
+const LOW_FREE_BYTES: u64 = 128 * MIB;
+
+/// Checks the node's listen addresses, and the interfaces that its VIPs require.
+pub fn check_interfaces(config: &Config) -> Vec<Finding> {
+    let mut findings = check_listen_addresses(config);
+
+    let flags: BTreeMap<_, _> = match getifaddrs() {
+        Ok(entries) => entries
+            .map(|entry| (entry.interface_name, entry.flags))
+            .collect(),
+        Err(error) => {
+            return vec![Finding::skipped(format!(
+                "cannot list the interfaces: {error}"
+            ))];
+        }
+    };
+
+    let mut vips_by_interface: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    if config.node.role == Role::Director {
+        for (vip, interface) in config.required_interfaces() {
+            vips_by_interface.entry(interface).or_default().push(vip);
+        }
+    }
+
+    for (interface, vips) in &vips_by_interface {
+        findings.extend(check_link(interface, flags.get(*interface).copied(), vips));
+    }
+
+    let listen: Vec<_> = config
+        .node
+        .address
+        .listen()
+        .map(|address| address.ip().to_string())
+        .collect();
+    let checked = abbreviate(
+        listen
+            .iter()
+            .map(String::as_str)
+            .chain(vips_by_interface.into_keys()),
+    );
+    or_ok(findings, format!("up: {checked}"))
+}
+
+/// Returns a failure for each listen address that cannot be bound, or is on no interface.
+fn check_listen_addresses(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let addresses = || config.node.address.listen().map(|address| address.ip());
+    // A successful bind is not enough, because `ip_nonlocal_bind` allows any address.
+    let unassigned = find_unassigned(addresses()).unwrap_or_default();
+
+    for listen in addresses() {
+        let cause = match UdpSocket::bind((listen, 0)) {
+            Err(error) => error.to_string(),
+            Ok(_) if unassigned.contains(&listen) => "no interface has this address".to_owned(),
+            Ok(_) => continue,
+        };
+
+        let fix =
+            "Assign the address to an interface, or correct `node.listen` and run `hamesh upgrade`";
+        findings.push(Finding::failed(
+            format!("cannot listen on {listen}: {cause}"),
+            fix,
+        ));
+    }
+
+    findings
+}
+
+/// Returns a failure if `interface`, which `vips` require, is missing, down or without carrier.
+///
+/// `flags` is `None` if the kernel lists no interface of that name.
+fn check_link(interface: &str, flags: Option<InterfaceFlags>, vips: &[&str]) -> Option<Finding> {
+    let failed =
+        |state, fix| Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix);
+
+    match flags {
+        // The name may be an alternative name of an interface, which the list does not include.
+        None if if_nametoindex(interface).is_ok() => None,
+        None => Some(failed(
+            "does not exist",
+            "Create it, or correct the name in the configuration",
+        )),
+        Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => {
+            let command = format!("ip link set {} up", quote(interface));
+            Some(failed("is down", "Set it up").with_command(command))
+        }
+        Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => Some(failed(
+            "has no carrier",
+            "Check its cable and its switch port",
+        )),
+        Some(_) => None,
+    }
+}
+
+/// Checks the file system of `data_dir`. A disk problem in the daemon's `status` takes precedence.
+pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
+    match status.and_then(reported_disk_problem) {
+        Some(finding) => finding,
+        None => check_file_system(data_dir),
+    }
+}
+
+/// Returns the daemon's report of a failed or slow local disk. Only the daemon measures writes.
+fn reported_disk_problem(status: &Status) -> Option<Finding> {
+    for problem in &status.problems {
+        if problem.node.as_ref() != Some(&status.node) {
+            continue;
+        }
+
+        let fix = problem.advice.as_deref().unwrap_or_default();
+        if problem.code == DISK_FAILED {
+            return Some(Finding::failed(&problem.message, fix));
+        }
+        if problem.code == DISK_SLOW {
+            return Some(Finding::warning(&problem.message, fix));
+        }
+    }
+
+    None
+}
+
+/// Checks that `data_dir` is on a writable, persistent file system with enough free space.
+fn check_file_system(data_dir: &Path) -> Finding {
+    let name = data_dir.display();
+    let disk = match statfs(data_dir) {
+        Ok(disk) => disk,
+        Err(nix::Error::ENOENT) => {
+            return Finding::failed(
+                format!("{name} does not exist"),
+                "Run `hamesh init` or `hamesh join`",
+            );
+        }
+        Err(error) => return Finding::skipped(format!("cannot inspect {name}: {error}")),
+    };
+
+    let free = disk
+        .blocks_available()
+        .saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
+    let space = format!("{name} has {} MiB free", free / MIB);
+    let make_room = "Free space on its file system. Only the Raft log has reserved space";
+
+    if disk.flags().contains(FsFlags::ST_RDONLY) {
+        let fix = "Look for disk errors with `dmesg`, mount the file system for writing, \
+                   and restart hamesh";
+        Finding::failed(format!("{name} is on a read-only file system"), fix)
+    } else if free < MIN_FREE_BYTES {
+        Finding::failed(space, make_room)
+    } else if disk.files() > 0 && disk.files_free() == 0 {
+        Finding::failed(
+            format!("{name} has no free inodes"),
+            "Delete unused files on its file system",
+        )
+    } else if free < LOW_FREE_BYTES {
+        Finding::warning(space, make_room)
+    } else if disk.filesystem_type() == TMPFS_MAGIC {
+        let fix = "Stop hamesh, move the directory to a disk, and set `node.data_dir`";
+        Finding::warning(
+            format!("{name} is on a tmpfs, so a reboot erases this node's keys and votes"),
+            fix,
+        )
+    } else {
+        Finding::ok(space)
+    }
+}
+
+/// Looks for host settings that bypass the gate. The daemon repeats this in the background.
+pub fn check_fencing(config: &Config) -> Vec<Finding> {
+    if !matches!(Gate::is_supported(), Ok(true)) {
+        return vec![Finding::skipped(
+            "cannot read the nftables rules, which needs root and nf_tables",
+        )];
+    }
+
+    let mut found = BTreeSet::new();
+    let runtime = Builder::new_current_thread().enable_all().build();
+    let result = runtime
+        .map_err(Into::into)
+        .and_then(|runtime| runtime.block_on(host_check::check(config, &mut found)));
+
+    let mut findings: Vec<_> = found
+        .iter()
+        .map(|finding| Finding::warning(finding.to_string(), finding.advice()))
+        .collect();
+    if let Err(error) = result {
+        findings.push(Finding::skipped(error));
+    }
+
+    or_ok(findings, "no host setting bypasses the gate")
+}
+
+/// Checks that keepalived runs in guard mode, and otherwise that it does not compete with hamesh.
+pub fn check_keepalived(config: &Config) -> Vec<Finding> {
+    // With the mount option `hidepid`, a user sees only its own processes.
+    if let Err(error) = fs::metadata("/proc/1/cmdline") {
+        return vec![Finding::skipped(format!(
+            "cannot list the processes of other users: {error}"
+        ))];
+    }
+
+    let running = Keepalived::running_in_this_namespace();
+    if config.node.guard {
+        vec![check_guarded(&running)]
+    } else {
+        or_ok(
+            find_competition(config, &running),
+            "does not compete with hamesh",
+        )
+    }
+}
+
+/// Checks that a guard has a keepalived to fence.
+fn check_guarded(running: &[Keepalived]) -> Finding {
+    if !running.is_empty() {
+        return Finding::ok("runs under this guard");
+    }
+
+    let message = "keepalived does not run, so this guard serves no VIP";
+    Finding::failed(message, "Start it").with_command("systemctl start keepalived")
+}
+
+/// Reports each `running` keepalived that speaks VRRP, or else one that would take VIPs at boot.
+fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
+    let vips = config.vips();
+    let stop = |finding: Finding| finding.with_command("systemctl disable --now keepalived");
+    let fix = "Stop and disable keepalived, or remove these VIPs from its file";
+
+    let mut findings = Vec::new();
+    for keepalived in running {
+        if keepalived.checkers_only {
+            continue;
+        }
+
+        let process = format!("keepalived (PID {})", keepalived.pid.unwrap_or_default());
+        let finding = match shared_vips(&keepalived.config_file, &vips) {
+            Some(shared) => Finding::failed(format!("{process} also manages {shared}"), fix),
+            None => Finding::warning(
+                format!("{process} runs beside hamesh"),
+                "Make sure that they share no VIP, VRID or virtual service, or stop keepalived",
+            ),
+        };
+        findings.push(stop(finding));
+    }
+
+    if running.is_empty()
+        && KEEPALIVED.is_installed()
+        && KEEPALIVED.is_enabled()
+        && let Ok(stopped) = Keepalived::find()
+        && let Some(shared) = shared_vips(&stopped.config_file, &vips)
+    {
+        let message = format!("keepalived starts at the next boot, and manages {shared}");
+        findings.push(stop(Finding::warning(message, fix)));
+    }
+
+    findings
+}
+
+/// Lists the `vips` that a keepalived.conf mentions, if it is readable and mentions any.
+fn shared_vips(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<String> {
+    let text = fs::read_to_string(file).ok()?;
+
+    let mut shared = BTreeSet::new();
+    for line in text.lines() {
+        // Both `#` and `!` start a comment.
+        let code = line.split(['#', '!']).next().unwrap_or_default();
+        for word in code.split([' ', '\t', '/', '{', '}']) {
+            if let Ok(address) = word.parse::<IpAddr>()
+                && vips.contains(&address)
+            {
+                shared.insert(address);
+            }
+        }
+    }
+
+    if shared.is_empty() {
+        None
+    } else {
+        Some(abbreviate(shared))
+    }
+}

@@ -1,0 +1,359 @@
+//! Checks the network paths between all pairs of members, and compares their clocks.
+//!
+//! Both checks use a [`Survey`], which has each member's own report of its connections and time.
+
+use super::finding::{Finding, abbreviate, or_ok};
+use super::probe::{ProbeResult, required_mtu};
+use hamesh_node::admin::status::report::NodeStatus;
+use hamesh_node::admin::status::survey::Survey;
+use chrono::TimeDelta;
+use hamesh_mesh::transport::lease_address;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::thread;
+
+/// The largest difference between clocks that passes. Leases tolerate any skew, but a larger one
+/// puts the events of a failover out of order.
+const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
+
+/// Checks the mesh port and the lease port between all members.
+///
+/// `local` is the name of this node. `probe` tests the path from a local address to the mesh
+/// address of a member that is unreachable.
+pub fn check_paths(
+    local: &str,
+    nodes: &[NodeStatus],
+    survey: &Survey,
+    probe: impl Fn(SocketAddr, SocketAddr) -> ProbeResult + Sync,
+) -> Vec<Finding> {
+    let Some(local) = nodes.iter().find(|node| node.name == local) else {
+        return vec![Finding::skipped(
+            "this node has not received the list of members yet",
+        )];
+    };
+
+    let connections = Connections { nodes, survey };
+    let local_breaks = connections.broken_peers(local, Port::Mesh);
+    let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes
+        .iter()
+        .partition(|node| local_breaks.contains(&node.name.as_str()));
+
+    let mut findings = probe_unreachable(local, &unreachable, &connections, &probe);
+
+    // Among the remaining nodes, a broken path can only be located from their reports.
+    for port in [Port::Mesh, Port::Lease] {
+        for group in group_breaks(&reachable, &connections, port) {
+            findings.push(blocked_port(port, &group));
+        }
+    }
+
+    for node in &survey.nodes {
+        if let Some(error) = &node.error
+            && !local_breaks.contains(&node.name.as_str())
+        {
+            findings.push(Finding::skipped(format!("{}: {error}", node.name)));
+        }
+    }
+
+    match nodes.len() {
+        1 => vec![Finding::skipped("the cluster has no other member")],
+        count => or_ok(
+            findings,
+            format!("all {count} members reach each other on both ports"),
+        ),
+    }
+}
+
+/// One of the two UDP ports on which members connect.
+#[derive(Clone, Copy)]
+enum Port {
+    Mesh,
+    Lease,
+}
+
+/// The connections between `nodes`, according to their reports in `survey`.
+struct Connections<'a> {
+    nodes: &'a [NodeStatus],
+    survey: &'a Survey,
+}
+
+impl<'a> Connections<'a> {
+    /// The members whose connection to `node` on `port` is down, according to either end.
+    fn broken_peers(&self, node: &NodeStatus, port: Port) -> Vec<&'a str> {
+        let mut peers = Vec::new();
+        for peer in self.nodes {
+            if self.is_down(&node.name, &peer.name, port)
+                || self.is_down(&peer.name, &node.name, port)
+            {
+                peers.push(peer.name.as_str());
+            }
+        }
+
+        peers
+    }
+
+    /// Whether the node `from` reports that its connection to the node `to` on `port` is down.
+    fn is_down(&self, from: &str, to: &str, port: Port) -> bool {
+        let Some(report) = self.survey.report(from) else {
+            return false;
+        };
+        let Some(peer) = report.peers.get(to) else {
+            return false;
+        };
+
+        match port {
+            Port::Mesh => !peer.mesh,
+            // If both ports are down, only the mesh port is reported.
+            Port::Lease => peer.mesh && !peer.lease,
+        }
+    }
+}
+
+/// Probes all links of the `unreachable` nodes in parallel, and returns one finding per link.
+fn probe_unreachable(
+    local: &NodeStatus,
+    unreachable: &[&NodeStatus],
+    connections: &Connections<'_>,
+    probe: &(impl Fn(SocketAddr, SocketAddr) -> ProbeResult + Sync),
+) -> Vec<Finding> {
+    thread::scope(|scope| {
+        let mut probes = Vec::new();
+        for path in unreachable.iter().flat_map(|node| list_links(local, node)) {
+            let thread = scope.spawn(move || probe(path.source, path.destination));
+            probes.push((path, thread));
+        }
+
+        let mut findings = Vec::new();
+        for (path, thread) in probes {
+            let result = thread.join().unwrap_or(ProbeResult::Silent);
+            let from = connections.broken_peers(path.node, Port::Mesh);
+            findings.push(diagnose_unreachable(
+                local,
+                path.node,
+                path.destination,
+                &from,
+                result,
+            ));
+        }
+
+        findings
+    })
+}
+
+/// The addresses of a probe of one link to `node`.
+#[derive(Clone, Copy)]
+struct ProbePath<'a> {
+    node: &'a NodeStatus,
+    source: SocketAddr,
+    destination: SocketAddr,
+}
+
+/// Returns a path for each link of `node` that has a known address.
+fn list_links<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a>> {
+    let first = ProbePath {
+        node,
+        source: local.address,
+        destination: node.address,
+    };
+
+    let others = node.links.iter().skip(1).filter_map(|link| {
+        let address = link.address.to_socket_addrs().ok()?.min()?;
+        // The status has only the first local address, so the routing table selects the others.
+        let any: IpAddr = if address.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        Some(ProbePath {
+            node,
+            source: SocketAddr::new(any, 0),
+            destination: address,
+        })
+    });
+
+    [first].into_iter().chain(others).collect()
+}
+
+/// A node, and the peers to which its paths are broken.
+struct BrokenPaths<'a> {
+    node: &'a NodeStatus,
+    peers: Vec<&'a str>,
+}
+
+/// Groups the broken paths on `port` among `nodes`, so that each is reported once.
+///
+/// A path is assigned to the end with more broken paths, which is the likely cause.
+fn group_breaks<'a>(
+    nodes: &[&'a NodeStatus],
+    connections: &Connections<'a>,
+    port: Port,
+) -> Vec<BrokenPaths<'a>> {
+    let mut remaining = nodes.to_vec();
+    let mut groups = Vec::new();
+
+    loop {
+        let candidates = remaining.iter().map(|&node| {
+            let mut peers = connections.broken_peers(node, port);
+            peers.retain(|peer| remaining.iter().any(|node| node.name == *peer));
+            BrokenPaths { node, peers }
+        });
+
+        // `max_by_key` returns the last maximum, so reversing makes the first node win a tie.
+        let Some(worst) = candidates.rev().max_by_key(|group| group.peers.len()) else {
+            return groups;
+        };
+        if worst.peers.is_empty() {
+            return groups;
+        }
+
+        remaining.retain(|node| node.name != worst.node.name);
+        groups.push(worst);
+    }
+}
+
+/// Returns the finding for a group of broken paths on `port`.
+fn blocked_port(port: Port, BrokenPaths { node, peers }: &BrokenPaths<'_>) -> Finding {
+    let (kind, number) = match port {
+        Port::Mesh => ("mesh", node.address.port()),
+        Port::Lease => ("lease", lease_address(node.address).port()),
+    };
+
+    let message = format!(
+        "the {kind} port is blocked between {} and {}",
+        node.name,
+        abbreviate(peers)
+    );
+    let fix = format!(
+        "Allow UDP {number} in both directions, on these nodes and between them. With nftables"
+    );
+    Finding::failed(message, fix).with_command(accept_ports(node))
+}
+
+/// Returns the nftables command that opens the mesh port and the lease port of `node`.
+fn accept_ports(node: &NodeStatus) -> String {
+    let ports = format!(
+        "{}-{}",
+        node.address.port(),
+        lease_address(node.address).port()
+    );
+    format!("nft insert rule inet filter input udp dport {ports} accept")
+}
+
+/// Explains why `node` is unreachable at `address`, given the result of a `probe`.
+///
+/// `from` lists the members that have no connection to it.
+fn diagnose_unreachable(
+    local: &NodeStatus,
+    node: &NodeStatus,
+    address: SocketAddr,
+    from: &[&str],
+    probe: ProbeResult,
+) -> Finding {
+    let name = &node.name;
+    let mtu = required_mtu(address);
+    let failed = |cause: &str, fix: String| {
+        Finding::failed(
+            format!(
+                "{name} ({address}) is unreachable from {}: {cause}",
+                abbreviate(from)
+            ),
+            fix,
+        )
+    };
+    let raise_mtu = format!("Raise the MTU of every link between the nodes to at least {mtu}");
+
+    match probe {
+        ProbeResult::Refused => failed(
+            "its port is closed",
+            format!(
+                "Start hamesh on {name}. If it runs, allow UDP {} in the firewall there",
+                address.port()
+            ),
+        ),
+        ProbeResult::Silent => failed(
+            "it does not respond to probes",
+            format!(
+                "Check that {name} is up and its daemon is not frozen. \
+                 Then open its ports. With nftables, on {name}"
+            ),
+        )
+        .with_command(accept_ports(node)),
+        ProbeResult::Responds => {
+            let reason = node.reason.as_deref().unwrap_or("timed out");
+            let cause = format!("it responds to probes, but connections fail ({reason})");
+            let fix = format!(
+                "After a timeout, open the ports on this node. \
+                 Otherwise read the log of {name}. With nftables"
+            );
+            failed(&cause, fix).with_command(accept_ports(local))
+        }
+        ProbeResult::SmallOnly => {
+            failed(&format!("the path drops packets of {mtu} bytes"), raise_mtu)
+        }
+        ProbeResult::RouteMtu(actual) => failed(
+            &format!("the route to it has an MTU of {actual}"),
+            raise_mtu,
+        ),
+        ProbeResult::Error(error) => failed(
+            &error.to_string(),
+            format!(
+                "Check that {name} is up, and this host's route to it and outgoing firewall rules"
+            ),
+        ),
+    }
+}
+
+/// Compares each member's clock with that of the `local` node.
+pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let others: Vec<_> = survey
+        .nodes
+        .iter()
+        .filter(|node| node.name != local)
+        .collect();
+    for node in &others {
+        let Some(report) = &node.report else { continue };
+
+        // The report was made at some time during the request, so only a time outside that interval
+        // counts as skew.
+        let ahead = report.time - node.completed;
+        let behind = node.requested - report.time;
+        let (skew, direction) = if ahead > behind {
+            (ahead, "ahead of")
+        } else {
+            (behind, "behind")
+        };
+
+        if skew > MAX_CLOCK_SKEW {
+            let seconds = skew.as_seconds_f64();
+            let message = format!(
+                "the clock of {} is {seconds:.1} s {direction} that of {local}",
+                node.name
+            );
+            let fix = "Synchronise both with NTP. Leases are safe, but event times, joins \
+                       and certificates depend on it";
+            findings.push(Finding::warning(message, fix).with_command("timedatectl set-ntp true"));
+        }
+    }
+
+    let missing: Vec<_> = others
+        .iter()
+        .filter(|node| node.report.is_none())
+        .map(|node| &node.name)
+        .collect();
+    if others.is_empty() {
+        findings.push(Finding::skipped("the cluster has no other member"));
+    } else if !missing.is_empty() {
+        findings.push(Finding::skipped(format!(
+            "no report from {}",
+            abbreviate(missing)
+        )));
+    }
+
+    or_ok(
+        findings,
+        format!(
+            "all clocks are within {} s of this node's",
+            MAX_CLOCK_SKEW.num_seconds()
+        ),
+    )
+}

@@ -1,0 +1,267 @@
+//! Switches a host from keepalived to hamesh and back.
+//!
+//! The two daemons never run together, and this host serves nothing in between. The VIPs stay up
+//! because the daemon that stops sends priority 0, so another router takes over after Skew_Time,
+//! which is below 1 s with VRRPv2 or 1 s advertisements. That router must already be BACKUP, so
+//! each direction ends with a wait for the new daemon.
+
+use super::files::{self, NODE_FILE};
+use super::keepalived::Keepalived;
+use super::readiness::election_time;
+use super::systemd::{HAMESH, KEEPALIVED};
+use hamesh_node::failover;
+use hamesh_node::process::daemon::data_dir::DataDir;
+use anyhow::{Context, Result};
+use hamesh_config::{Config, Diagnostic, NodeConfig};
+use hamesh_gate::{Gate, GateError};
+use hamesh_kernel::ipvs::Ipvs;
+use hamesh_mesh::transport::lease_address;
+use nix::net::if_::if_nametoindex;
+use serde::{Deserialize, Serialize};
+use std::net::UdpSocket;
+use std::path::{Path, PathBuf};
+use std::{fs, io, thread};
+
+/// The name of the [`Record`]'s file in the data directory.
+pub const RECORD_FILE: &str = "migration.toml";
+
+/// The state that a rollback restores. It is kept in the data directory until the rollback is
+/// complete.
+#[derive(Serialize, Deserialize)]
+pub struct Record {
+    /// Whether keepalived started at boot.
+    pub keepalived_enabled: bool,
+    /// The text of `hamesh.toml`, if the migration generated it.
+    pub node_file: Option<String>,
+}
+
+impl Record {
+    /// Reads the record in `data_dir`, or returns `None` if there is none.
+    pub fn read(data_dir: &Path) -> Result<Option<Self>> {
+        let path = data_dir.join(RECORD_FILE);
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+
+        let record =
+            toml::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))?;
+        Ok(Some(record))
+    }
+
+    pub fn write(&self, data_dir: &Path) -> Result<()> {
+        files::write(&data_dir.join(RECORD_FILE), &toml::to_string(self)?)
+    }
+}
+
+/// Returns the reasons why hamesh would not do what `keepalived` does with `config`.
+///
+/// `config` must have the warnings of [`files::NodeFile::scan_scripts`].
+pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
+    let mut reasons = Vec::new();
+
+    if config.warnings.iter().any(Diagnostic::blocks_migration) {
+        reasons.push(
+            "a script controls keepalived and would stop working under hamesh. Replace the line \
+             as shown above, and reload keepalived",
+        );
+    }
+    if config.node.guard {
+        reasons.push(
+            "this node runs in guard mode. See \"Replacing keepalived\" on the manual's page on \
+             guard mode",
+        );
+    }
+    if keepalived.vrrp_only && !config.services.is_empty() {
+        reasons.push(
+            "keepalived runs with --vrrp, but hamesh would also run the virtual servers. Remove \
+             them",
+        );
+    }
+    if keepalived.checkers_only && !config.instances.is_empty() {
+        reasons.push(
+            "keepalived runs with --check, but hamesh would also run the VRRP instances. Remove \
+             them",
+        );
+    }
+    if keepalived.namespace.is_some() {
+        reasons.push("keepalived runs with --namespace. Use `net_namespace` in its file instead");
+    }
+
+    reasons.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns the reasons why the switch would fail on this host.
+pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
+    let mut reasons = Vec::new();
+
+    let manual = "See \"Migrating by hand\" in the manual";
+    if let Some(unit) = [HAMESH, KEEPALIVED]
+        .into_iter()
+        .find(|unit| !unit.is_installed())
+    {
+        reasons.push(format!("this host has no systemd unit {unit}. {manual}"));
+    } else if keepalived.pid.is_some() && keepalived.pid != KEEPALIVED.main_pid() {
+        reasons.push(format!(
+            "the running keepalived was not started by {KEEPALIVED}. {manual}"
+        ));
+    }
+
+    if matches!(Gate::is_supported(), Ok(false)) {
+        reasons.push(GateError::NoNfTables.to_string());
+    }
+    if !config.services.is_empty()
+        && Ipvs::open().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    {
+        reasons.push(
+            "the file has virtual servers, but this kernel has no IPVS. Run `modprobe ip_vs`"
+                .to_owned(),
+        );
+    }
+
+    for (name, instance) in &config.instances {
+        if if_nametoindex(instance.interface.as_str()).is_err() {
+            reasons.push(format!(
+                "the interface {} of vip.{name} does not exist",
+                instance.interface
+            ));
+        }
+    }
+
+    // A running hamesh has bound the ports itself.
+    if HAMESH.main_pid().is_none() {
+        reasons.extend(port_blockers(config));
+    }
+
+    reasons
+}
+
+/// Returns a reason for each mesh or lease port that cannot be bound.
+fn port_blockers(config: &Config) -> Vec<String> {
+    let mut reasons = Vec::new();
+    let mesh_addresses = config.node.address.listen();
+    for address in mesh_addresses.flat_map(|mesh| [mesh, lease_address(mesh)]) {
+        if let Err(error) = UdpSocket::bind(address) {
+            reasons.push(format!(
+                "cannot listen on {address}/udp: {error}. Use another --address"
+            ));
+        }
+    }
+    reasons
+}
+
+/// Stops keepalived and starts hamesh. Until [`commit`], a reboot returns the host to keepalived.
+pub fn switch_to_hamesh(keepalived: &Keepalived, config: &Config) -> Result<()> {
+    KEEPALIVED.stop()?;
+    if keepalived.keeps_vips {
+        // hamesh removes the VIPs at its start. Without priority 0, another router needs a timeout
+        // to take over.
+        thread::sleep(election_time(config));
+    }
+
+    HAMESH.start()
+}
+
+/// Makes hamesh start at boot instead of keepalived.
+pub fn commit() -> Result<()> {
+    KEEPALIVED.set_enabled(false)?;
+    HAMESH.set_enabled(true)
+}
+
+/// The result of [`switch_to_keepalived`].
+pub struct Departure {
+    /// Whether the cluster confirmed the removal of this node.
+    pub was_removed: bool,
+    /// The directory that has the node's former keys and Raft log.
+    pub archive: PathBuf,
+}
+
+/// Stops hamesh, removes the node from its cluster, and starts keepalived. It can be repeated after
+/// an error.
+///
+/// The removal must precede keepalived's first advertisement, because members do not yield to a
+/// member's address.
+pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Departure> {
+    HAMESH.set_enabled(false)?;
+    KEEPALIVED.set_enabled(record.keepalived_enabled)?;
+
+    let data_dir = DataDir::new(&node.data_dir);
+    let was_removed = data_dir.leave_during(|| HAMESH.stop())?;
+    failover::remove_gate(Some(&node.data_dir))
+        .context("cannot remove the gate, which would block keepalived")?;
+    let archive = data_dir.archive("rolled-back", RECORD_FILE)?;
+
+    KEEPALIVED.start()?;
+
+    // Remove the generated `hamesh.toml`, unless the operator has edited it.
+    if record.node_file.is_some() && fs::read_to_string(NODE_FILE).ok() == record.node_file {
+        fs::remove_file(NODE_FILE).with_context(|| format!("cannot remove {NODE_FILE}"))?;
+    }
+    let path = node.data_dir.join(RECORD_FILE);
+    fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+
+    Ok(Departure {
+        was_removed,
+        archive,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::setup::files::VipSource;
+    use crate::setup::host::Detected;
+    use hamesh_config::MemoryFiles;
+    use std::time::Duration;
+
+    const KEEPALIVED_CONF: &str = "
+        vrrp_instance web {
+            interface eth0
+            virtual_router_id 51
+            advert_int 2
+            @lb1 priority 150
+            virtual_ipaddress {
+                10.0.0.100/24
+            }
+        }";
+
+    fn config() -> Config {
+        let node = Detected {
+            name: "a".into(),
+            listen: "10.0.0.11:7112".parse().unwrap(),
+            second_link: None,
+            interface: "eth0".into(),
+        };
+        let path = "/etc/my \"keepalived\".conf";
+        let node_file =
+            files::node_toml(&node, VipSource::Keepalived(Path::new(path), Some("lb1")));
+        let files =
+            MemoryFiles::from_iter([(NODE_FILE, node_file.as_str()), (path, KEEPALIVED_CONF)]);
+        hamesh_config::load_from(files, Path::new(NODE_FILE)).unwrap()
+    }
+
+    #[test]
+    fn generated_file_selects_the_lines_of_the_config_id() {
+        assert_eq!(config().instances["web"].priority, Some(150));
+        assert_eq!(election_time(&config()), Duration::from_secs(8));
+    }
+
+    #[test]
+    fn option_blocks_migration_only_if_it_hides_part_of_the_file() {
+        let blockers = |keepalived| config_blockers(&keepalived, &config()).join("\n");
+        assert_eq!(
+            blockers(Keepalived {
+                vrrp_only: true,
+                ..Keepalived::default()
+            }),
+            ""
+        );
+        assert!(
+            blockers(Keepalived {
+                checkers_only: true,
+                ..Keepalived::default()
+            })
+            .contains("--check")
+        );
+    }
+}

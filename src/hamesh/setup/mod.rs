@@ -1,0 +1,12 @@
+//! Prepares a host for the daemon. These are the building blocks of `hamesh init`, `join` and
+//! `migrate`.
+
+pub mod files;
+pub mod host;
+pub mod keepalived;
+pub mod lan;
+pub mod migration;
+pub mod power_fencing;
+pub mod readiness;
+pub mod systemd;
+pub mod witness;

@@ -1,0 +1,5 @@
+//! Shows the state of a running cluster to the operator, and carries out changes to it.
+
+pub mod api;
+pub mod rollout;
+pub mod status;

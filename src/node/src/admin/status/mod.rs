@@ -1,0 +1,22 @@
+//! Collects the state of this node and its peers, and finds their problems.
+//!
+//! `collector` takes a `snapshot` of the daemon's components. `diagnosis` searches it for the
+//! problems that `problem_kind` lists, and the result is the status defined in `report`. `monitor`
+//! repeats the diagnosis in the background, and records when each problem begins and ends.
+
+pub(crate) mod collector;
+pub(crate) mod counters;
+mod diagnosis;
+mod ending;
+pub mod explain;
+#[cfg(test)]
+mod fixtures;
+pub mod host_check;
+pub(crate) mod maintenance;
+pub(crate) mod monitor;
+pub mod problem_kind;
+pub mod recovery;
+pub mod report;
+pub(crate) mod snapshot;
+mod standing;
+pub mod survey;

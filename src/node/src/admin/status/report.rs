@@ -1,0 +1,298 @@
+//! The status snapshot behind `hamesh status` and the metrics. Its JSON field names are a stable
+//! interface.
+
+use crate::checks::bfd::SessionStatus;
+use crate::checks::health::{CheckDurations, ServiceStatus};
+use crate::checks::track::TrackStatus;
+use crate::cluster::history::{Problem, Severity};
+use crate::failover::FailoverStatus;
+use chrono::{DateTime, Utc};
+use derive_more::Display;
+use hamesh_config::VipMode;
+use hamesh_state::command::{Role, WallTime};
+use hamesh_state::disk::DiskHealth;
+use hamesh_vrrp::router::StateKind;
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use utoipa::ToSchema;
+
+/// The cluster as seen from one node. It is also available without a quorum, but may then be out of
+/// date.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct Status {
+    pub version: String,
+    /// The name of the local node.
+    pub node: String,
+    /// Increases with each start of the local daemon, also without a quorum.
+    pub incarnation: u64,
+    /// Whether the local node runs in guard mode.
+    pub guard: bool,
+    pub health: Health,
+    pub cluster: ClusterStatus,
+    pub nodes: Vec<NodeStatus>,
+    pub vips: Vec<VipStatus>,
+    pub services: Vec<ServiceStatus>,
+    pub bfd: Vec<SessionStatus>,
+    /// The problems of the cluster and of all reachable nodes, the most severe first.
+    pub problems: Vec<Problem>,
+    /// The same problems as text.
+    pub warnings: Vec<String>,
+    #[serde(skip)]
+    pub metrics: LocalMetrics,
+}
+
+/// The highest severity among a set of problems.
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Health {
+    /// There are no problems, or only notices.
+    Ok,
+    /// Clients are served, but something has failed or is not redundant.
+    Degraded,
+    /// Clients are not served, or two hosts may serve one VIP.
+    Critical,
+}
+
+impl Health {
+    /// The health that follows from the most severe of `problems`.
+    pub(super) fn of<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Self {
+        match problems.into_iter().map(|problem| problem.severity).max() {
+            None | Some(Severity::Info) => Self::Ok,
+            Some(Severity::Warning) => Self::Degraded,
+            Some(Severity::Critical) => Self::Critical,
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct ClusterStatus {
+    pub name: String,
+    pub id: String,
+    /// Starts at 1, and increases with each forced recovery.
+    pub epoch: u32,
+    /// Whether the local node reaches a quorum.
+    pub quorum: bool,
+    #[serde(default)]
+    pub guarantee: Guarantee,
+    /// The chosen tie-breaker. It is in force only in a pair.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub tie_breaker: Option<IpAddr>,
+    pub leader: Option<String>,
+    pub term: u64,
+    /// The index of the last log entry that the local node has applied.
+    pub applied: u64,
+    #[serde(default)]
+    pub formats: ClusterFormats,
+}
+
+/// The mechanism that keeps two nodes from serving one VIP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Guarantee {
+    /// A node serves only with a majority of the voters.
+    #[default]
+    Quorum,
+    /// A director of a pair takes over once the other one is off.
+    PowerFencing,
+    /// A director of a pair serves alone while the tie-breaker answers. Both do if it answers in
+    /// both halves of a split LAN.
+    TieBreaker,
+}
+
+/// The formats of the files that all nodes write.
+#[derive(Default, Serialize, Deserialize, ToSchema)]
+pub struct ClusterFormats {
+    /// Increases with `hamesh upgrade --finalize`. Every member must support it.
+    pub level: u8,
+    /// The version of the Raft log and of backups.
+    pub log: u8,
+    /// The version of the lease record.
+    pub lease_record: u8,
+}
+
+/// The formats of one node's binary.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct NodeFormats {
+    /// The lowest format level that it supports.
+    pub oldest_level: u8,
+    /// The highest format level that it supports.
+    pub newest_level: u8,
+    /// The version of the messages between it and the local node.
+    pub wire: u8,
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct NodeStatus {
+    pub name: String,
+    pub id: u64,
+    /// `director` or `witness`.
+    #[schema(value_type = String)]
+    pub role: Role,
+    pub rack: String,
+    /// The mesh address on the first link, as seen from the local node.
+    #[schema(value_type = String)]
+    pub address: SocketAddr,
+    /// The links between the local node and this one, in the order of `node.listen`. Empty for the
+    /// local node.
+    #[serde(default)]
+    pub links: Vec<LinkStatus>,
+    /// Whether it is connected to the local node in both directions.
+    pub reachable: bool,
+    /// Whether it is also connected on the lease port.
+    pub lease_port_reachable: bool,
+    /// Whether it is reachable, but does not follow the Raft log. It then cannot help with a
+    /// failover.
+    #[serde(default)]
+    pub lagging: bool,
+    pub voter: bool,
+    pub drained: bool,
+    /// Why it is unreachable, or why it is not a voter.
+    pub reason: Option<String>,
+    pub version: Option<String>,
+    /// Null while it is not connected.
+    pub formats: Option<NodeFormats>,
+    /// One entry per VRRP instance, such as `eth0 up 10.0.0.1 (web)`. An instance in FAULT has
+    /// `FAULT` instead of `up`.
+    pub interfaces: Vec<String>,
+    /// The reasons why some of its VIPs are in FAULT. Empty while it is unreachable.
+    pub faults: Vec<String>,
+    /// Increases with each start of the node.
+    pub incarnation: u64,
+}
+
+/// One network path to a member.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct LinkStatus {
+    /// The address or host name that the member advertises on this link, with the port.
+    pub address: String,
+    /// Whether the local node has received from it on both ports within the last two seconds.
+    pub up: bool,
+}
+
+/// A `[vip.NAME]` section, with the lease that covers it.
+///
+/// An anycast VIP has one lease per director. `token`, `session` and `lease_remaining_ms` then
+/// describe the local one.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct VipStatus {
+    pub name: String,
+    /// `vrrp`, `routed` or `anycast`.
+    #[serde(default)]
+    #[schema(value_type = String)]
+    pub mode: VipMode,
+    /// The sync group whose lease it shares.
+    pub sync: Option<String>,
+    /// `INIT`, `BACKUP`, `CLAIMING`, `MASTER` or `FAULT` on the local node, or `-` if it has no
+    /// priority there.
+    #[schema(value_type = String)]
+    pub state: VipState,
+    /// Always null for an anycast VIP.
+    pub holder: Option<String>,
+    /// The nodes that announce it as a host route, ordered by name. Always empty for a VRRP VIP.
+    #[serde(default)]
+    pub announced_by: Vec<String>,
+    /// The router outside the cluster that the local node follows as BACKUP.
+    #[schema(value_type = Option<String>)]
+    pub external_master: Option<IpAddr>,
+    /// The target of `hamesh vip move`.
+    pub pinned: Option<String>,
+    /// The holder's fencing token.
+    pub token: Option<u64>,
+    /// The holder's session ID.
+    pub session: Option<u64>,
+    /// Known only on the holder.
+    pub lease_remaining_ms: Option<u128>,
+    pub gate: GateState,
+    #[schema(value_type = Vec<String>)]
+    pub addresses: Vec<IpAddr>,
+    /// Null unless the mode is `vrrp`.
+    pub vrid: Option<u8>,
+    /// The trackers on the local node.
+    pub track: Vec<TrackStatus>,
+    /// Highest priority first.
+    pub candidates: Vec<CandidateStatus>,
+    pub health: Health,
+    /// The nodes that can take over, in the order in which they would.
+    pub standbys: Vec<String>,
+    /// The reachable nodes on which it is in FAULT.
+    pub faults: Vec<FaultStatus>,
+    /// When `holder` or `announced_by` last changed, if the history still has that event.
+    pub since: Option<DateTime<Utc>>,
+}
+
+impl VipStatus {
+    /// The nodes that hold a lease for the VIP.
+    pub fn holders(&self) -> &[String] {
+        if self.mode == VipMode::Anycast {
+            &self.announced_by
+        } else {
+            self.holder.as_slice()
+        }
+    }
+
+    /// The number of nodes that would remain to serve the VIP if one holder failed.
+    pub fn spare_nodes(&self) -> usize {
+        self.holders().len().saturating_sub(1) + self.standbys.len()
+    }
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct FaultStatus {
+    pub node: String,
+    /// Such as `process haproxy is down`.
+    pub reason: String,
+}
+
+/// The state of a VRRP instance on the local node.
+#[derive(Clone, Copy, Display, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VipState {
+    #[serde(rename = "-")]
+    #[display("-")]
+    NotConfigured,
+    #[serde(untagged)]
+    Running(StateKind),
+}
+
+/// The state of the local node's gate for one VIP.
+#[derive(Clone, Copy, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum GateState {
+    Open,
+    Closed,
+    /// Disabled by fault injection.
+    Off,
+    #[serde(rename = "-")]
+    #[display("-")]
+    NotConfigured,
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct CandidateStatus {
+    pub node: String,
+    /// Includes the adjustments from trackers.
+    pub priority: u8,
+    pub ineligible_reason: Option<String>,
+    /// The number of recent unplanned losses of this lease.
+    pub losses: u32,
+    /// The time until the candidate may preempt again after those losses.
+    pub hold_down_ms: u128,
+}
+
+/// Values that appear in the metrics but not in the JSON.
+#[derive(Default)]
+pub struct LocalMetrics {
+    pub node_certificate_expiry: WallTime,
+    pub ca_certificate_expiry: WallTime,
+    /// How many external changes to the IPVS table have been repaired.
+    pub ipvs_repairs: u64,
+    pub disk: DiskHealth,
+    pub reload_rejected: bool,
+    pub check_durations: CheckDurations,
+    pub failover: Arc<FailoverStatus>,
+}

@@ -1,0 +1,50 @@
+//! Responses of the status API, for the tests of both its server and its client.
+
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// The status of lb1 in a cluster of three directors, in which lb2 holds the VIP.
+pub fn healthy_trio<Status: DeserializeOwned>() -> Status {
+    parse(&trio())
+}
+
+/// Like [`healthy_trio`], with an anycast VIP that `nodes` announce.
+pub fn anycast_trio<Status: DeserializeOwned>(nodes: &[&str]) -> Status {
+    let mut status = trio();
+
+    let vip = &mut status["vips"][0];
+    vip["mode"] = json!("anycast");
+    vip["holder"] = Value::Null;
+    vip["standbys"] = json!([]);
+    vip["announced_by"] = json!(nodes);
+    if nodes.contains(&"lb1") {
+        vip["state"] = json!("MASTER");
+    }
+
+    parse(&status)
+}
+
+fn trio() -> Value {
+    let nodes = ["lb1", "lb2", "lb3"].map(|name| {
+        json!({
+            "name": name, "id": 1, "role": "director", "rack": "a", "address": "10.0.0.1:7112",
+            "reachable": true, "lease_port_reachable": true, "voter": true, "drained": false,
+            "interfaces": [], "faults": [], "incarnation": 1,
+        })
+    });
+    let vip = json!({
+        "name": "web", "state": "BACKUP", "holder": "lb2", "gate": "closed", "addresses": [],
+        "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
+        "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
+    });
+
+    json!({
+        "version": "", "node": "lb1", "incarnation": 1, "guard": false, "nodes": nodes,
+        "vips": [vip], "services": [], "bfd": [], "warnings": [], "health": "ok", "problems": [],
+        "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 },
+    })
+}
+
+fn parse<Status: DeserializeOwned>(status: &Value) -> Status {
+    serde_json::from_str(&status.to_string()).expect("the sample has the fields of a status")
+}
