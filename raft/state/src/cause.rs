@@ -91,8 +91,8 @@ pub enum Fault {
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[display(rename_all = "snake_case")]
 pub enum FenceCause {
-    /// The voters received no renewal for a whole lease.
+    /// The renewals of the session stopped reaching a quorum.
     Idle,
-    /// The session did not act on a grant or a transfer in time.
+    /// The session kept renewing, but did not act on a grant or a transfer in time.
     Lagging,
 }

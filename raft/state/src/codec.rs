@@ -205,11 +205,14 @@ pub fn decode_unversioned<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, 
     bincode::deserialize(bytes).map_err(|error| DecodeError::Malformed(error.to_string()))
 }
 
+/// A version that is at least as high as the level of every field.
+const ALL_FIELDS: u8 = u8::MAX;
+
 thread_local! {
-    /// The version that is being encoded or decoded, or `u8::MAX` to include all fields.
+    /// The version that is being encoded or decoded, or [`ALL_FIELDS`].
     ///
     /// It is a thread-local because serde cannot pass an argument to the function of a field.
-    static VERSION: Cell<u8> = const { Cell::new(u8::MAX) };
+    static VERSION: Cell<u8> = const { Cell::new(ALL_FIELDS) };
 }
 
 /// Runs `operation`, during which [`Since`] applies the layout of `version`.

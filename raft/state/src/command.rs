@@ -100,13 +100,14 @@ impl ClusterEpoch {
     /// 2255, a token is exact as a JSON number (RFC 8259 section 6).
     #[must_use]
     pub fn next(self, last_token: u64, now: WallTime) -> Self {
-        const MAX_CLOCK_LAG: u64 = 60_000_000;
+        const MICROS_PER_SECOND: u64 = 1_000_000;
+        const MAX_CLOCK_LAG: u64 = 60 * MICROS_PER_SECOND;
         // An epoch that began far ahead of a correct clock would supersede later ones that do not
         // know it.
         const MIN_GAP: u64 = 1_000_000;
         const WRONG_CLOCK_GAP: u64 = 1_000_000_000;
 
-        let clock = now.as_secs() * 1_000_000 + u64::from(now.subsec_micros());
+        let clock = now.as_secs() * MICROS_PER_SECOND + u64::from(now.subsec_micros());
         let last_token = last_token.max(self.first_token);
         let is_clock_wrong = last_token.saturating_sub(clock) > MAX_CLOCK_LAG;
         let gap = if is_clock_wrong {
@@ -289,7 +290,8 @@ pub enum Command {
         /// The proposer's wall clock.
         at: WallTime,
     },
-    /// Records a start of the daemon on a node.
+    /// Records a start of the daemon on a node. The new process must declare again the candidacies
+    /// for the groups that it does not hold.
     Register {
         node: NodeId,
         /// The node's start counter. Must be greater than the registered value.

@@ -27,37 +27,6 @@ pub struct LogEntry {
     pub payload: EntryPayload,
 }
 
-/// The content of a log entry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EntryPayload {
-    /// The no-op that a new leader appends to commit the entries of earlier leaders.
-    Blank,
-    /// A command for [`State::apply`].
-    Command(Arc<Command>),
-    /// A change of voters or learners.
-    Membership(Membership),
-}
-
-/// A Raft vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
-pub struct Vote {
-    /// The term and the candidate.
-    pub leadership: Leadership,
-    /// Whether a quorum has granted the vote.
-    pub committed: bool,
-}
-
-/// The state after applying the log up to and including `last`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Snapshot {
-    /// The last applied entry. `None` before the first one.
-    pub last: Option<LogId>,
-    /// The last applied membership.
-    pub membership: Membership,
-    /// The replicated state.
-    pub state: Arc<State>,
-}
-
 impl LogEntry {
     /// Returns the arguments for [`State::apply`], if this entry has a command.
     pub fn command(&self) -> Option<(u64, Leadership, &Command)> {
@@ -88,4 +57,35 @@ impl LogEntry {
             None
         }
     }
+}
+
+/// The content of a log entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntryPayload {
+    /// The no-op that a new leader appends to commit the entries of earlier leaders.
+    Blank,
+    /// A command for [`State::apply`].
+    Command(Arc<Command>),
+    /// A change of voters or learners.
+    Membership(Membership),
+}
+
+/// A Raft vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
+pub struct Vote {
+    /// The term and the candidate.
+    pub leadership: Leadership,
+    /// Whether a quorum has granted the vote.
+    pub committed: bool,
+}
+
+/// The state after applying the log up to and including `last`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The last applied entry. `None` before the first one.
+    pub last: Option<LogId>,
+    /// The last applied membership.
+    pub membership: Membership,
+    /// The replicated state.
+    pub state: Arc<State>,
 }

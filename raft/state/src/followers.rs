@@ -19,7 +19,7 @@ pub struct Followers {
     /// Since when each follower has been asked to confirm the committed entries, and has not. This
     /// is the send time of the first request after its last confirmation.
     unconfirmed_since: BTreeMap<NodeId, Instant>,
-    /// The last entry that each follower has confirmed. Heartbeats carry it, so that a follower
+    /// The last entry that each follower has acknowledged. Heartbeats carry it, so that a follower
     /// which has lost that entry notices even in an idle cluster.
     acknowledged: BTreeMap<NodeId, LogId>,
 }
@@ -67,12 +67,12 @@ impl Followers {
         }
     }
 
-    /// The latest entry that `follower` has confirmed to this leader.
+    /// The latest entry that `follower` has acknowledged to this leader.
     pub fn acknowledged(&self, follower: NodeId) -> Option<LogId> {
         self.acknowledged.get(&follower).copied()
     }
 
-    /// Forgets the entries that `follower` has confirmed, because it starts with a new log.
+    /// Forgets the entries that `follower` has acknowledged, because it starts with a new log.
     pub fn forget_acknowledged(&mut self, follower: NodeId) {
         self.acknowledged.remove(&follower);
     }

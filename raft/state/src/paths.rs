@@ -16,6 +16,10 @@ use std::time::Duration;
 
 /// How long a link stays up without a datagram. Keep-alives are sent every 500 ms.
 const LINK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The discard-only prefix 100::/64 (RFC 6666).
+const IPV6_ALIAS_PREFIX: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0);
+/// The port of a reserved alias. It is arbitrary, but quinn does not dial port 0.
+const RESERVED_ALIAS_PORT: u16 = 1;
 
 /// The result of the last successful lookup of each link that advertises a host name.
 #[derive(Clone, Debug, Default)]
@@ -172,11 +176,11 @@ impl PathTable {
         let [.., a, b, c] = node.0.to_be_bytes();
         let ip: IpAddr = match self.listen.first() {
             Some(SocketAddr::V6(_)) => {
-                Ipv6Addr::from_bits(0x100 << 112 | u128::from(node.0)).into()
+                Ipv6Addr::from_bits(IPV6_ALIAS_PREFIX.to_bits() | u128::from(node.0)).into()
             }
             Some(SocketAddr::V4(_)) | None => Ipv4Addr::new(0, a, b, c).into(),
         };
-        SocketAddr::new(ip, 1)
+        SocketAddr::new(ip, RESERVED_ALIAS_PORT)
     }
 
     /// Returns the link index and the remote address for each copy of a datagram that QUIC sends to

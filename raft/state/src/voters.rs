@@ -15,6 +15,9 @@ pub const MAX_VOTERS: usize = 5;
 /// The smallest number of voters that keeps a quorum when one of them fails.
 const MIN_REDUNDANT_VOTERS: usize = 3;
 
+/// The number of learners that are promoted together, which keeps the number of voters odd.
+const GROWTH_STEP: usize = 2;
+
 /// The leader's knowledge of the members.
 #[derive(Clone, Debug, Default)]
 pub struct Availability {
@@ -35,20 +38,20 @@ pub fn next(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let members: BTreeSet<NodeId> = voters
+    let member_voters: BTreeSet<NodeId> = voters
         .iter()
         .copied()
         .filter(|node| state.members.contains_key(node))
         .collect();
-    let kept = &members - &nodes.failed;
+    let kept = &member_voters - &nodes.failed;
     let filled = fill(state, kept, round_up_to_odd(voters.len()), nodes, leader);
 
     let next = if filled.len() < MIN_REDUNDANT_VOTERS {
         // Do not shrink to one voter during a short outage: three voters tolerate a failure again
         // as soon as the missing one is back.
-        let missing = &members - &filled;
+        let missing = &member_voters - &filled;
         let awaits_voter =
-            members.len() >= MIN_REDUNDANT_VOTERS && !missing.is_subset(&nodes.absent);
+            member_voters.len() >= MIN_REDUNDANT_VOTERS && !missing.is_subset(&nodes.absent);
         if awaits_voter {
             return None;
         }
@@ -131,12 +134,12 @@ fn grow(
     voters: &BTreeSet<NodeId>,
     nodes: &Availability,
 ) -> Option<BTreeSet<NodeId>> {
-    if !voters.is_subset(&nodes.ready) || voters.len() + 2 > MAX_VOTERS {
+    if !voters.is_subset(&nodes.ready) || voters.len() + GROWTH_STEP > MAX_VOTERS {
         return None;
     }
 
     let mut grown = voters.clone();
-    for _ in 0..2 {
+    for _ in 0..GROWTH_STEP {
         grown.insert(best_learner(state, &grown, nodes)?);
     }
 
@@ -231,6 +234,7 @@ fn rebalance(
             shares_rack_with_promoted: member.rack == new.rack,
         })?;
 
+    // With a difference of one voter, the two racks would only trade their counts.
     let improves_spread = rack_voters(old) >= rack_voters(new) + 2;
     let keeps_spread = rack_voters(old) > rack_voters(new) || old.rack == new.rack;
     let adds_witness = new.role == Role::Witness && old.role != Role::Witness;
@@ -257,7 +261,7 @@ struct DemotionRank {
 pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
     match voters.len() {
         MAX_VOTERS.. => format!("the cluster has the maximum of {MAX_VOTERS} voters"),
-        voting if voting + 2 <= state.members.len() => {
+        voting if voting + GROWTH_STEP <= state.members.len() => {
             "learners are promoted in pairs, once they and all voters \
              have caught up and are reachable"
                 .to_owned()
@@ -369,7 +373,6 @@ mod tests {
             lengthened: false,
             gate,
             fenced: None,
-            fence_cause: None,
         };
         state.sessions.insert(SessionId(node), session);
     }

@@ -617,7 +617,7 @@ fn may_end_grant(command: &Command, sid: SessionId, token: FencingToken, before:
     matches!(command, Command::Release { token: granted, .. } if *granted == token)
         || matches!(command, Command::CloseSession { sid: closed, .. } if *closed == sid)
         || matches!(command, Command::Expire { sid: ended, measured_by, .. }
-            if *ended == sid && *measured_by == leader(1) && session.fenced.is_some())
+            if *ended == sid && *measured_by == leader(1) && session.is_fenced())
         || matches!(command, Command::OpenSession { node, closed_gate, .. }
             if *node == session.node && *closed_gate == Some(session.gate))
 }
@@ -680,7 +680,7 @@ proptest! {
                         continue;
                     }
                     prop_assert_eq!(granted.token, FencingToken(log.index));
-                    prop_assert!(log.state.sessions[&granted.sid].fenced.is_none(), "granted to a fenced session");
+                    prop_assert!(!log.state.sessions[&granted.sid].is_fenced(), "granted to a fenced session");
                     tokens.push(granted.token);
                 }
             }
@@ -689,7 +689,7 @@ proptest! {
             for (sid, session) in &log.state.sessions {
                 prop_assert!(!ended.contains(sid), "an ended session reappeared");
                 let is_candidate = log.state.groups.values().any(|group| group.candidates.contains_key(sid));
-                prop_assert!(session.fenced.is_none() || !is_candidate, "a fenced session is a candidate");
+                prop_assert!(!session.is_fenced() || !is_candidate, "a fenced session is a candidate");
             }
         }
         let copy: Option<State> = codec::LOG.decode(&codec::LOG.encode(codec::LEVELS.newest, &log.state), 1 << 20).ok();

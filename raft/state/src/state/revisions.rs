@@ -106,7 +106,9 @@ impl Revisions {
             return Err(CommandError::RevisionPending(pending.number));
         }
         if new.previous != self.last_number() {
-            return Err(CommandError::RevisionConflict(self.last_number()));
+            return Err(CommandError::RevisionConflict {
+                latest: self.last_number(),
+            });
         }
 
         if let Some(local) = new.local {
@@ -197,7 +199,7 @@ mod tests {
         assert_eq!(revisions.end_trial(1, None), Ok(()));
         assert_eq!(
             revisions.start_trial(&proposal(0, 2)),
-            Err(CommandError::RevisionConflict(1))
+            Err(CommandError::RevisionConflict { latest: 1 })
         );
         assert_eq!(revisions.last_number(), 1);
     }

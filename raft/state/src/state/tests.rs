@@ -1,8 +1,14 @@
 use super::*;
 use crate::address::MeshAddress;
 use crate::cause::{FenceCause, ReleaseCause};
-use crate::command::{ConfigDigest, Family, Handover, NewRevision, Trial};
+use crate::command::{
+    ClusterEpoch, ClusterId, Command, ConfigDigest, Family, FencingToken, GateId, GroupDefinition,
+    Handover, InvitationId, Leadership, LogOrigin, NewMember, NewRevision, NodeId, Outcome, Role,
+    SessionId, Trial,
+};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
 
 const LEADERSHIP: Leadership = Leadership {
     term: 1,
@@ -134,6 +140,23 @@ impl Log {
 }
 
 #[test]
+fn registration_withdraws_the_standby_candidacies_of_the_previous_process() {
+    let mut log = Log::new();
+    let restarted = log.open(1, 1, 1, true).unwrap();
+    let other = log.open(2, 1, 1, true).unwrap();
+    for sid in [restarted, other] {
+        log.declare(sid, "held", 1);
+        log.declare(sid, "standby", 2);
+    }
+    assert!(log.grant("held", restarted));
+
+    log.register(1, 2);
+    assert_eq!(log.state.candidate_on("held", NodeId(1)), Some(restarted));
+    assert!(!log.grant("standby", restarted));
+    assert!(log.grant("standby", other));
+}
+
+#[test]
 fn delayed_or_duplicate_open_is_refused() {
     let mut log = Log::new();
     let first = log.open(1, 1, 1, true).unwrap();
@@ -251,9 +274,14 @@ fn repeated_fence_keeps_first_index() {
     let first = log.index;
     log.apply(&Command::Fence {
         sid: one,
-        cause: FenceCause::Idle,
+        cause: FenceCause::Lagging,
     });
-    assert_eq!(log.state.sessions[&one].fenced, Some(first));
+
+    let expected = AppliedFence {
+        index: first,
+        cause: FenceCause::Idle,
+    };
+    assert_eq!(log.state.sessions[&one].fenced, Some(expected));
 }
 
 #[test]

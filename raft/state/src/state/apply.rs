@@ -1,0 +1,170 @@
+//! Dispatches each command to the method that applies it.
+
+use super::error::Result;
+use super::types::{Candidate, Invitation, Session, State};
+use crate::command::{Command, Leadership, Outcome, RealServerOverride, SessionId};
+use std::net::SocketAddr;
+
+impl State {
+    /// Applies the command that `leadership` appended at log index `index`.
+    pub fn apply(&mut self, index: u64, leadership: Leadership, command: &Command) -> Outcome {
+        let result = match command {
+            Command::Bootstrap {
+                cluster,
+                name,
+                epoch,
+                first_member,
+            } => self.bootstrap(*cluster, name, *epoch, first_member),
+            &Command::Invite {
+                id,
+                secret_hash,
+                role,
+                expires_at,
+                count,
+            } => {
+                let invitation = Invitation {
+                    secret_hash,
+                    role,
+                    expires_at,
+                    count,
+                    used_by: Vec::new(),
+                };
+                self.invite(id, invitation)
+            }
+            Command::RevokeInvitation { id } => self.revoke_invitation(*id),
+            Command::Join {
+                invitation,
+                member,
+                at,
+            } => self.join(*invitation, member, *at),
+            Command::Register {
+                node,
+                incarnation,
+                rack,
+                address,
+            } => self.register(*node, *incarnation, rack, address),
+            Command::Rejoin {
+                node,
+                incarnation,
+                address,
+            } => self.rejoin(*node, *incarnation, address, index, leadership),
+            Command::AnnounceStop { node, incarnation } => self.announce_stop(*node, *incarnation),
+            Command::AdvanceEpoch {
+                epoch,
+                foreign_token,
+            } => self.advance_epoch(*epoch, *foreign_token, index),
+            Command::ReplaceKey { node, key } => self.replace_key(*node, *key),
+            &Command::OpenSession {
+                node,
+                incarnation,
+                attempt,
+                ttl,
+                promise,
+                lengthened,
+                gate,
+                closed_gate,
+            } => {
+                let session = Session {
+                    node,
+                    incarnation,
+                    attempt,
+                    ttl,
+                    promise,
+                    lengthened,
+                    gate,
+                    fenced: None,
+                };
+                self.open_session(SessionId(index), session, closed_gate)
+            }
+            &Command::ShortenLease { sid, ttl, promise } => self.shorten_lease(sid, ttl, promise),
+            Command::CloseSession { sid, grants } => self.close_session(*sid, grants, index),
+            Command::DeclareCandidacy {
+                sid,
+                group,
+                definition,
+                priority,
+                preempt,
+            } => {
+                let candidate = Candidate {
+                    definition: definition.clone(),
+                    priority: *priority,
+                    preempt: *preempt,
+                };
+                self.declare_candidacy(*sid, group, candidate)
+            }
+            Command::WithdrawCandidacy { sid, group } => self.withdraw_candidacy(*sid, group),
+            Command::Release {
+                group,
+                token,
+                to,
+                cause,
+            } => self.release(group, *token, *to, *cause, index),
+            Command::PrepareTransfer { sid, successors } => {
+                self.prepare_transfer(*sid, successors, index)
+            }
+            Command::Amend {
+                group,
+                since,
+                definition,
+            } => self.amend(group, *since, definition, index),
+            Command::Fence { sid, cause } => self.fence(*sid, *cause, index),
+            Command::Expire {
+                sid,
+                measured_by,
+                grants,
+            } => self.expire(*sid, *measured_by, leadership, grants, index),
+            Command::Grant { grants } => self.grant(grants, index),
+            Command::Pin { group, node } => self.pin(group, *node),
+            Command::Drain { node, drained } => self.drain(*node, *drained),
+            Command::Remove { node } => self.remove(*node),
+            Command::OverrideRealServer {
+                service,
+                server,
+                setting,
+            } => self.override_real_server(service, *server, *setting),
+            Command::StartTrial(new) => self.revisions.start_trial(new).map(|()| Outcome::Done),
+            Command::EndTrial { revision, failure } => self
+                .revisions
+                .end_trial(*revision, failure.as_deref())
+                .map(|()| Outcome::Done),
+            Command::SetTieBreaker { address } => {
+                self.tie_breaker = *address;
+                Ok(Outcome::Done)
+            }
+            Command::RaiseFormatLevel(level) => {
+                self.raised_level = self.raised_level.max(*level);
+                Ok(Outcome::Done)
+            }
+        };
+
+        result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
+    }
+
+    /// Returns the state after `commands`, each with the index and the leadership of its log entry.
+    pub fn replayed<'a>(
+        &self,
+        commands: impl IntoIterator<Item = (u64, Leadership, &'a Command)>,
+    ) -> Self {
+        let mut state = self.clone();
+        for (index, leadership, command) in commands {
+            state.apply(index, leadership, command);
+        }
+        state
+    }
+
+    /// Any service name is accepted, because the configuration is not part of the state.
+    fn override_real_server(
+        &mut self,
+        service: &str,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result {
+        let key = (service.to_owned(), server);
+        match setting {
+            Some(setting) => self.server_overrides.insert(key, setting),
+            None => self.server_overrides.remove(&key),
+        };
+
+        Ok(Outcome::Done)
+    }
+}

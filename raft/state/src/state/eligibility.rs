@@ -1,0 +1,179 @@
+//! Whether a session may hold a group, take it over or be pinned to it.
+
+use super::error::{CommandError, Result};
+use super::types::{Candidate, Group, State};
+use crate::command::{
+    GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses, split_anycast_group,
+};
+use std::net::IpAddr;
+
+impl State {
+    /// Returns the reason why `sid` could not be granted `group` even if it had no holder.
+    pub fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<CommandError> {
+        self.ineligible_reason_with(group, sid, |address| self.group_holding(address))
+    }
+
+    /// Like [`Self::ineligible_reason`], with a lookup in [`Self::held_addresses`]. Faster for many
+    /// groups.
+    pub fn ineligible_reason_with<'a>(
+        &'a self,
+        group: &str,
+        sid: SessionId,
+        group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
+    ) -> Option<CommandError> {
+        match self.check_candidacy(group, sid) {
+            Ok(candidate) => address_conflict(group, &candidate.definition, group_holding),
+            Err(error) => Some(error),
+        }
+    }
+
+    /// Returns the candidacy of `sid` if it is eligible apart from address conflicts.
+    fn check_candidacy(&self, group: &str, sid: SessionId) -> Result<&Candidate> {
+        let candidate = self
+            .groups
+            .get(group)
+            .and_then(|group| group.candidates.get(&sid))
+            .ok_or_else(|| self.not_candidate(sid, group))?;
+        let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
+
+        if session.is_fenced() {
+            return Err(CommandError::SessionFenced {
+                node: self.session_owner(sid),
+            });
+        }
+        if let Some(member) = self.members.get(&session.node)
+            && member.drained
+        {
+            return Err(CommandError::Drained {
+                node: member.name.clone(),
+            });
+        }
+        if self.must_withdraw(group, sid) {
+            return Err(CommandError::Yielding {
+                node: self.session_owner(sid),
+            });
+        }
+
+        Ok(candidate)
+    }
+
+    /// Whether `sid` must leave the anycast group `group` to the other directors. False for any
+    /// other group.
+    ///
+    /// A session is unfit if its node is drained or its priority is 0. Like an unfit holder of an
+    /// exclusive group, it keeps serving until a fit one does.
+    pub fn must_withdraw(&self, group: &str, sid: SessionId) -> bool {
+        let Some((vip, _)) = split_anycast_group(group) else {
+            return false;
+        };
+        let Some(own) = self.groups.get(group) else {
+            return false;
+        };
+        if !own.candidates.contains_key(&sid) || self.is_fit(own, sid) {
+            return false;
+        }
+
+        self.anycast_groups(vip).any(|(_, other)| {
+            other
+                .holder
+                .as_ref()
+                .is_some_and(|holder| self.is_fit(other, holder.sid))
+        })
+    }
+
+    /// Whether `sid` is a candidate with a priority above 0, on a node that is not drained.
+    fn is_fit(&self, group: &Group, sid: SessionId) -> bool {
+        let member = self
+            .sessions
+            .get(&sid)
+            .and_then(|session| self.members.get(&session.node));
+        let candidate = group.candidates.get(&sid);
+
+        member.is_some_and(|member| !member.drained)
+            && candidate.is_some_and(|candidate| candidate.priority > 0)
+    }
+
+    /// The definition under which `to` can take over the group from `from`, or `None` if it cannot.
+    pub(super) fn successor_definition(
+        &self,
+        name: &str,
+        from: SessionId,
+        to: SessionId,
+    ) -> Option<&GroupDefinition> {
+        let group = self.groups.get(name)?;
+        let holder = group.holder.as_ref()?;
+        let candidate = group.candidates.get(&to)?;
+        if holder.sid != from || to == from || candidate.definition != holder.definition {
+            return None;
+        }
+
+        // An existing successor is never replaced, because it may already be serving the group.
+        if group.successor.is_some() {
+            return None;
+        }
+
+        // The successor takes over the holder's addresses, so they cannot conflict with another
+        // group.
+        self.check_candidacy(name, to).ok()?;
+
+        Some(&candidate.definition)
+    }
+
+    /// Fails unless `node` is an eligible candidate that holds the group or could take it over.
+    pub(super) fn check_pin(&self, name: &GroupName, node: NodeId) -> Result<()> {
+        let member = self.members.get(&node).ok_or(CommandError::UnknownMember)?;
+        let Some(sid) = self.candidate_on(name, node) else {
+            return Err(CommandError::NotCandidate {
+                node: member.name.clone(),
+                group: name.clone(),
+            });
+        };
+        if let Some(error) = self.ineligible_reason(name, sid) {
+            return Err(error);
+        }
+
+        let definition = self
+            .groups
+            .get(name)
+            .and_then(|group| group.candidates.get(&sid))
+            .map(|candidate| &candidate.definition);
+        if let Some(holder) = self.holder(name)
+            && holder.sid != sid
+            && Some(&holder.definition) != definition
+        {
+            return Err(CommandError::DefinitionMismatch {
+                node: member.name.clone(),
+                group: name.clone(),
+            });
+        }
+
+        Ok(())
+    }
+
+    pub(super) fn not_candidate(&self, sid: SessionId, group: &str) -> CommandError {
+        CommandError::NotCandidate {
+            node: self.session_owner(sid),
+            group: group.to_owned(),
+        }
+    }
+}
+
+/// Finds an address of `definition` that is held in a group that cannot share it with `group`.
+pub(super) fn address_conflict<'a>(
+    group: &str,
+    definition: &GroupDefinition,
+    group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
+) -> Option<CommandError> {
+    for &address in &definition.addresses {
+        if let Some(other) = group_holding(address)
+            && !may_share_addresses(group, other)
+        {
+            return Some(CommandError::AddressHeld {
+                address,
+                group: other.clone(),
+            });
+        }
+    }
+
+    None
+}

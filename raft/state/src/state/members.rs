@@ -1,0 +1,194 @@
+//! The members, from their registration to their removal.
+
+use super::error::{CommandError, Result};
+use super::types::{Member, State};
+use crate::address::MeshAddress;
+use crate::command::{Leadership, NewMember, NodeId, Outcome, Role};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+impl State {
+    /// Whether `node` is a member that an operator has drained.
+    pub fn is_drained(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.drained)
+    }
+
+    /// Whether the cluster consists of two directors.
+    pub fn is_pair(&self) -> bool {
+        self.members.len() == 2
+            && self
+                .members
+                .values()
+                .all(|member| member.role == Role::Director)
+    }
+
+    /// Returns the other director, if `node` is one of a pair.
+    pub fn peer_of(&self, node: NodeId) -> Option<NodeId> {
+        if !self.is_pair() || !self.members.contains_key(&node) {
+            return None;
+        }
+
+        self.members.keys().copied().find(|member| *member != node)
+    }
+
+    /// Returns the address that a director of a pair must reach in order to serve without its peer.
+    pub fn active_tie_breaker(&self) -> Option<IpAddr> {
+        let address = self.tie_breaker?;
+        self.is_pair().then_some(address)
+    }
+
+    /// Looks up a member by name.
+    pub fn member_named(&self, name: &str) -> Option<NodeId> {
+        self.members
+            .iter()
+            .find(|(_, member)| member.name == name)
+            .map(|(id, _)| *id)
+    }
+
+    /// The name of `node` for messages, or its ID if it is not a member.
+    pub fn node_name(&self, node: NodeId) -> String {
+        match self.members.get(&node) {
+            Some(member) => member.name.clone(),
+            None => node.to_string(),
+        }
+    }
+
+    /// Returns the member that a reinstalled machine with `name` and `role` may replace. A member
+    /// with a session may still be serving VIPs.
+    pub fn replaceable_member(&self, name: &str, role: Role) -> Option<NodeId> {
+        let node = self.member_named(name)?;
+        (self.members[&node].role == role && !self.has_session(node)).then_some(node)
+    }
+
+    /// The highest node ID that has been assigned.
+    pub fn last_node(&self) -> NodeId {
+        NodeId(self.last_node)
+    }
+
+    /// Whether `node` is a former member.
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        node.0 <= self.last_node && !self.members.contains_key(&node)
+    }
+
+    fn member_mut(&mut self, node: NodeId) -> Result<&mut Member> {
+        self.members
+            .get_mut(&node)
+            .ok_or(CommandError::UnknownMember)
+    }
+
+    pub(super) fn add_member(&mut self, member: &NewMember) -> NodeId {
+        self.last_node += 1;
+        let node = NodeId(self.last_node);
+        self.members.insert(node, member.clone().into());
+        node
+    }
+
+    pub(super) fn register(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        rack: &str,
+        address: &MeshAddress,
+    ) -> Result {
+        let member = self.member_mut(node)?;
+        if incarnation <= member.incarnation {
+            return Err(stale_incarnation(member, incarnation));
+        }
+
+        member.incarnation = incarnation;
+        member.attempt = 0;
+        rack.clone_into(&mut member.rack);
+        member.address.clone_from(address);
+        member.rejoining = false;
+        member.stopping = false;
+
+        self.withdraw_standby(node);
+        Ok(Outcome::Done)
+    }
+
+    /// The process repeats the command until it is demoted, so its own incarnation is accepted.
+    pub(super) fn rejoin(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        address: &MeshAddress,
+        index: u64,
+        leadership: Leadership,
+    ) -> Result {
+        let member = self.member_mut(node)?;
+        if incarnation < member.incarnation {
+            return Err(stale_incarnation(member, incarnation));
+        }
+
+        member.incarnation = incarnation;
+        member.address.clone_from(address);
+        member.rejoining = true;
+
+        Ok(Outcome::Rejoining(index, leadership))
+    }
+
+    pub(super) fn announce_stop(&mut self, node: NodeId, incarnation: u64) -> Result {
+        let member = self.member_mut(node)?;
+        if incarnation != member.incarnation {
+            return Err(stale_incarnation(member, incarnation));
+        }
+
+        member.stopping = true;
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn replace_key(&mut self, node: NodeId, key: [u8; 32]) -> Result {
+        let member = self.member_mut(node)?;
+        member.key = key;
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn drain(&mut self, node: NodeId, drained: bool) -> Result {
+        let member = self.member_mut(node)?;
+        member.drained = drained;
+
+        if drained {
+            for group in self.groups.values_mut() {
+                if group.pinned == Some(node) {
+                    Arc::make_mut(group).pinned = None;
+                }
+            }
+        }
+
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn remove(&mut self, node: NodeId) -> Result {
+        let member = self.members.get(&node).ok_or(CommandError::UnknownMember)?;
+        if self.has_session(node) {
+            return Err(CommandError::SessionOpen {
+                node: member.name.clone(),
+            });
+        }
+        if self.members.len() == 1 {
+            return Err(CommandError::LastMember {
+                node: member.name.clone(),
+            });
+        }
+
+        let was_director = member.role == Role::Director;
+        self.members.remove(&node);
+
+        // A director keeps the CA key, from which it can derive the secret of any director's token.
+        // It also receives the secret of any token that lists it.
+        if was_director {
+            self.invitations
+                .retain(|_, invitation| invitation.remaining() == 0);
+        }
+
+        Ok(Outcome::Done)
+    }
+}
+
+fn stale_incarnation(member: &Member, incarnation: u64) -> CommandError {
+    CommandError::StaleIncarnation {
+        name: member.name.clone(),
+        incarnation,
+        registered: member.incarnation,
+    }
+}

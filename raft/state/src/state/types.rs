@@ -1,0 +1,226 @@
+//! The data of the replicated state.
+
+use super::releases::Releases;
+use super::revisions::Revisions;
+use crate::address::MeshAddress;
+use crate::cause::{FenceCause, ReleaseCause};
+use crate::codec::FormatLevel;
+use crate::command::{
+    ClusterEpoch, ClusterId, FencingToken, GateId, GroupDefinition, GroupName, InvitationId,
+    LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, WallTime,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+#[cfg(doc)]
+use crate::command::Command;
+
+/// The state that Raft replicates to all members.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct State {
+    /// `None` until [`Command::Bootstrap`] is applied.
+    pub cluster: Option<Cluster>,
+    /// The current members.
+    pub members: BTreeMap<NodeId, Member>,
+    /// The invitations, including used and recently expired ones.
+    pub invitations: BTreeMap<InvitationId, Invitation>,
+    /// The open sessions, including fenced sessions that have not expired yet.
+    pub sessions: BTreeMap<SessionId, Session>,
+    /// The VIP groups that have a holder or a candidate. Successive states share unchanged groups.
+    pub groups: BTreeMap<GroupName, Arc<Group>>,
+    /// Operator overrides, by service name and real server address.
+    pub server_overrides: BTreeMap<(String, SocketAddr), RealServerOverride>,
+    /// The recent versions of the replicated `cluster.toml`.
+    pub revisions: Revisions,
+    /// The tie-breaker that the operator has chosen. It has an effect only in a pair.
+    pub tie_breaker: Option<IpAddr>,
+    pub(super) releases: Releases,
+    /// The highest node ID that has been assigned.
+    pub(super) last_node: u64,
+    /// Zero until the first [`Command::RaiseFormatLevel`].
+    pub(super) raised_level: FormatLevel,
+}
+
+/// The identity of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Cluster {
+    /// The random ID.
+    pub id: ClusterId,
+    /// The display name.
+    pub name: String,
+    /// The current epoch.
+    pub epoch: ClusterEpoch,
+    /// The log that this state belongs to.
+    pub log_origin: LogOrigin,
+    /// The token of a new grant minus its log index. Zero until the first [`Command::AdvanceEpoch`]
+    /// of the log.
+    pub(super) token_offset: u64,
+}
+
+impl Cluster {
+    /// A cluster whose log begins with `epoch`.
+    pub fn new(id: ClusterId, name: String, epoch: ClusterEpoch) -> Self {
+        Self {
+            id,
+            name,
+            epoch,
+            log_origin: epoch.log_origin(),
+            token_offset: 0,
+        }
+    }
+}
+
+/// One node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Member {
+    /// The node name, unique in the cluster.
+    pub name: String,
+    /// Director or witness.
+    pub role: Role,
+    /// The failure domain.
+    pub rack: String,
+    /// The addresses of the mesh endpoint.
+    pub address: MeshAddress,
+    /// SHA-256 of the node's public key.
+    pub key: [u8; 32],
+    /// The last registered start counter, or 0 before the first start.
+    pub incarnation: u64,
+    /// The attempt number of the last session that this incarnation opened.
+    pub(super) attempt: u64,
+    /// Whether an operator has taken the node out of service.
+    pub drained: bool,
+    /// Whether the node has reported an unusable log with [`Command::Rejoin`], and has not
+    /// registered since.
+    pub rejoining: bool,
+    /// Whether the node has sent [`Command::AnnounceStop`], and has not registered since.
+    pub stopping: bool,
+}
+
+impl From<NewMember> for Member {
+    fn from(member: NewMember) -> Self {
+        let NewMember {
+            name,
+            role,
+            rack,
+            address,
+            key,
+        } = member;
+
+        Self {
+            name,
+            role,
+            rack,
+            address,
+            key,
+            incarnation: 0,
+            attempt: 0,
+            drained: false,
+            rejoining: false,
+            stopping: false,
+        }
+    }
+}
+
+/// Permission for a number of nodes to join.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Invitation {
+    /// SHA-256 of the secret.
+    pub secret_hash: [u8; 32],
+    /// The role of the invited node.
+    pub role: Role,
+    /// The expiry time.
+    pub expires_at: WallTime,
+    /// How many nodes it admits in total.
+    pub count: u32,
+    /// The nodes that have joined with this invitation, in order.
+    pub used_by: Vec<NodeId>,
+}
+
+impl Invitation {
+    /// How many more nodes it admits.
+    pub fn remaining(&self) -> u32 {
+        let used = u32::try_from(self.used_by.len()).unwrap_or(u32::MAX);
+        self.count.saturating_sub(used)
+    }
+}
+
+/// A director's lease session. One renewal extends the leases of all its groups.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Session {
+    /// The director.
+    pub node: NodeId,
+    /// The incarnation that opened the session.
+    pub incarnation: u64,
+    /// The attempt number from [`Command::OpenSession`].
+    pub attempt: u64,
+    /// The lease duration.
+    pub ttl: Duration,
+    /// How long after an acknowledgement a voter prevents expiry.
+    pub promise: Duration,
+    /// Whether `ttl` exceeds the node's configuration, because leases were lost repeatedly.
+    pub lengthened: bool,
+    /// The gate that enforces the session's leases.
+    pub gate: GateId,
+    /// The first [`Command::Fence`] for this session. It is never replaced or cleared.
+    pub fenced: Option<AppliedFence>,
+}
+
+impl Session {
+    /// Whether a [`Command::Fence`] for this session has been applied.
+    pub fn is_fenced(&self) -> bool {
+        self.fenced.is_some()
+    }
+}
+
+/// The log entry that fenced a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AppliedFence {
+    /// The log index of the entry.
+    pub index: u64,
+    /// Why the leader fenced the session.
+    pub cause: FenceCause,
+}
+
+/// A VIP group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Group {
+    /// The current grant.
+    pub holder: Option<Grant>,
+    /// The grant that takes effect when the holder transfers or releases the group, or its session
+    /// ends.
+    pub successor: Option<Grant>,
+    /// Why the leader named `successor`.
+    pub transfer_cause: Option<ReleaseCause>,
+    /// The sessions that can serve the group, normally including the holder.
+    pub candidates: BTreeMap<SessionId, Candidate>,
+    /// The preferred node; see [`Command::Pin`].
+    pub pinned: Option<NodeId>,
+}
+
+/// The assignment of a group to a session.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Grant {
+    /// The session.
+    pub sid: SessionId,
+    /// The fencing token.
+    pub token: FencingToken,
+    /// The log index of the last change: the grant itself, the promotion from successor to holder,
+    /// or an amendment.
+    pub since: u64,
+    /// The virtual router and the addresses that the grant covers.
+    pub definition: GroupDefinition,
+}
+
+/// A session's candidacy for a group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Candidate {
+    /// The group as configured on the candidate's node.
+    pub definition: GroupDefinition,
+    /// The effective VRRP priority. A holder uses 0 to request a transfer to another node.
+    pub priority: u8,
+    /// Whether the candidate may preempt a holder with a lower priority.
+    pub preempt: bool,
+}
