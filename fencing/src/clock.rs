@@ -87,6 +87,14 @@ impl LeaseInstant {
         }
     }
 
+    /// The earlier of two instants, chosen separately for each clock.
+    pub fn earlier(self, other: Self) -> Self {
+        Self {
+            with_suspend: self.with_suspend.min(other.with_suspend),
+            raw: self.raw.min(other.raw),
+        }
+    }
+
     /// Rounds down to a whole number of `step`s after `origin` on the raw clock. Both clocks move
     /// by the same amount.
     pub fn round_down(self, origin: Self, step: Duration) -> Self {
@@ -100,14 +108,6 @@ impl LeaseInstant {
         Self {
             with_suspend: self.with_suspend.saturating_sub(excess),
             raw: self.raw - excess,
-        }
-    }
-
-    /// The earlier of two instants, chosen separately for each clock.
-    pub fn earlier(self, other: Self) -> Self {
-        Self {
-            with_suspend: self.with_suspend.min(other.with_suspend),
-            raw: self.raw.min(other.raw),
         }
     }
 }

@@ -37,7 +37,8 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the voters are queried about a suspect session.
 const QUERY_INTERVAL: Duration = Duration::from_millis(10);
-/// The time between ticks while a session or a follower is lagging.
+/// The time between ticks while a session is stale or has yet to act on a grant, or while a
+/// follower is lagging.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a candidate must outrank the holder before it preempts.
 const PREEMPT_DELAY: Duration = Duration::from_secs(1);
@@ -52,6 +53,11 @@ const MAX_CONCURRENT_TRANSFERS: usize = 128;
 /// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive
 /// together.
 const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of renewal intervals in a lease of the configured length.
+const RENEWALS_PER_LEASE: u32 = 5;
+/// A session is stale after this many renewal intervals without a renewal. A lengthened lease
+/// scales that time.
+const STALE_RENEWALS: u32 = 2;
 
 /// An input to [`Grantor::handle`].
 #[derive(Clone, Debug, Hash)]
@@ -177,16 +183,22 @@ impl Suspect {
         })
     }
 
-    /// The voters that have recently reported the session as idle.
-    fn idle_voters(&self, now: LeaseInstant, session: &Session) -> BTreeSet<NodeId> {
-        let limit = idle_limit(session);
-        self.voters_where(|at, activity| is_recent(now, at, session) && activity.idle_time >= limit)
+    /// The voters that have recently reported an idle time of at least `limit`.
+    fn idle_voters(
+        &self,
+        now: LeaseInstant,
+        session: &Session,
+        limit: Duration,
+    ) -> BTreeSet<NodeId> {
+        self.voters_where(|at, activity| {
+            now.since(at) < report_lifetime(session) && activity.idle_time >= limit
+        })
     }
 
     /// The voters that have recently reported that the session has not acted on entry `index`.
     fn lagging_voters(&self, now: LeaseInstant, session: &Session, index: u64) -> BTreeSet<NodeId> {
         self.voters_where(|at, activity| {
-            is_recent(now, at, session) && activity.acted_index < index
+            now.since(at) < report_lifetime(session) && activity.acted_index < index
         })
     }
 }
@@ -367,6 +379,12 @@ impl Grantor {
         Some(self.schedule.deadline()?.later(now))
     }
 
+    /// How often each node has recently lost each group to a failure, and the time until it may
+    /// preempt again.
+    pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), Losses> {
+        self.losses.all(now)
+    }
+
     /// Returns the groups to examine now, or `None` if all decisions are left to the next tick.
     fn apply_event(
         &mut self,
@@ -414,33 +432,6 @@ impl Grantor {
         }
     }
 
-    fn change_leadership(&mut self, now: LeaseInstant, leadership: Option<Leadership>) {
-        // Measurements are only valid within one leadership.
-        if self.leadership.is_some() {
-            self.local_activity.clear();
-        }
-        self.suspects.clear();
-        self.groups.clear();
-        self.queued_transfers.clear();
-        self.replication.reset_progress();
-
-        self.leadership = leadership;
-        self.schedule.request_tick(Some(now));
-    }
-
-    /// Stores a voter's report, if it belongs to the current suspicion of its session.
-    fn record_report(&mut self, now: LeaseInstant, from: NodeId, report: &SessionReport) {
-        if let Some(suspect) = self.suspects.get_mut(&report.sid)
-            && suspect.round == report.round
-        {
-            let activity = Seen {
-                value: report.activity,
-                at: now,
-            };
-            suspect.reports.insert(from, activity);
-        }
-    }
-
     /// Adopts a new applied state, and returns the groups to examine.
     fn apply_state(
         &mut self,
@@ -464,7 +455,7 @@ impl Grantor {
                 state
                     .sessions
                     .get(sid)
-                    .is_some_and(|session| session.fenced.is_some())
+                    .is_some_and(|session| session.is_fenced())
             };
             if is_fenced(&self.state) && !is_fenced(&previous) {
                 // Expire needs reports from after the Fence, so query again at once.
@@ -501,125 +492,57 @@ impl Grantor {
         }
     }
 
-    fn update_responsive(&mut self, now: LeaseInstant) {
-        let sessions = self.state.sessions.iter().filter(|(sid, session)| {
-            self.replication.is_replicating(now, session.node)
-                && self.time_until_stale(**sid, session).is_some()
-        });
-        let responsive = sessions.map(|(sid, _)| *sid).collect();
+    fn change_leadership(&mut self, now: LeaseInstant, leadership: Option<Leadership>) {
+        // Measurements are only valid within one leadership.
+        if self.leadership.is_some() {
+            self.local_activity.clear();
+        }
+        self.suspects.clear();
+        self.groups.clear();
+        self.queued_transfers.clear();
+        self.replication.reset_progress();
 
-        if self.responsive != responsive {
-            self.responsive = responsive;
-            self.schedule.request_scan(now);
+        self.leadership = leadership;
+        self.schedule.request_tick(Some(now));
+    }
+
+    /// Stores a voter's report, if it belongs to the current suspicion of its session.
+    fn record_report(&mut self, now: LeaseInstant, from: NodeId, report: &SessionReport) {
+        if let Some(suspect) = self.suspects.get_mut(&report.sid)
+            && suspect.round == report.round
+        {
+            let activity = Seen {
+                value: report.activity,
+                at: now,
+            };
+            suspect.reports.insert(from, activity);
         }
     }
 
-    /// The time until the session's last renewal is two renewal intervals old. `None` if it already
-    /// is, or if the session has no quorum yet.
-    fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
-        let activity = self.local_activity.get(&sid)?;
-        if activity.acted_index == 0 {
+    /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's
+    /// grant.
+    fn propose_relayed(
+        &self,
+        now: LeaseInstant,
+        from: NodeId,
+        proposal: RelayedProposal,
+    ) -> Option<Action> {
+        let RelayedProposal {
+            group,
+            token,
+            change,
+        } = proposal;
+        let leadership = self.leadership?;
+
+        let sid = self.find_grantee(&group, token)?;
+        if self.state.sessions.get(&sid)?.node != from {
             return None;
         }
 
-        let age = activity.renewal_age?;
-        (session.ttl * 2 / 5)
-            .checked_sub(age)
-            .filter(|remaining| !remaining.is_zero())
-    }
-
-    /// Whether the local voter has seen the session act on its latest grant or transfer, and
-    /// therefore on all of them.
-    fn has_acted(&self, sid: SessionId) -> bool {
-        let latest = self.latest_grants.get(&sid).copied().unwrap_or(0);
-        self.local_activity
-            .get(&sid)
-            .is_some_and(|activity| activity.acted_index >= latest)
-    }
-
-    /// The earliest time at which a session may become stale, idle, due for a query or ready to
-    /// expire.
-    ///
-    /// The grantor only learns of renewals through ticks, so it polls while a session is lagging.
-    fn next_session_check(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let mut timers = Vec::new();
-        if self.replication.has_lagging_follower() {
-            timers.push(now + LAG_CHECK_INTERVAL);
-        }
-
-        for (sid, session) in &self.state.sessions {
-            let until_stale = self.time_until_stale(*sid, session);
-            if let Some(delay) = until_stale {
-                timers.push(now + delay);
-            }
-            if let Some(local) = self.local_activity.get(sid) {
-                let until_idle = idle_limit(session).saturating_sub(local.idle_time);
-                timers.push(now + until_idle);
-            }
-
-            let is_lagging = until_stale.is_none() || !self.has_acted(*sid);
-            if is_lagging {
-                timers.push(now + LAG_CHECK_INTERVAL);
-            }
-
-            if let Some(suspect) = self.suspects.get(sid) {
-                if let Some(at) = suspect.queried_at {
-                    timers.push(at + QUERY_INTERVAL);
-                }
-                for report in suspect.reports.values() {
-                    timers.push(report.at + session.promise.saturating_sub(report.value.idle_time));
-                }
-            }
-        }
-
-        now.next_expiry(timers)
-    }
-
-    /// The earliest time at which the decision about a group may change without an event.
-    fn next_group_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let grace_periods = self
-            .groups
-            .keys()
-            .filter_map(|name| Some(self.losses.granted_at(name)? + LAN_GRACE_PERIOD));
-        let timers = self.groups.values().flat_map(GroupTimers::expiry_times);
-        now.next_expiry(
-            timers
-                .chain(grace_periods)
-                .chain(self.losses.hold_down_ends()),
-        )
-    }
-
-    fn groups_in_scope(&self, scope: &Scope) -> Vec<GroupName> {
-        let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| match scope {
-            Scope::Free => group.holder.is_none(),
-            Scope::Changed(changed) => {
-                group.holder.is_none() || changed.binary_search(name).is_ok()
-            }
-            Scope::All => true,
-        };
-
-        self.state
-            .groups
-            .iter()
-            .filter(is_in_scope)
-            .map(|(name, _)| name.clone())
-            .collect()
-    }
-
-    /// Fills in the next holders of the groups that `command` frees. Call this on the leader before
-    /// proposing.
-    pub fn assign_successors(&self, command: Command) -> Command {
-        let best_standby =
-            |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
-
-        match command {
-            Command::Release {
-                group,
-                token,
-                to,
-                cause,
-            } => {
-                let to = self.choose_next_holder(&group, token, to);
+        let command = match change {
+            // No successor is named here. One Grant then covers all the groups that became free.
+            GrantChange::Release { to, cause } => {
+                let to = to.filter(|to| *to == sid && self.replication.is_replicating(now, from));
                 Command::Release {
                     group,
                     token,
@@ -627,103 +550,28 @@ impl Grantor {
                     cause,
                 }
             }
-            Command::CloseSession { sid, .. } => Command::CloseSession {
-                sid,
-                grants: self.successors(sid, best_standby),
-            },
-            Command::PrepareTransfer { sid, successors } if successors.is_empty() => {
-                Command::PrepareTransfer {
+            GrantChange::Priority(priority) => {
+                let old = self.state.groups.get(&group)?.candidates.get(&sid)?;
+                if old.priority == priority {
+                    return None;
+                }
+
+                Command::DeclareCandidacy {
                     sid,
-                    successors: self.handovers_for_stop(sid),
+                    group,
+                    definition: old.definition.clone(),
+                    priority,
+                    preempt: old.preempt,
                 }
             }
-            Command::Expire {
-                sid, measured_by, ..
-            } => Command::Expire {
-                sid,
-                measured_by,
-                grants: self.successors(sid, best_standby),
-            },
-            Command::Bootstrap { .. }
-            | Command::Invite { .. }
-            | Command::RevokeInvitation { .. }
-            | Command::Join { .. }
-            | Command::Register { .. }
-            | Command::Rejoin { .. }
-            | Command::AnnounceStop { .. }
-            | Command::AdvanceEpoch { .. }
-            | Command::ReplaceKey { .. }
-            | Command::OpenSession { .. }
-            | Command::ShortenLease { .. }
-            | Command::DeclareCandidacy { .. }
-            | Command::WithdrawCandidacy { .. }
-            | Command::PrepareTransfer { .. }
-            | Command::Amend { .. }
-            | Command::Fence { .. }
-            | Command::Grant { .. }
-            | Command::Pin { .. }
-            | Command::Drain { .. }
-            | Command::Remove { .. }
-            | Command::StartTrial(_)
-            | Command::EndTrial { .. }
-            | Command::SetTieBreaker { .. }
-            | Command::RaiseFormatLevel(_)
-            | Command::OverrideRealServer { .. } => command,
-        }
-    }
-
-    /// The best successor for each group of the stopping session `sid`.
-    fn handovers_for_stop(&self, sid: SessionId) -> Vec<Handover> {
-        self.successors(sid, |candidates, holder| {
-            candidates.successors(holder).next()
-        })
-        .into_iter()
-        .map(|(group, to)| Handover {
-            group,
-            to,
-            cause: ReleaseCause::Stopped,
-        })
-        .collect()
-    }
-
-    /// The next holder after the release of `token`: `to` if it is eligible, or else the best other
-    /// candidate.
-    fn choose_next_holder(
-        &self,
-        group: &str,
-        token: FencingToken,
-        to: Option<SessionId>,
-    ) -> Option<SessionId> {
-        let leaving = self.find_grantee(group, token);
-        let held_addresses = OnceCell::new();
-        let eligible = self
-            .candidates(group, &self.state, &held_addresses)
-            .eligible();
-
-        let next = || {
-            let leaving = leaving?;
-            eligible.iter().copied().find(|sid| *sid != leaving)
         };
-        to.filter(|sid| eligible.contains(sid)).or_else(next)
-    }
 
-    /// The session that was granted `group` with `token`.
-    fn find_grantee(&self, group: &str, token: FencingToken) -> Option<SessionId> {
-        // A successor may release the group before it has become the holder.
-        self.state
-            .holder(group)
-            .into_iter()
-            .chain(self.state.successor(group))
-            .find(|grant| grant.token == token)
-            .map(|grant| grant.sid)
+        Some(Action::Propose(leadership, command))
     }
+}
 
-    /// How often each node has recently lost each group to a failure, and the time until it may
-    /// preempt again.
-    pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), Losses> {
-        self.losses.all(now)
-    }
-
+/// Fences and expires sessions.
+impl Grantor {
     /// Queries the voters about suspect sessions, and proposes a Fence or an Expire when their
     /// reports justify it.
     fn check_sessions(
@@ -756,7 +604,7 @@ impl Grantor {
         let is_idle = self.is_idle(*sid, session);
         let is_lagging =
             overdue.is_some_and(|index| local.is_none_or(|activity| activity.acted_index < index));
-        let fenced = session.fenced.is_some();
+        let fenced = session.is_fenced();
         if !fenced && !is_idle && !is_lagging {
             self.suspects.remove(sid);
             return;
@@ -826,9 +674,45 @@ impl Grantor {
 
         if suspect.retry.is_due(now) {
             suspect.retry = suspect.retry.attempted(now);
-            let command = self.assign_successors(command);
+            let command = self.assign_next_holders(command);
             actions.push(Action::Propose(leadership, command));
         }
+    }
+
+    fn update_responsive(&mut self, now: LeaseInstant) {
+        let sessions = self.state.sessions.iter().filter(|(sid, session)| {
+            self.replication.is_replicating(now, session.node)
+                && self.time_until_stale(**sid, session).is_some()
+        });
+        let responsive = sessions.map(|(sid, _)| *sid).collect();
+
+        if self.responsive != responsive {
+            self.responsive = responsive;
+            self.schedule.request_scan(now);
+        }
+    }
+
+    /// The time until the session's last renewal reaches [`stale_limit`]. `None` if it already has,
+    /// or if the session has no quorum yet.
+    fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
+        let activity = self.local_activity.get(&sid)?;
+        if activity.acted_index == 0 {
+            return None;
+        }
+
+        let age = activity.renewal_age?;
+        stale_limit(session)
+            .checked_sub(age)
+            .filter(|remaining| !remaining.is_zero())
+    }
+
+    /// Whether the local voter has seen the session act on its latest grant or transfer, and
+    /// therefore on all of them.
+    fn has_acted(&self, sid: SessionId) -> bool {
+        let latest = self.latest_grants.get(&sid).copied().unwrap_or(0);
+        self.local_activity
+            .get(&sid)
+            .is_some_and(|activity| activity.acted_index >= latest)
     }
 
     /// Whether the local voter has received no renewal of the session for a whole lease.
@@ -849,15 +733,25 @@ impl Grantor {
     ) -> Option<FenceCause> {
         let suspect = self.suspects.get(&sid)?;
 
-        let idle_voters = suspect.idle_voters(now, session);
-        if self.is_idle(sid, session) && self.membership.intersects_every_quorum(&idle_voters) {
+        let lacks_quorum_for = |duration| {
+            let idle_voters = suspect.idle_voters(now, session, duration);
+            self.membership.intersects_every_quorum(&idle_voters)
+        };
+        if self.is_idle(sid, session) && lacks_quorum_for(idle_limit(session)) {
             return Some(FenceCause::Idle);
         }
 
         let lagging_voters = suspect.lagging_voters(now, session, overdue?);
-        self.membership
-            .intersects_every_quorum(&lagging_voters)
-            .then_some(FenceCause::Lagging)
+        if !self.membership.intersects_every_quorum(&lagging_voters) {
+            return None;
+        }
+
+        // Only a renewal reports that a session has acted. Without renewals, it may well have.
+        if lacks_quorum_for(stale_limit(session)) {
+            Some(FenceCause::Idle)
+        } else {
+            Some(FenceCause::Lagging)
+        }
     }
 
     /// Whether the voters' reports prove that the lease of a fenced session has run out.
@@ -888,56 +782,6 @@ impl Grantor {
         overdue.max()
     }
 
-    /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's
-    /// grant.
-    fn propose_relayed(
-        &self,
-        now: LeaseInstant,
-        from: NodeId,
-        proposal: RelayedProposal,
-    ) -> Option<Action> {
-        let RelayedProposal {
-            group,
-            token,
-            change,
-        } = proposal;
-        let leadership = self.leadership?;
-
-        let sid = self.find_grantee(&group, token)?;
-        if self.state.sessions.get(&sid)?.node != from {
-            return None;
-        }
-
-        let command = match change {
-            // No successor is named here. One Grant then covers all the groups that became free.
-            GrantChange::Release { to, cause } => {
-                let to = to.filter(|to| *to == sid && self.replication.is_replicating(now, from));
-                Command::Release {
-                    group,
-                    token,
-                    to,
-                    cause,
-                }
-            }
-            GrantChange::Priority(priority) => {
-                let old = self.state.groups.get(&group)?.candidates.get(&sid)?;
-                if old.priority == priority {
-                    return None;
-                }
-
-                Command::DeclareCandidacy {
-                    sid,
-                    group,
-                    definition: old.definition.clone(),
-                    priority,
-                    preempt: old.preempt,
-                }
-            }
-        };
-
-        Some(Action::Propose(leadership, command))
-    }
-
     /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced
     /// for not applying it.
     fn overdue_transfer(
@@ -946,11 +790,9 @@ impl Grantor {
         sid: SessionId,
         session: &Session,
     ) -> Option<u64> {
-        // A Fence costs an outage of one lease, so a long lease leaves a restarting node more time
-        // to catch up.
         let is_stalled = self
             .replication
-            .is_stalled(now, session.node, session.ttl / 2);
+            .is_stalled(now, session.node, stall_limit(session));
         let index = if is_stalled {
             *self.latest_grants.get(&sid)?
         } else {
@@ -974,22 +816,76 @@ impl Grantor {
     /// is a holder that is already unreachable on a LAN.
     fn is_worth_fencing(&self, now: LeaseInstant, sid: SessionId) -> bool {
         let held_addresses = OnceCell::new();
-        let candidates = |group| self.candidates(group, &self.state, &held_addresses);
 
-        let has_standby = |(group, holder)| candidates(group).standbys(holder).next().is_some();
-        let is_unreachable = |(group, holder)| {
-            let challengers = candidates(group).challengers(now, holder, LanFailover::Allowed);
-            challengers
-                .iter()
-                .any(|challenger| challenger.cause == ReleaseCause::LanUnreachable)
+        let mut all_have_standby = true;
+        for (group, holder) in self.state.held_by(sid) {
+            let candidates = self.candidates(group, &self.state, &held_addresses);
+            if candidates.can_replace_unreachable(now, holder) {
+                return true;
+            }
+            all_have_standby &= candidates.standbys(holder).next().is_some();
+        }
+
+        all_have_standby
+    }
+
+    /// The earliest time at which a session may become stale, idle, due for a query or ready to
+    /// expire.
+    ///
+    /// The grantor only learns of renewals through ticks, so it polls while a session is stale or
+    /// has yet to act on a grant.
+    fn next_session_check(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let mut timers = Vec::new();
+        if self.replication.has_lagging_follower() {
+            timers.push(now + LAG_CHECK_INTERVAL);
+        }
+
+        for (sid, session) in &self.state.sessions {
+            let until_stale = self.time_until_stale(*sid, session);
+            if let Some(delay) = until_stale {
+                timers.push(now + delay);
+            }
+            if let Some(local) = self.local_activity.get(sid) {
+                let until_idle = idle_limit(session).saturating_sub(local.idle_time);
+                timers.push(now + until_idle);
+            }
+
+            let is_stale = until_stale.is_none();
+            if is_stale || !self.has_acted(*sid) {
+                timers.push(now + LAG_CHECK_INTERVAL);
+            }
+
+            if let Some(suspect) = self.suspects.get(sid) {
+                if let Some(at) = suspect.queried_at {
+                    timers.push(at + QUERY_INTERVAL);
+                }
+                for report in suspect.reports.values() {
+                    timers.push(report.at + session.promise.saturating_sub(report.value.idle_time));
+                }
+            }
+        }
+
+        now.next_expiry(timers)
+    }
+}
+
+/// Grants free groups and transfers held ones.
+impl Grantor {
+    fn groups_in_scope(&self, scope: &Scope) -> Vec<GroupName> {
+        let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| match scope {
+            Scope::Free => group.holder.is_none(),
+            Scope::Changed(changed) => {
+                group.holder.is_none() || changed.binary_search(name).is_ok()
+            }
+            Scope::All => true,
         };
 
-        let held = || {
-            self.state
-                .held_by(sid)
-                .map(|(group, holder)| (group.as_str(), holder))
-        };
-        held().all(has_standby) || held().any(is_unreachable)
+        self.state
+            .groups
+            .iter()
+            .filter(is_in_scope)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Proposes a Grant to the best candidate of each group in `names` that has no holder.
@@ -1138,8 +1034,105 @@ impl Grantor {
         }
     }
 
-    /// Applies `choose` to each group that `leaving` holds.
-    fn successors(
+    /// The earliest time at which the decision about a group may change without an event.
+    fn next_group_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let grace_periods = self
+            .groups
+            .keys()
+            .filter_map(|name| Some(self.losses.granted_at(name)? + LAN_GRACE_PERIOD));
+        let timers = self.groups.values().flat_map(GroupTimers::expiry_times);
+        now.next_expiry(
+            timers
+                .chain(grace_periods)
+                .chain(self.losses.hold_down_ends()),
+        )
+    }
+}
+
+/// Chooses the next holders of the groups that a command frees.
+impl Grantor {
+    /// Fills in the next holders of the groups that `command` frees. Call this on the leader before
+    /// proposing.
+    pub fn assign_next_holders(&self, command: Command) -> Command {
+        let best_standby =
+            |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
+
+        match command {
+            Command::Release {
+                group,
+                token,
+                to,
+                cause,
+            } => {
+                let to = self.choose_next_holder(&group, token, to);
+                Command::Release {
+                    group,
+                    token,
+                    to,
+                    cause,
+                }
+            }
+            Command::CloseSession { sid, .. } => Command::CloseSession {
+                sid,
+                grants: self.next_holders(sid, best_standby),
+            },
+            Command::PrepareTransfer { sid, successors } if successors.is_empty() => {
+                Command::PrepareTransfer {
+                    sid,
+                    successors: self.handovers_for_stop(sid),
+                }
+            }
+            Command::Expire {
+                sid, measured_by, ..
+            } => Command::Expire {
+                sid,
+                measured_by,
+                grants: self.next_holders(sid, best_standby),
+            },
+            Command::Bootstrap { .. }
+            | Command::Invite { .. }
+            | Command::RevokeInvitation { .. }
+            | Command::Join { .. }
+            | Command::Register { .. }
+            | Command::Rejoin { .. }
+            | Command::AnnounceStop { .. }
+            | Command::AdvanceEpoch { .. }
+            | Command::ReplaceKey { .. }
+            | Command::OpenSession { .. }
+            | Command::ShortenLease { .. }
+            | Command::DeclareCandidacy { .. }
+            | Command::WithdrawCandidacy { .. }
+            | Command::PrepareTransfer { .. }
+            | Command::Amend { .. }
+            | Command::Fence { .. }
+            | Command::Grant { .. }
+            | Command::Pin { .. }
+            | Command::Drain { .. }
+            | Command::Remove { .. }
+            | Command::StartTrial(_)
+            | Command::EndTrial { .. }
+            | Command::SetTieBreaker { .. }
+            | Command::RaiseFormatLevel(_)
+            | Command::OverrideRealServer { .. } => command,
+        }
+    }
+
+    /// The best successor for each group of the stopping session `sid`.
+    fn handovers_for_stop(&self, sid: SessionId) -> Vec<Handover> {
+        self.next_holders(sid, |candidates, holder| {
+            candidates.successors(holder).next()
+        })
+        .into_iter()
+        .map(|(group, to)| Handover {
+            group,
+            to,
+            cause: ReleaseCause::Stopped,
+        })
+        .collect()
+    }
+
+    /// Each group that `leaving` holds, with the next holder that `choose` returns for it.
+    fn next_holders(
         &self,
         leaving: SessionId,
         choose: impl Fn(&Candidates<'_, '_>, &Grant) -> Option<SessionId>,
@@ -1153,6 +1146,38 @@ impl Grantor {
                 Some((group.clone(), next))
             })
             .collect()
+    }
+
+    /// The next holder after the release of `token`: `to` if it is eligible, or else the best other
+    /// candidate.
+    fn choose_next_holder(
+        &self,
+        group: &str,
+        token: FencingToken,
+        to: Option<SessionId>,
+    ) -> Option<SessionId> {
+        let leaving = self.find_grantee(group, token);
+        let held_addresses = OnceCell::new();
+        let eligible = self
+            .candidates(group, &self.state, &held_addresses)
+            .eligible();
+
+        let next = || {
+            let leaving = leaving?;
+            eligible.iter().copied().find(|sid| *sid != leaving)
+        };
+        to.filter(|sid| eligible.contains(sid)).or_else(next)
+    }
+
+    /// The session that was granted `group` with `token`.
+    fn find_grantee(&self, group: &str, token: FencingToken) -> Option<SessionId> {
+        // A successor may release the group before it has become the holder.
+        self.state
+            .holder(group)
+            .into_iter()
+            .chain(self.state.successor(group))
+            .find(|grant| grant.token == token)
+            .map(|grant| grant.sid)
     }
 
     fn candidates<'a, 's>(
@@ -1178,9 +1203,22 @@ fn idle_limit(session: &Session) -> Duration {
     promise_duration(session.ttl, Duration::ZERO)
 }
 
-/// Whether a report that arrived at `received_at` still counts towards a Fence.
-fn is_recent(now: LeaseInstant, received_at: LeaseInstant, session: &Session) -> bool {
-    now.since(received_at) < session.ttl / 4
+/// The age of its last renewal at which a session receives no more grants.
+fn stale_limit(session: &Session) -> Duration {
+    session.ttl * STALE_RENEWALS / RENEWALS_PER_LEASE
+}
+
+/// How long a holder's log may make no progress while it has not acted on an entry.
+///
+/// A Fence costs an outage of one lease, so a long lease leaves a restarting node more time to catch
+/// up.
+fn stall_limit(session: &Session) -> Duration {
+    session.ttl / 2
+}
+
+/// How long a voter's report counts towards a Fence.
+fn report_lifetime(session: &Session) -> Duration {
+    session.ttl / 4
 }
 
 /// For each session that holds groups, the latest entry that granted one or named its successor.
@@ -1191,8 +1229,12 @@ fn latest_grants(state: &State) -> BTreeMap<SessionId, u64> {
             continue;
         };
 
-        let index = latest_grants.entry(holder.sid).or_insert(holder.since);
-        *index = group.successor.as_ref().unwrap_or(holder).since.max(*index);
+        let changed_index = match &group.successor {
+            Some(successor) => successor.since,
+            None => holder.since,
+        };
+        let latest = latest_grants.entry(holder.sid).or_insert(holder.since);
+        *latest = changed_index.max(*latest);
     }
 
     latest_grants

@@ -58,6 +58,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time that a resumed session waits for the applied state to catch up. It normally
 /// waits one lease, but a short lease would not allow for an election.
 const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
+/// How long a new session waits for its first quorum, in multiples of [`LeaseTiming::promise`].
+const FIRST_QUORUM_PROMISES: u32 = 2;
 /// The longest wait before an `OpenSession` that may have been lost is proposed again.
 const MAX_OPEN_RETRY_INTERVAL: Duration = RETRY_INTERVAL.saturating_mul(8);
 /// Replaces [`MAX_OPEN_RETRY_INTERVAL`] while attempts are committed too late, as on slow disks.
@@ -324,6 +326,7 @@ impl Holder {
             self.apply_event(now, event, &mut actions);
         }
 
+        // `advance` may complete the scan, or make one due by ending the session.
         let scan_was_due = self.scan == Scan::Due;
         self.advance(now, &mut actions);
         if scan_was_due || self.scan == Scan::Due {
@@ -331,129 +334,6 @@ impl Holder {
         }
 
         actions
-    }
-
-    /// Records the effect of one event. Most of the resulting actions come from [`Self::advance`].
-    fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
-        match event {
-            Event::Applied(index, state, membership) => {
-                self.handle_applied(index, state, membership);
-            }
-            Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
-            Event::Tick => {}
-            Event::Campaign(group, candidate) => {
-                self.candidacies
-                    .entry(group)
-                    .or_insert_with(|| Candidacy::new(candidate.clone()))
-                    .update(candidate);
-            }
-            Event::SetWithdrawalDelay(group, delay) => {
-                if let Some(candidacy) = self.candidacies.get_mut(&group) {
-                    candidacy.withdrawal_delay = (!delay.is_zero()).then_some(delay);
-                }
-            }
-            Event::Withdrawn(group) => self.claims.end_withdrawal(now, &group),
-            Event::Resign(group, cause) => {
-                if let Some(candidacy) = self.candidacies.get_mut(&group) {
-                    candidacy.resignation.get_or_insert(cause);
-                }
-            }
-            Event::Claimed(group, token) => {
-                let is_held = self.claims.claimed(&group, token);
-                if is_held && let Some(candidacy) = self.candidacies.get_mut(&group) {
-                    candidacy.reset_backoff();
-                }
-            }
-            Event::ClaimFailed(group, token) => {
-                if let Some(candidacy) = self.candidacies.get_mut(&group) {
-                    candidacy.claim_failed(now);
-                }
-                self.claims.claim_failed(&group, token);
-            }
-            Event::Unclaimed(group, token) => self.claims.unclaimed(&group, token),
-            Event::FencingFailed => self.renewals.stop(),
-            Event::GateClosed => {
-                if let Phase::ClosingGate { .. } = self.phase {
-                    self.claims = Claims::default();
-                    self.phase = Phase::UNOPENED;
-                }
-            }
-            Event::TransferReady(from, token) => self.claims.transfer_ready(from, token),
-            Event::RecordSession => {
-                if let Phase::Live { sid } = self.phase
-                    && self.claims.has_caught_up(self.applied)
-                {
-                    actions.push(self.claims.write_record(&self.empty_record(sid)));
-                }
-            }
-            Event::Stop => self.handle_stop(now, actions),
-        }
-    }
-
-    fn handle_applied(&mut self, index: u64, state: Arc<State>, membership: Membership) {
-        self.detect_slow_commit(&state);
-
-        self.applied = index;
-        self.state = state;
-        self.membership = membership;
-
-        self.claims.prune_ready_transfers(index, &self.state);
-        if self.is_registered() {
-            self.claims.set_registered(index, &self.state);
-        }
-
-        // After a loss of the quorum, another director defers to this one for a short time. The
-        // retries have backed off during the outage, so they must speed up again.
-        if let Phase::Opening { timeout, .. } = &mut self.phase {
-            let peer_is_waiting = self
-                .deferral
-                .take_waiting_peer(self.identity.node, &self.state);
-            if peer_is_waiting {
-                *timeout = RETRY_INTERVAL;
-            }
-        }
-    }
-
-    /// Starts the stop by proposing a planned transfer of all held groups.
-    fn handle_stop(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
-        if self.stopping_since.is_some() {
-            return;
-        }
-
-        self.stopping_since = Some(now);
-        if let Phase::Live { sid } = self.phase
-            && self.state.held_by(sid).next().is_some()
-        {
-            actions.push(Action::Propose(Command::PrepareTransfer {
-                sid,
-                successors: Vec::new(),
-            }));
-        }
-    }
-
-    /// Lengthens the timeout for opening a session if `next`, the new applied state, shows that an
-    /// attempt was committed.
-    ///
-    /// Each attempt supersedes the previous one, so retries must not outpace the commits.
-    fn detect_slow_commit(&mut self, next: &State) {
-        let Identity {
-            node, incarnation, ..
-        } = self.identity;
-        let applied_attempt = |state: &State| {
-            state
-                .sessions
-                .values()
-                .filter(|session| session.node == node && session.incarnation == incarnation)
-                .map(|session| session.attempt)
-                .max()
-        };
-
-        if let Phase::Opening { timeout, .. } = &mut self.phase
-            && *timeout >= MAX_OPEN_RETRY_INTERVAL
-            && applied_attempt(next) > applied_attempt(&self.state)
-        {
-            *timeout = (*timeout * 2).min(SLOW_OPEN_TIMEOUT);
-        }
     }
 
     /// When to send [`Event::Tick`], or `now` if it is overdue. Any event can change the result.
@@ -474,37 +354,6 @@ impl Holder {
         };
 
         Some(earliest.later(now))
-    }
-
-    /// When the next retry, backoff or timeout of the current phase expires.
-    fn next_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let stop = self
-            .stopping_since
-            .into_iter()
-            .flat_map(|since| [since + claims::SUCCESSOR_TIMEOUT, since + STOP_TIMEOUT]);
-
-        match self.phase {
-            Phase::ClosingGate { requested_at } => now.next_expiry([requested_at + RETRY_INTERVAL]),
-            Phase::Opening {
-                proposed_at,
-                timeout,
-            } => now.next_expiry([proposed_at? + timeout]),
-            Phase::Live { .. } if self.scan == Scan::Idle => None,
-            Phase::Live { .. } => {
-                let candidacies = self.candidacies.values().flat_map(Candidacy::timers);
-                let timers = stop
-                    .chain(self.claims.timers())
-                    .chain(candidacies)
-                    .chain(self.deferral.deadline());
-                now.next_expiry(timers)
-            }
-            // A resumed session can be stopped before the applied state contains it.
-            Phase::Closing { sid, .. } if !self.state.sessions.contains_key(&sid) => Some(now),
-            Phase::Closing { proposed_at, .. } => {
-                now.next_expiry(stop.chain([proposed_at + RETRY_INTERVAL]))
-            }
-            Phase::Stopped => None,
-        }
     }
 
     /// The current session, lease and held groups.
@@ -605,13 +454,89 @@ impl Holder {
             age,
         })
     }
+}
 
-    /// Whether the applied state contains the registration of this process.
-    fn is_registered(&self) -> bool {
-        self.state
-            .members
-            .get(&self.identity.node)
-            .is_some_and(|member| member.incarnation == self.identity.incarnation)
+/// Handles events and timers.
+impl Holder {
+    /// Records the effect of one event. Most of the resulting actions come from [`Self::advance`].
+    fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
+        match event {
+            Event::Applied(index, state, membership) => {
+                self.handle_applied(index, state, membership);
+            }
+            Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
+            Event::Tick => {}
+            Event::Campaign(group, candidate) => {
+                self.candidacies
+                    .entry(group)
+                    .or_insert_with(|| Candidacy::new(candidate.clone()))
+                    .update(candidate);
+            }
+            Event::SetWithdrawalDelay(group, delay) => {
+                if let Some(candidacy) = self.candidacies.get_mut(&group) {
+                    candidacy.withdrawal_delay = (!delay.is_zero()).then_some(delay);
+                }
+            }
+            Event::Withdrawn(group) => self.claims.end_withdrawal(now, &group),
+            Event::Resign(group, cause) => {
+                if let Some(candidacy) = self.candidacies.get_mut(&group) {
+                    candidacy.resignation.get_or_insert(cause);
+                }
+            }
+            Event::Claimed(group, token) => {
+                let is_held = self.claims.claimed(&group, token);
+                if is_held && let Some(candidacy) = self.candidacies.get_mut(&group) {
+                    candidacy.reset_backoff();
+                }
+            }
+            Event::ClaimFailed(group, token) => {
+                if let Some(candidacy) = self.candidacies.get_mut(&group) {
+                    candidacy.claim_failed(now);
+                }
+                self.claims.claim_failed(&group, token);
+            }
+            Event::Unclaimed(group, token) => self.claims.unclaimed(&group, token),
+            Event::FencingFailed => self.renewals.stop(),
+            Event::GateClosed => {
+                if let Phase::ClosingGate { .. } = self.phase {
+                    self.claims = Claims::default();
+                    self.phase = Phase::UNOPENED;
+                }
+            }
+            Event::TransferReady(from, token) => self.claims.transfer_ready(from, token),
+            Event::RecordSession => {
+                if let Phase::Live { sid } = self.phase
+                    && self.claims.has_caught_up(self.applied)
+                {
+                    actions.push(self.claims.write_record(&self.empty_record(sid)));
+                }
+            }
+            Event::Stop => self.handle_stop(now, actions),
+        }
+    }
+
+    fn handle_applied(&mut self, index: u64, state: Arc<State>, membership: Membership) {
+        self.detect_slow_commit(&state);
+
+        self.applied = index;
+        self.state = state;
+        self.membership = membership;
+
+        self.claims.prune_ready_transfers(index, &self.state);
+        if self.is_registered() {
+            self.claims.set_registered(index, &self.state);
+        }
+
+        // After a loss of the quorum, another director defers to this one for a short time. The
+        // retries have backed off during the outage, so they must speed up again.
+        if let Phase::Opening { timeout, .. } = &mut self.phase {
+            let peer_is_waiting = self
+                .deferral
+                .take_waiting_peer(self.identity.node, &self.state);
+            if peer_is_waiting {
+                *timeout = RETRY_INTERVAL;
+            }
+        }
     }
 
     /// Counts an acknowledgement, and arms the gate if it extends the lease.
@@ -645,6 +570,23 @@ impl Holder {
         }
     }
 
+    /// Starts the stop by proposing a planned transfer of all held groups.
+    fn handle_stop(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
+        if self.stopping_since.is_some() {
+            return;
+        }
+
+        self.stopping_since = Some(now);
+        if let Phase::Live { sid } = self.phase
+            && self.state.held_by(sid).next().is_some()
+        {
+            actions.push(Action::Propose(Command::PrepareTransfer {
+                sid,
+                successors: Vec::new(),
+            }));
+        }
+    }
+
     /// Takes the steps that the applied state and the time call for.
     fn advance(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
         let stop_timed_out = self
@@ -675,30 +617,40 @@ impl Holder {
         }
     }
 
-    /// Stops once `CloseSession` is applied, and repeats the proposal until then.
-    fn await_close(
-        &mut self,
-        now: LeaseInstant,
-        sid: SessionId,
-        proposed_at: LeaseInstant,
-        actions: &mut Vec<Action>,
-    ) {
-        if !self.state.sessions.contains_key(&sid) {
-            self.phase = Phase::Stopped;
-            actions.push(Action::Stopped);
-        } else if now.since(proposed_at) >= RETRY_INTERVAL {
-            self.phase = Phase::Closing {
-                sid,
-                proposed_at: now,
-            };
-            actions.push(Action::WriteRecord(None));
-            actions.push(Action::Propose(Command::CloseSession {
-                sid,
-                grants: Vec::new(),
-            }));
+    /// When the next retry, backoff or timeout of the current phase expires.
+    fn next_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let stop = self
+            .stopping_since
+            .into_iter()
+            .flat_map(|since| [since + claims::SUCCESSOR_TIMEOUT, since + STOP_TIMEOUT]);
+
+        match self.phase {
+            Phase::ClosingGate { requested_at } => now.next_expiry([requested_at + RETRY_INTERVAL]),
+            Phase::Opening {
+                proposed_at,
+                timeout,
+            } => now.next_expiry([proposed_at? + timeout]),
+            Phase::Live { .. } if self.scan == Scan::Idle => None,
+            Phase::Live { .. } => {
+                let candidacies = self.candidacies.values().flat_map(Candidacy::timers);
+                let timers = stop
+                    .chain(self.claims.timers())
+                    .chain(candidacies)
+                    .chain(self.deferral.deadline());
+                now.next_expiry(timers)
+            }
+            // A resumed session can be stopped before the applied state contains it.
+            Phase::Closing { sid, .. } if !self.state.sessions.contains_key(&sid) => Some(now),
+            Phase::Closing { proposed_at, .. } => {
+                now.next_expiry(stop.chain([proposed_at + RETRY_INTERVAL]))
+            }
+            Phase::Stopped => None,
         }
     }
+}
 
+/// Opens and ends sessions.
+impl Holder {
     /// Starts the session once the latest `OpenSession` is applied. Until then, proposes a new
     /// attempt after each `timeout`.
     fn open_session(
@@ -721,7 +673,7 @@ impl Holder {
                 && session.node == self.identity.node
                 && session.incarnation == self.identity.incarnation
                 && session.attempt == self.attempt
-                && session.fenced.is_none()
+                && !session.is_fenced()
         });
 
         if let Some((sid, session)) = opened {
@@ -765,6 +717,39 @@ impl Holder {
         }));
     }
 
+    /// Lengthens the timeout for opening a session if `next`, the new applied state, shows that an
+    /// attempt was committed.
+    ///
+    /// Each attempt supersedes the previous one, so retries must not outpace the commits.
+    fn detect_slow_commit(&mut self, next: &State) {
+        let Identity {
+            node, incarnation, ..
+        } = self.identity;
+        let applied_attempt = |state: &State| {
+            state
+                .sessions
+                .values()
+                .filter(|session| session.node == node && session.incarnation == incarnation)
+                .map(|session| session.attempt)
+                .max()
+        };
+
+        if let Phase::Opening { timeout, .. } = &mut self.phase
+            && *timeout >= MAX_OPEN_RETRY_INTERVAL
+            && applied_attempt(next) > applied_attempt(&self.state)
+        {
+            *timeout = (*timeout * 2).min(SLOW_OPEN_TIMEOUT);
+        }
+    }
+
+    /// Whether the applied state contains the registration of this process.
+    fn is_registered(&self) -> bool {
+        self.state
+            .members
+            .get(&self.identity.node)
+            .is_some_and(|member| member.incarnation == self.identity.incarnation)
+    }
+
     /// Enters [`Phase::Live`]. `self.timing` must already hold the durations of the new session.
     fn start_session(&mut self, now: LeaseInstant, sid: SessionId) {
         self.backoff.on_session_started(now, self.timing.ttl);
@@ -776,7 +761,7 @@ impl Holder {
         );
 
         self.phase = Phase::Live { sid };
-        self.renewals = Renewals::new(now, now + self.timing.promise * 2);
+        self.renewals = Renewals::new(now, now + self.timing.promise * FIRST_QUORUM_PROMISES);
         self.claims = Claims::new(sid);
     }
 
@@ -786,7 +771,7 @@ impl Holder {
         // Until this process's registration is applied, a state without the session may just be
         // outdated.
         let has_ended = match self.state.sessions.get(&sid) {
-            Some(session) => session.fenced.is_some(),
+            Some(session) => session.is_fenced(),
             None => self.is_registered(),
         };
         if has_ended || self.renewals.has_expired(now) {
@@ -810,6 +795,87 @@ impl Holder {
         self.serve_session(now, sid, actions);
     }
 
+    /// Informs the deferral and the lease backoff that the session has expired or was fenced. Call
+    /// this before [`Self::end_session`].
+    fn note_loss(&mut self, now: LeaseInstant) {
+        // After `Event::FencingFailed`, the holder lets the lease expire on purpose.
+        if self.renewals.is_stopped() {
+            return;
+        }
+        let Some(deadline) = self.renewals.deadline() else {
+            return;
+        };
+
+        if now.reached(deadline) {
+            self.deferral
+                .on_lease_expired(now, self.identity.node, self.applied, &self.state);
+        }
+
+        if !self.claims.are_all_closed() {
+            self.backoff
+                .on_lease_lost(now.earlier(deadline), self.timing.ttl);
+        }
+    }
+
+    /// Abandons the session and closes the gate for all groups.
+    ///
+    /// The record is removed first, so that the next process cannot resume the session
+    /// after a crash.
+    fn end_session(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
+        actions.push(Action::WriteRecord(None));
+        actions.push(Action::CloseGate);
+        actions.extend(self.claims.unclaim_all());
+
+        self.scan = Scan::Due;
+        self.renewals = Renewals::default();
+        self.shortening = None;
+        self.relay = RelayTimer::default();
+        self.catch_up_deadline = None;
+        self.phase = Phase::ClosingGate { requested_at: now };
+    }
+
+    /// Proposes the end of the session. The gate must be closed for all groups.
+    fn close_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        actions.push(Action::WriteRecord(None));
+        actions.extend(self.claims.transfer_notifications(sid, &self.state));
+        actions.push(Action::Propose(Command::CloseSession {
+            sid,
+            grants: Vec::new(),
+        }));
+
+        self.phase = Phase::Closing {
+            sid,
+            proposed_at: now,
+        };
+    }
+
+    /// Stops once `CloseSession` is applied, and repeats the proposal until then.
+    fn await_close(
+        &mut self,
+        now: LeaseInstant,
+        sid: SessionId,
+        proposed_at: LeaseInstant,
+        actions: &mut Vec<Action>,
+    ) {
+        if !self.state.sessions.contains_key(&sid) {
+            self.phase = Phase::Stopped;
+            actions.push(Action::Stopped);
+        } else if now.since(proposed_at) >= RETRY_INTERVAL {
+            self.phase = Phase::Closing {
+                sid,
+                proposed_at: now,
+            };
+            actions.push(Action::WriteRecord(None));
+            actions.push(Action::Propose(Command::CloseSession {
+                sid,
+                grants: Vec::new(),
+            }));
+        }
+    }
+}
+
+/// Maintains the groups and the lease of a live session.
+impl Holder {
     /// Brings the claims and candidacies of a live session up to date, and renews its lease.
     fn serve_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         self.shorten_lease(now, sid, actions);
@@ -820,7 +886,7 @@ impl Holder {
             self.reconcile_claims(now, sid, actions);
         }
 
-        if self.stopping_since.is_some() && self.claims.is_idle() {
+        if self.stopping_since.is_some() && self.claims.are_all_closed() {
             self.close_session(now, sid, actions);
             return;
         }
@@ -868,19 +934,66 @@ impl Holder {
         }
     }
 
-    /// Proposes the end of the session. The gate must be closed for all groups.
-    fn close_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        actions.push(Action::WriteRecord(None));
-        actions.extend(self.claims.transfer_notifications(sid, &self.state));
-        actions.push(Action::Propose(Command::CloseSession {
-            sid,
-            grants: Vec::new(),
-        }));
+    /// Proposes each candidacy that differs from the applied state.
+    ///
+    /// Returns true if none is pending or backing off.
+    fn reconcile_candidacies(
+        &mut self,
+        now: LeaseInstant,
+        sid: SessionId,
+        actions: &mut Vec<Action>,
+    ) -> bool {
+        let mut up_to_date = true;
+        for (group, candidacy) in &mut self.candidacies {
+            let declared = self
+                .state
+                .groups
+                .get(group)
+                .and_then(|group| group.candidates.get(&sid));
 
-        self.phase = Phase::Closing {
-            sid,
-            proposed_at: now,
-        };
+            // The candidacy must be declared again when the backoff of preemption ends.
+            let is_wanted = candidacy.is_wanted();
+            if is_wanted && candidacy.may_preempt(now) != candidacy.candidate.preempt {
+                up_to_date = false;
+            }
+
+            let needs_proposal = match declared {
+                None => is_wanted,
+                Some(_) if !is_wanted => true,
+                // The pending Release withdraws the candidacy.
+                Some(_) if self.claims.is_leaving(group) => false,
+                Some(declared) => !candidacy.is_declared_as(now, declared),
+            };
+            if !needs_proposal {
+                continue;
+            }
+            up_to_date = false;
+
+            // Only a new candidacy waits, not the update or withdrawal of a declared one.
+            let must_wait = declared.is_none()
+                && (candidacy.is_backing_off(now)
+                    || self.claims.is_leaving(group)
+                    || self.deferral.is_deferred(now, group));
+            if must_wait {
+                continue;
+            }
+
+            if let Some(command) = candidacy.poll_proposal(now, sid, group) {
+                actions.push(Action::Propose(command));
+            }
+        }
+
+        up_to_date
+    }
+
+    /// Sends the proposals that have stayed unapplied over the lease port, if a batch is due.
+    fn relay_unapplied(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        let unapplied = self.claims.unapplied(sid, &self.state, &self.candidacies);
+        if let Some(batch) = self.relay.next_batch(now, &unapplied) {
+            // The record is written before every Release, because an earlier write may have failed.
+            actions.push(self.claims.write_record(&self.empty_record(sid)));
+            actions.push(Action::Relay(self.renewals.voters(&self.membership), batch));
+        }
     }
 
     fn send_due_renewal(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
@@ -907,27 +1020,6 @@ impl Holder {
     /// Whether the lease in use is longer than the configured one.
     fn is_lengthened(&self) -> bool {
         self.timing.ttl > self.backoff.configured().ttl
-    }
-
-    /// Informs the deferral and the lease backoff that the session has expired or was fenced. Call
-    /// this before [`Self::end_session`].
-    fn note_loss(&mut self, now: LeaseInstant) {
-        if self.renewals.is_stopped() {
-            return;
-        }
-        let Some(deadline) = self.renewals.deadline() else {
-            return;
-        };
-
-        if now.reached(deadline) {
-            self.deferral
-                .on_lease_expired(now, self.identity.node, self.applied, &self.state);
-        }
-
-        if !self.claims.is_idle() {
-            self.backoff
-                .on_lease_lost(now.earlier(deadline), self.timing.ttl);
-        }
     }
 
     /// Returns to the configured lease without closing the gate (rule "shorten last").
@@ -984,33 +1076,6 @@ impl Holder {
         ]);
     }
 
-    /// Sends the proposals that have stayed unapplied over the lease port, if a batch is due.
-    fn relay_unapplied(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        let unapplied = self.claims.unapplied(sid, &self.state, &self.candidacies);
-        if let Some(batch) = self.relay.next_batch(now, &unapplied) {
-            // The record is written before every Release, because an earlier write may have failed.
-            actions.push(self.claims.write_record(&self.empty_record(sid)));
-            actions.push(Action::Relay(self.renewals.voters(&self.membership), batch));
-        }
-    }
-
-    /// Abandons the session and closes the gate for all groups.
-    ///
-    /// The record is removed first, so that the next process cannot resume the session
-    /// after a crash.
-    fn end_session(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
-        actions.push(Action::WriteRecord(None));
-        actions.push(Action::CloseGate);
-        actions.extend(self.claims.unclaim_all());
-
-        self.scan = Scan::Due;
-        self.renewals = Renewals::default();
-        self.shortening = None;
-        self.relay = RelayTimer::default();
-        self.catch_up_deadline = None;
-        self.phase = Phase::ClosingGate { requested_at: now };
-    }
-
     /// A lease record of the session without any grants, which [`Claims`] adds.
     fn empty_record(&self, sid: SessionId) -> LeaseRecord {
         let LeaseTiming { ttl, promise, .. } = self.timing;
@@ -1022,58 +1087,6 @@ impl Holder {
             grants: BTreeSet::new(),
             applied: self.applied,
         }
-    }
-
-    /// Proposes each candidacy that differs from the applied state.
-    ///
-    /// Returns true if none is pending or backing off.
-    fn reconcile_candidacies(
-        &mut self,
-        now: LeaseInstant,
-        sid: SessionId,
-        actions: &mut Vec<Action>,
-    ) -> bool {
-        let mut up_to_date = true;
-        for (group, candidacy) in &mut self.candidacies {
-            let declared = self
-                .state
-                .groups
-                .get(group)
-                .and_then(|group| group.candidates.get(&sid));
-
-            // The candidacy must be declared again when the backoff of preemption ends.
-            let is_wanted = candidacy.is_wanted();
-            if is_wanted && candidacy.may_preempt(now) != candidacy.candidate.preempt {
-                up_to_date = false;
-            }
-
-            let is_leaving = self.claims.is_leaving(group);
-            let needs_proposal = match declared {
-                None => is_wanted,
-                Some(_) if !is_wanted => true,
-                // The pending Release withdraws the candidacy.
-                Some(_) if is_leaving => false,
-                Some(declared) => !candidacy.is_declared_as(now, declared),
-            };
-            if !needs_proposal {
-                continue;
-            }
-            up_to_date = false;
-
-            // Only a new candidacy waits, not the update or withdrawal of a declared one.
-            let must_wait = candidacy.is_backing_off(now)
-                || is_leaving
-                || self.deferral.is_deferred(now, group);
-            if declared.is_none() && must_wait {
-                continue;
-            }
-
-            if let Some(command) = candidacy.poll_proposal(now, sid, group) {
-                actions.push(Action::Propose(command));
-            }
-        }
-
-        up_to_date
     }
 }
 

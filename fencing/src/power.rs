@@ -169,17 +169,17 @@ impl PowerFencing {
         true
     }
 
-    /// Handles the answer to a heartbeat. `membership` is the index of the effective membership
-    /// when it was sent.
-    pub fn on_answer(&mut self, answer: Answer, membership: u64) {
+    /// Handles the answer to a heartbeat. `membership_index` identifies the membership that was
+    /// effective when the heartbeat was sent.
+    pub fn on_answer(&mut self, answer: Answer, membership_index: u64) {
         if self.record.stage == Stage::PeerOff {
             return;
         }
 
         self.cancel_takeover();
         self.record.stage = Stage::Cleared;
-        self.record.peer_waits = answer != Answer::Inactive;
-        self.armed_under = (answer == Answer::Active).then_some(membership);
+        self.record.peer_waits = answer == Answer::Active;
+        self.armed_under = (answer == Answer::Active).then_some(membership_index);
 
         self.check_off_report();
         self.schedule_test();
@@ -228,41 +228,46 @@ impl PowerFencing {
     /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered
     /// for `failure_timeout`.
     ///
-    /// `membership` is the effective one. Unless a takeover would restore a VIP (`is_useful`), the
-    /// agent only reads the power state.
+    /// `membership` is the effective one. Unless a takeover `would_restore_vip`, the agent only
+    /// reads the power state.
     pub fn on_missed(
         &mut self,
         failure_timeout: Duration,
         membership: &Membership,
-        is_useful: bool,
+        would_restore_vip: bool,
     ) {
         self.postpone_test();
 
-        if !is_useful && self.agent_task == Some(AgentTask::PowerOff) {
+        if !would_restore_vip && self.agent_task == Some(AgentTask::PowerOff) {
             self.agent_task = None;
         }
 
         self.missed = self.missed.saturating_add(1);
-        let needs_peer = match self.record.stage {
-            Stage::Booted => true,
-            Stage::Cleared | Stage::PoweringOff { .. } => {
-                !membership.is_quorum(&[self.node].into())
-            }
-            Stage::PeerOff => false,
-        };
+        let needs_peer = self.needs_peer(membership);
         let has_failed = HEARTBEAT_INTERVAL * self.missed > failure_timeout;
         if !has_failed || !needs_peer || !self.record.is_ready() || self.agent_task.is_some() {
             return;
         }
 
         let is_armed = self.armed_under == Some(membership.index);
-        if is_armed && !membership.is_voter(self.node) && is_useful {
+        if is_armed && !membership.is_voter(self.node) && would_restore_vip {
             self.record.stage = Stage::PoweringOff {
                 membership: membership.index,
             };
             self.agent_task = Some(AgentTask::PowerOff);
         } else {
             self.agent_task = Some(AgentTask::Query);
+        }
+    }
+
+    /// Whether this node cannot serve until the peer answers or is known to be off.
+    fn needs_peer(&self, membership: &Membership) -> bool {
+        match self.record.stage {
+            Stage::Booted => true,
+            Stage::Cleared | Stage::PoweringOff { .. } => {
+                !membership.is_quorum(&[self.node].into())
+            }
+            Stage::PeerOff => false,
         }
     }
 
@@ -291,7 +296,7 @@ impl PowerFencing {
             // The peer is not known to be off, so the failure timeout starts again.
             (Some(AgentTask::Query | AgentTask::PowerOff), _) => {
                 self.missed = 0;
-                self.answers_until_test = 0;
+                self.request_test();
             }
             (Some(AgentTask::Test), None) | (None, _) => {}
         }
@@ -309,6 +314,8 @@ pub fn takeover_epoch(
     peer: NodeId,
 ) -> ClusterEpoch {
     let epoch = current.next(last_token, now);
+
+    // The node with the lower ID takes an even first token, and the other node an odd one.
     ClusterEpoch {
         first_token: epoch.first_token.next_multiple_of(2) + u64::from(node > peer),
         ..epoch

@@ -242,7 +242,7 @@ impl Voter {
                 acted_index: 0,
                 fenced: None,
             });
-            tracked.fenced = session.fenced;
+            tracked.fenced = session.fenced.map(|fence| fence.index);
         }
 
         self.pending_ends.retain(|at, _| *at > index);

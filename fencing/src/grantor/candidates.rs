@@ -91,6 +91,13 @@ impl Candidates<'_, '_> {
         challengers
     }
 
+    /// Whether a successor displaces a holder that is unreachable on the LAN.
+    pub(super) fn can_replace_unreachable(&self, now: LeaseInstant, holder: &Grant) -> bool {
+        self.challengers(now, holder, LanFailover::Allowed)
+            .iter()
+            .any(|challenger| challenger.cause == ReleaseCause::LanUnreachable)
+    }
+
     fn rank_against(
         &self,
         now: LeaseInstant,

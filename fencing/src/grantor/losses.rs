@@ -16,8 +16,6 @@ const TOLERATED_LOSSES: u32 = 3;
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(2);
 
 /// The recent losses per group and node.
-///
-/// A count is forgotten after twice `max_hold_down` without a loss.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct LossHistory {
     max_hold_down: Duration,
@@ -78,7 +76,7 @@ impl LossHistory {
         state: &State,
         changed_groups: &[GroupName],
     ) {
-        let retention = self.max_hold_down * 2;
+        let retention = self.retention();
         self.counts
             .retain(|_, count| now.since(count.last_at) < retention);
 
@@ -114,6 +112,11 @@ impl LossHistory {
         count.last_at = now;
     }
 
+    /// A count is forgotten after this long without a loss.
+    fn retention(&self) -> Duration {
+        self.max_hold_down * 2
+    }
+
     /// When this node applied the current grant of `group`, whether or not it was the leader then.
     pub(super) fn granted_at(&self, group: &str) -> Option<LeaseInstant> {
         self.grants.get(group).map(|grant| grant.applied_at)
@@ -141,7 +144,7 @@ impl LossHistory {
         };
 
         let elapsed = now.since(count.last_at);
-        if elapsed >= self.max_hold_down * 2 {
+        if elapsed >= self.retention() {
             return Losses::default();
         }
 

@@ -453,6 +453,25 @@ fn reports_from_earlier_leadership_are_discarded() {
 }
 
 #[test]
+fn grantee_that_falls_silent_is_not_blamed_for_lagging() {
+    let mut fixture = Fixture::new();
+    let sid = fixture.sids[0];
+    let before_grant = fixture.index - 1;
+
+    let renewing = activity(10, before_grant, false);
+    fixture.local_activity.insert(sid, renewing);
+    assert_eq!(fixture.tick(500, &[(1, renewing), (2, renewing)]), []);
+
+    let silent = activity(990, before_grant, false);
+    fixture.local_activity.insert(sid, silent);
+    let cause = FenceCause::Idle;
+    assert_eq!(
+        fixture.tick(1100, &[(1, silent), (2, silent)]),
+        [Command::Fence { sid, cause }]
+    );
+}
+
+#[test]
 fn grantee_that_does_not_act_is_fenced() {
     let mut fixture = Fixture::new();
     let (token, fence) = (
@@ -511,11 +530,11 @@ fn release_names_a_responsive_candidate() {
         cause: ReleaseCause::NotRequested,
     };
     assert_eq!(
-        fixture.grantor.assign_successors(release(None)),
+        fixture.grantor.assign_next_holders(release(None)),
         release(Some(third))
     );
     assert_eq!(
-        fixture.grantor.assign_successors(release(Some(second))),
+        fixture.grantor.assign_next_holders(release(Some(second))),
         release(Some(second))
     );
     for (activity, reason) in [
@@ -525,7 +544,7 @@ fn release_names_a_responsive_candidate() {
         fixture.local_activity.insert(third, activity);
         fixture.tick(200, &[]);
         assert_eq!(
-            fixture.grantor.assign_successors(release(None)),
+            fixture.grantor.assign_next_holders(release(None)),
             release(Some(second)),
             "the best candidate {reason}"
         );
@@ -534,11 +553,11 @@ fn release_names_a_responsive_candidate() {
         .grantor
         .handle(at(300), Event::ReachableNodes(set(&[1, 3])));
     assert_eq!(
-        fixture.grantor.assign_successors(release(Some(second))),
+        fixture.grantor.assign_next_holders(release(Some(second))),
         release(None),
         "node 2 is unreachable"
     );
-    let close = fixture.grantor.assign_successors(Command::CloseSession {
+    let close = fixture.grantor.assign_next_holders(Command::CloseSession {
         sid: first,
         grants: Vec::new(),
     });
@@ -765,7 +784,7 @@ fn successor_is_named_only_once() {
         successors,
     };
     assert_eq!(
-        fixture.grantor.assign_successors(transfer(Vec::new())),
+        fixture.grantor.assign_next_holders(transfer(Vec::new())),
         transfer(successors.clone()),
         "the highest priority wins"
     );
@@ -790,7 +809,7 @@ fn successor_is_named_only_once() {
     };
     fixture.now = at(100);
     assert_eq!(
-        fixture.grantor.assign_successors(release(None)),
+        fixture.grantor.assign_next_holders(release(None)),
         release(Some(second)),
         "the releasing successor is skipped"
     );

@@ -444,6 +444,7 @@ impl ClaimBatch {
     }
 }
 
+/// `one`, with only the addresses that `other` has too.
 fn intersection(one: &GroupDefinition, other: &GroupDefinition) -> GroupDefinition {
     let addresses = one
         .addresses
@@ -480,24 +481,6 @@ impl Claims {
             resume_deadline: Some(resume_deadline),
             ..Self::default()
         }
-    }
-
-    /// Whether the gate may be armed. Until the registration is applied, the log may still be
-    /// replaying, so a resumed grant that is missing from `state` can be neither extended nor
-    /// considered lost.
-    pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
-        let mut open = self
-            .groups
-            .iter()
-            .filter(|(_, claim)| claim.step != Step::Releasing);
-
-        self.registration_token.is_some()
-            || open.all(|(group, claim)| claim.is_granted(group, sid, state))
-    }
-
-    /// Whether the applied state is at least as new as the resumed record.
-    pub(super) fn has_caught_up(&self, applied: u64) -> bool {
-        applied >= self.resumed_index
     }
 
     /// Notes that the state at `index` includes this process's registration. No earlier process has
@@ -564,6 +547,27 @@ impl Claims {
         self.ready_transfers
             .retain(|(_, token)| *token > state.token_at(index) || is_pending(*token));
     }
+}
+
+/// Queries about the claims.
+impl Claims {
+    /// Whether the gate may be armed. Until the registration is applied, the log may still be
+    /// replaying, so a resumed grant that is missing from `state` can be neither extended nor
+    /// considered lost.
+    pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
+        let mut open = self
+            .groups
+            .iter()
+            .filter(|(_, claim)| claim.step != Step::Releasing);
+
+        self.registration_token.is_some()
+            || open.all(|(group, claim)| claim.is_granted(group, sid, state))
+    }
+
+    /// Whether the applied state is at least as new as the resumed record.
+    pub(super) fn has_caught_up(&self, applied: u64) -> bool {
+        applied >= self.resumed_index
+    }
 
     pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
         self.groups
@@ -574,7 +578,7 @@ impl Claims {
     }
 
     /// Whether the gate is closed for all groups.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(super) fn are_all_closed(&self) -> bool {
         self.groups
             .values()
             .all(|claim| claim.step == Step::Releasing)
@@ -622,6 +626,22 @@ impl Claims {
             .is_some_and(|claim| claim.step != Step::Releasing)
     }
 
+    fn running_claims(&self) -> usize {
+        self.groups
+            .values()
+            .filter(|claim| claim.step == Step::Claiming)
+            .count()
+    }
+
+    fn is_withdrawing(&self) -> bool {
+        self.groups
+            .values()
+            .any(|claim| matches!(claim.step, Step::Withdrawing { .. }))
+    }
+}
+
+/// Produces the actions that bring the claims in line with the applied state.
+impl Claims {
     /// Unclaims all groups at the end of the session.
     pub(super) fn unclaim_all(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
@@ -698,7 +718,7 @@ impl Claims {
         // A stop releases all groups at once by closing the session, unless a withdrawal would keep
         // the others down.
         if stopping_since.is_none() || self.is_withdrawing() {
-            self.propose_releases(now, state, actions, record);
+            self.propose_releases(now, state, record, actions);
         }
     }
 
@@ -763,15 +783,15 @@ impl Claims {
         let is_overdue = self
             .resume_deadline
             .is_some_and(|until| context.now.reached(until));
-        let registration_token = match self.registration_token {
-            Some(token) => token,
+        let token = grant.token;
+        let follows_registration = match self.registration_token {
+            Some(registration_token) => token > registration_token,
             // If the registration is overdue, no grant counts as fresh, so the group is released.
-            None if is_overdue => FencingToken(u64::MAX),
+            None if is_overdue => false,
             None => return,
         };
 
-        let token = grant.token;
-        let is_fresh = token > registration_token && !self.released.contains(&token);
+        let is_fresh = follows_registration && !self.released.contains(&token);
         let claim = if !context.wants_grant(group, grant) {
             Claim {
                 cause: context.release_cause(group),
@@ -794,19 +814,6 @@ impl Claims {
         };
 
         self.groups.insert(group.clone(), claim);
-    }
-
-    fn running_claims(&self) -> usize {
-        self.groups
-            .values()
-            .filter(|claim| claim.step == Step::Claiming)
-            .count()
-    }
-
-    fn is_withdrawing(&self) -> bool {
-        self.groups
-            .values()
-            .any(|claim| matches!(claim.step, Step::Withdrawing { .. }))
     }
 
     /// The grants that this session may serve: as the holder, or as the successor after
@@ -843,6 +850,44 @@ impl Claims {
         let is_ready = |node| self.ready_transfers.contains(&(node, successor.token));
 
         is_claimed || state.holder_node(name).is_some_and(is_ready)
+    }
+
+    /// Proposes each pending Release until it is applied.
+    ///
+    /// Every attempt first writes the record without the released grants, because an earlier write
+    /// may have failed.
+    fn propose_releases(
+        &mut self,
+        now: LeaseInstant,
+        state: &State,
+        record: &LeaseRecord,
+        actions: &mut Vec<Action>,
+    ) {
+        let mut releases = Vec::new();
+        for (group, claim) in &mut self.groups {
+            let due = claim
+                .proposed_at
+                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
+            if claim.step != Step::Releasing || !due {
+                continue;
+            }
+
+            claim.proposed_at = Some(now);
+            self.released.insert(claim.token);
+            self.recorded_grants.remove(&(group.clone(), claim.token));
+            releases.push(Action::Propose(Command::Release {
+                group: group.clone(),
+                token: claim.token,
+                to: claim.to,
+                cause: claim.cause,
+            }));
+        }
+
+        if !releases.is_empty() {
+            actions.push(self.write_record(record));
+            actions.extend(self.transfer_notifications(record.sid, state));
+            actions.extend(releases);
+        }
     }
 
     /// A `TransferReady` for each successor and token whose groups are all closed here.
@@ -901,44 +946,6 @@ impl Claims {
             grants: self.recorded_grants.clone(),
             ..record.clone()
         }))
-    }
-
-    /// Proposes each pending Release until it is applied.
-    ///
-    /// Every attempt first writes the record without the released grants, because an earlier write
-    /// may have failed.
-    fn propose_releases(
-        &mut self,
-        now: LeaseInstant,
-        state: &State,
-        actions: &mut Vec<Action>,
-        record: &LeaseRecord,
-    ) {
-        let mut releases = Vec::new();
-        for (group, claim) in &mut self.groups {
-            let due = claim
-                .proposed_at
-                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
-            if claim.step != Step::Releasing || !due {
-                continue;
-            }
-
-            claim.proposed_at = Some(now);
-            self.released.insert(claim.token);
-            self.recorded_grants.remove(&(group.clone(), claim.token));
-            releases.push(Action::Propose(Command::Release {
-                group: group.clone(),
-                token: claim.token,
-                to: claim.to,
-                cause: claim.cause,
-            }));
-        }
-
-        if !releases.is_empty() {
-            actions.push(self.write_record(record));
-            actions.extend(self.transfer_notifications(record.sid, state));
-            actions.extend(releases);
-        }
     }
 }
 

@@ -7,6 +7,9 @@ use hamesh_state::membership::Membership;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// How many times per [`LeaseTiming::renew_interval`] a renewal is sent until a quorum replies.
+const ATTEMPTS_PER_INTERVAL: u32 = 4;
+
 /// The durations of a session. They never increase while the session is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseTiming {
@@ -145,8 +148,7 @@ impl Renewals {
             },
         );
 
-        // Retry quickly until a quorum replies.
-        self.next_send = Some(now + interval / 4);
+        self.next_send = Some(now + interval / ATTEMPTS_PER_INTERVAL);
         Some(self.seq)
     }
 

@@ -283,7 +283,7 @@ impl Checks {
                 .committed
                 .sessions
                 .get(sid)
-                .is_some_and(|session| session.fenced.is_some());
+                .is_some_and(|session| session.is_fenced());
             // A session that is cut off from the log and misses a grant is fenced at any age (rule
             // "stalled holder").
             let is_cut_off = || {
@@ -293,7 +293,7 @@ impl Checks {
                     .any(|peer| env.is_mesh_cut(*peer, session.node))
             };
             let age = env.now - opened_at;
-            if session.fenced.is_some()
+            if session.is_fenced()
                 && !was_fenced
                 && age < session.ttl
                 && self

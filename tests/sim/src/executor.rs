@@ -590,7 +590,7 @@ impl Executor {
                     .inspect_err(|_| self.checks.operation_failed = true)?;
                 cx.host.kernel.attach_gate();
             }
-            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => {
+            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode { .. } => {
                 cx.try_call(Call::ConfigureGate)?;
             }
         }
@@ -820,7 +820,7 @@ fn publish(
     instance: GroupName,
     state: Option<PeerLinkState>,
 ) {
-    let states = env.gossip.groups.entry(instance).or_default();
+    let states = env.gossip.instances.entry(instance).or_default();
     match state {
         Some(state) => states.insert(host.id, state),
         None => states.remove(&host.id),

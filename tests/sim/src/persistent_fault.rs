@@ -101,8 +101,9 @@ impl PersistentFaults {
             ReleaseCause::RenewalFailed | ReleaseCause::Fenced(FenceCause::Idle) => {
                 has(&NODE_FAULTS) || self.includes(&[Restarted])
             }
+            // The renewals must still arrive.
             ReleaseCause::Fenced(FenceCause::Lagging) => {
-                has(&LOG_FAULTS) || has(&NODE_FAULTS) || has(&[Restarted])
+                has(&LOG_FAULTS) || has(&[LeasePortCannotReceive, CannotReceive, Restarted])
             }
             ReleaseCause::PriorityZero
             | ReleaseCause::Fault(_)

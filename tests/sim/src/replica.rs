@@ -243,7 +243,7 @@ impl Replica {
             }
             Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
                 (Some(leadership), _) => {
-                    self.append(env, leadership, self.grantor.assign_successors(command));
+                    self.append(env, leadership, self.grantor.assign_next_holders(command));
                 }
                 (None, Some(leader)) if leader != self.id && hops < MAX_PROPOSAL_HOPS => {
                     env.send(
@@ -319,7 +319,7 @@ impl Replica {
                         .state
                         .sessions
                         .get(&query.sid)
-                        .is_some_and(|session| session.fenced.is_some())
+                        .is_some_and(|session| session.is_fenced())
                 {
                     env.count("lease: voter queried before flushing the fence");
                 }

@@ -167,7 +167,7 @@ impl Driver {
                 .state
                 .sessions
                 .get(sid)
-                .is_none_or(|session| session.fenced.is_some());
+                .is_none_or(|session| session.is_fenced());
             if self.renewing[director] && !activity.durably_fenced && activity.idle_time >= TTL / 5
             {
                 activity.idle_time = Duration::ZERO;

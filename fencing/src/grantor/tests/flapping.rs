@@ -136,7 +136,7 @@ fn losses_survive_leader_change_and_do_not_affect_free_groups() {
     let third = flapping.fixture.sids[2];
     flapping.fixture.tick(flapping.millis, &[]);
     assert_eq!(
-        flapping.fixture.grantor.assign_successors(release(None)),
+        flapping.fixture.grantor.assign_next_holders(release(None)),
         release(Some(third)),
         "the hold-down does not apply"
     );

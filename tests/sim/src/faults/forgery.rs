@@ -28,7 +28,7 @@ fn advertisement(world: &mut World, source: IpAddr, priorities: &[u8]) -> Packet
     };
     let payload =
         config
-            .advert_format()
+            .advert_codec()
             .encode(world.env.pick(priorities), source, header.destination);
     let vrrp = VrrpPacket {
         interface: config.interface.as_str().into(),

@@ -187,8 +187,7 @@ fn is_renewed(world: &World, sid: SessionId) -> bool {
         .node(session.node)
         .lease_status(world.env.now)
         .filter(|status| status.sid == Some(sid));
-    session.fenced.is_none()
-        && status.and_then(|status| status.remaining) >= Some(session.ttl * 3 / 4)
+    !session.is_fenced() && status.and_then(|status| status.remaining) >= Some(session.ttl * 3 / 4)
 }
 
 fn has_configured_addresses(world: &World, group: &str) -> bool {

@@ -318,7 +318,7 @@ impl Cluster {
                 state
                     .sessions
                     .values()
-                    .filter(|session| session.fenced.is_some())
+                    .filter(|session| session.is_fenced())
                     .count()
             };
             cover(
@@ -390,7 +390,7 @@ impl Cluster {
         let sessions = &self.committed_state().sessions;
         sessions
             .iter()
-            .find(|(_, s)| s.node == NodeId(1) && s.fenced.is_none())
+            .find(|(_, s)| s.node == NodeId(1) && !s.is_fenced())
             .map(|(sid, _)| *sid)
     }
 
@@ -632,7 +632,7 @@ impl Cluster {
                         .committed_state()
                         .sessions
                         .get(&sid)
-                        .is_some_and(|session| session.fenced.is_some())
+                        .is_some_and(|session| session.is_fenced())
                     {
                         for member in &mut self.members {
                             member.pending_queries.insert(sid, round);
@@ -646,7 +646,7 @@ impl Cluster {
     /// Delivers a proposal to the leader.
     fn propose(&mut self, command: Command) {
         if self.leader_is_ready() {
-            let command = self.grantors[self.leader].assign_successors(command);
+            let command = self.grantors[self.leader].assign_next_holders(command);
             self.append_on_leader(command);
         }
     }
