@@ -29,8 +29,10 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 /// The share of the remaining lease that the gate is armed for. NTP can slow the kernel's timers by
-/// 10.1 %, which leaves 1 % for [`max_arm_latency`].
+/// 10.1 %, which leaves room for [`LATENCY_PERCENT`].
 const ARMED_PERCENT: u32 = 89;
+/// The share of the remaining lease that arming may take. See [`max_arm_latency`].
+const LATENCY_PERCENT: u32 = 1;
 /// Subtracted from the armed time. Half covers timer granularity and queued packets, and half the
 /// arming itself.
 const ARM_MARGIN: Duration = Duration::from_millis(20);
@@ -159,6 +161,28 @@ impl Gate {
         &self.held
     }
 
+    /// The advertisements that this host sent in the last ten minutes, including dropped ones. They
+    /// are only recorded in [`GateConfig::guard_mode`].
+    pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
+        let now = lease_now();
+        for family in Family::ALL {
+            let elements = dump::elements(&mut self.socket, Table::Inet, Set::Adverts(family))
+                .map_err(read_error)?;
+            self.advertisements.update(now, family, &elements);
+        }
+
+        Ok(self.advertisements.list(now))
+    }
+
+    /// Deletes the gate's tables. Remove all VIPs first, because nothing fences them afterwards.
+    pub fn remove(mut self) -> Result<(), GateError> {
+        let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
+        self.commit(&requests)
+    }
+}
+
+/// Arming.
+impl Gate {
     /// Opens the held groups until shortly before `deadline`. The cost does not depend on the
     /// number of VIPs.
     ///
@@ -179,16 +203,72 @@ impl Gate {
         self.repair()
     }
 
+    /// A descriptor that becomes readable when the wall clock is stepped. The caller must then
+    /// call [`Gate::rearm_wall_clock`] immediately.
+    pub fn wall_clock(&self) -> BorrowedFd<'_> {
+        self.wall_clock.as_fd()
+    }
+
+    /// Arms the gate again for its last deadline if the wall clock was stepped. A forward step
+    /// closes the gate early, and a backward step leaves only the timeout to close it.
+    ///
+    /// # Errors
+    /// As [`Gate::arm`].
+    pub fn rearm_wall_clock(&mut self) -> Result<(), GateError> {
+        let has_stepped = self.wall_clock.has_stepped()?;
+        if has_stepped
+            && let Some(deadline) = self.deadline
+            && !lease_now().reached(deadline)
+        {
+            return self.arm(deadline);
+        }
+
+        Ok(())
+    }
+
+    /// Commits `requests` and arms the gate in one transaction.
+    ///
+    /// Disarms the gate again if that took longer than [`max_arm_latency`].
+    pub(super) fn commit_and_arm(
+        &mut self,
+        deadline: LeaseInstant,
+        mut requests: Vec<Request>,
+    ) -> Result<(), GateError> {
+        // The latency counts from before both of the following readings.
+        let start = lease_now();
+
+        // The wall clock is read first, so that a pause between the two readings can only shorten
+        // the lease.
+        let wall_time = WallClock::now();
+        let timeout = arm_timeout(lease_now(), deadline).ok_or(GateError::Late)?;
+
+        let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
+        requests.extend(for_all_tables(|table| {
+            requests::arm(table, timeout, valid.clone())
+        }));
+
+        let result = self.commit_change(&requests);
+        if lease_now().reached(start + max_arm_latency(start.until(deadline))) {
+            self.deadline = None;
+            self.commit_change(&for_all_tables(requests::disarm))?;
+            return Err(GateError::Late);
+        }
+
+        result?;
+        self.deadline = Some(deadline);
+        Ok(())
+    }
+}
+
+/// Holding and releasing groups.
+impl Gate {
     /// Opens `groups` whenever the gate is armed, until they are released.
     ///
     /// # Errors
     /// [`GateError::Unguarded`] if an address belongs to no configured group.
     pub fn hold(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
         let resources = Resources::of(groups, &self.config);
-        let guarded = Resources::of(&self.groups, &self.config);
-        if let Some(address) = resources.addresses.difference(&guarded.addresses).next() {
-            return Err(GateError::Unguarded(*address));
-        }
+        self.ensure_guarded(&resources)?;
 
         let is_already_held = Resources::of(&self.held, &self.config).contains(&resources);
         let held_before = self.held.clone();
@@ -196,6 +276,7 @@ impl Gate {
         self.held.extend(added.cloned());
 
         let add = sets::add(&resources.elements(Scope::Held));
+        // Adding elements that exist may leave the generation unchanged.
         let result = if is_already_held {
             self.commit(&add)
         } else {
@@ -215,7 +296,8 @@ impl Gate {
     /// interrupted.
     ///
     /// # Errors
-    /// As [`Gate::hold`]. If the outcome is unknown, the whole gate is closed.
+    /// As [`Gate::hold`]. If the outcome is unknown, the whole gate is closed. If that also fails,
+    /// both `before` and `after` count as held.
     pub fn amend(
         &mut self,
         before: &[GroupDefinition],
@@ -226,10 +308,7 @@ impl Gate {
 
         let current = Resources::of(&self.held, &self.config);
         let wanted = Resources::of(&held, &self.config);
-        let guarded = Resources::of(&self.groups, &self.config);
-        if let Some(address) = wanted.addresses.difference(&guarded.addresses).next() {
-            return Err(GateError::Unguarded(*address));
-        }
+        self.ensure_guarded(&wanted)?;
 
         let added = wanted.without(&current);
         let removed = current.without(&wanted);
@@ -250,10 +329,27 @@ impl Gate {
                 Err(error)
             }
             Err(error) => {
+                // If closing fails too, the old groups may be open, so they must still be released.
+                for group in held_before {
+                    if !self.held.contains(&group) {
+                        self.held.push(group);
+                    }
+                }
+
                 self.close()?;
                 Err(error)
             }
         }
+    }
+
+    /// Fails if an address of `resources` belongs to no configured group.
+    fn ensure_guarded(&self, resources: &Resources) -> Result<(), GateError> {
+        let guarded = Resources::of(&self.groups, &self.config);
+        if let Some(address) = resources.addresses.difference(&guarded.addresses).next() {
+            return Err(GateError::Unguarded(*address));
+        }
+
+        Ok(())
     }
 
     /// Closes the gate for `groups`. After an error they may stay open until the deadline.
@@ -299,7 +395,10 @@ impl Gate {
 
         result
     }
+}
 
+/// Changing the configuration.
+impl Gate {
     /// Replaces the guarded groups and the configuration. Held groups that `groups` do not cover
     /// are released in the same transaction.
     pub fn reconfigure(
@@ -424,43 +523,10 @@ impl Gate {
             self.attach_egress(&self.config.clone())
         }
     }
+}
 
-    /// A descriptor that becomes readable when the wall clock is stepped. The caller must then
-    /// call [`Gate::rearm_wall_clock`] immediately.
-    pub fn wall_clock(&self) -> BorrowedFd<'_> {
-        self.wall_clock.as_fd()
-    }
-
-    /// Arms the gate again for its last deadline if the wall clock was stepped. A forward step
-    /// closes the gate early, and a backward step leaves only the timeout to close it.
-    ///
-    /// # Errors
-    /// As [`Gate::arm`].
-    pub fn rearm_wall_clock(&mut self) -> Result<(), GateError> {
-        let has_stepped = self.wall_clock.has_stepped()?;
-        if has_stepped
-            && let Some(deadline) = self.deadline
-            && !lease_now().reached(deadline)
-        {
-            return self.arm(deadline);
-        }
-
-        Ok(())
-    }
-
-    /// The advertisements that this host sent in the last ten minutes, including dropped ones. They
-    /// are only recorded in [`GateConfig::guard_mode`].
-    pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
-        let now = lease_now();
-        for family in Family::ALL {
-            let elements = dump::elements(&mut self.socket, Table::Inet, Set::Adverts(family))
-                .map_err(read_error)?;
-            self.advertisements.update(now, family, &elements);
-        }
-
-        Ok(self.advertisements.list(now))
-    }
-
+/// Detecting and repairing damage.
+impl Gate {
     /// Whether the tables are unchanged by other processes. If not, call [`Gate::repair`].
     pub fn is_intact(&mut self) -> Result<bool, GateError> {
         let Some(template) = &self.template else {
@@ -542,45 +608,6 @@ impl Gate {
         requests
     }
 
-    /// Deletes the gate's tables. Remove all VIPs first, because nothing fences them afterwards.
-    pub fn remove(mut self) -> Result<(), GateError> {
-        let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
-        self.commit(&requests)
-    }
-
-    /// Commits `requests` and arms the gate in one transaction.
-    ///
-    /// Disarms the gate again if that took longer than [`max_arm_latency`].
-    pub(super) fn commit_and_arm(
-        &mut self,
-        deadline: LeaseInstant,
-        mut requests: Vec<Request>,
-    ) -> Result<(), GateError> {
-        // The latency counts from before both of the following readings.
-        let start = lease_now();
-
-        // The wall clock is read first, so that a pause between the two readings can only shorten
-        // the lease.
-        let wall_time = WallClock::now();
-        let timeout = arm_timeout(lease_now(), deadline).ok_or(GateError::Late)?;
-
-        let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
-        requests.extend(for_all_tables(|table| {
-            requests::arm(table, timeout, valid.clone())
-        }));
-
-        let result = self.commit_change(&requests);
-        if lease_now().reached(start + max_arm_latency(start.until(deadline))) {
-            self.deadline = None;
-            self.commit_change(&for_all_tables(requests::disarm))?;
-            return Err(GateError::Late);
-        }
-
-        result?;
-        self.deadline = Some(deadline);
-        Ok(())
-    }
-
     /// Whether `result` shows that another process has altered the tables, which is why the kernel
     /// rejects a valid change to unprotected ones.
     fn needs_repair(&self, result: &Result<(), GateError>) -> bool {
@@ -655,7 +682,7 @@ pub(super) fn arm_timeout(now: LeaseInstant, deadline: LeaseInstant) -> Option<D
 /// How long arming may take. The timeout starts at the commit, so a longer delay could extend it
 /// past the deadline.
 pub(super) fn max_arm_latency(remaining: Duration) -> Duration {
-    ARM_MARGIN / 2 + remaining / 100
+    ARM_MARGIN / 2 + remaining * LATENCY_PERCENT / 100
 }
 
 /// Concatenates the `requests` for each of the gate's tables.
