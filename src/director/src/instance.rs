@@ -35,6 +35,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The priority that is advertised while this director reaches too few real servers.
 const DEGRADED_PRIORITY: u8 = 1;
+/// The priority with which a MASTER announces that it stops (RFC 9568 section 5.2.4).
+const RESIGNING_PRIORITY: u8 = 0;
 
 /// A running instance that has a priority on this node.
 pub(super) struct Instance {
@@ -71,7 +73,7 @@ pub(super) struct Instance {
     available: Option<bool>,
     /// The token of the latest claim.
     token: Option<FencingToken>,
-    stage: RouteStage,
+    route_stage: RouteStage,
 
     // Notifications and statistics.
     /// The state of the most recent notification.
@@ -100,9 +102,9 @@ struct Tracking {
     fault: bool,
     /// True until the trackers have a first result. The instance is in FAULT meanwhile, without a
     /// notification of that state.
-    pending: bool,
-    /// True until the anycast services equal those of the other directors. Like `pending`, this is
-    /// a silent FAULT.
+    trackers_pending: bool,
+    /// True until the anycast services equal those of the other directors. Like
+    /// `trackers_pending`, this is a silent FAULT.
     services_pending: bool,
     /// True if this director reaches far fewer real servers than the other directors do.
     path_degraded: bool,
@@ -183,7 +185,7 @@ impl Instance {
         );
         let parameters = router_parameters(instance_config, attachment.primary_address)?;
 
-        let pending = !instance_config.track.is_empty() && !inherited.resumed;
+        let trackers_pending = !instance_config.track.is_empty() && !inherited.resumed;
         let services_pending = !inherited.resumed
             && config
                 .services
@@ -197,8 +199,8 @@ impl Instance {
             group_members: local_instances(config, instance_config.group_name(name)),
             tracking: Tracking {
                 priority: parameters.priority,
-                fault: pending,
-                pending,
+                fault: trackers_pending,
+                trackers_pending,
                 services_pending,
                 path_degraded: false,
                 keepalived_master: None,
@@ -216,7 +218,7 @@ impl Instance {
             yields: false,
             available: None,
             token: None,
-            stage: RouteStage::Serving,
+            route_stage: RouteStage::Serving,
             notified_state: None,
             received: ReceiveHistory::default(),
             transitions: TransitionCounts::default(),
@@ -262,7 +264,7 @@ impl Instance {
         }
         if config.track.is_empty() {
             self.tracking.fault = false;
-            self.tracking.pending = false;
+            self.tracking.trackers_pending = false;
         }
 
         self.router.reconfigure(Parameters {
@@ -332,13 +334,16 @@ impl Instance {
     fn is_guard(&self) -> bool {
         self.router.is_guard()
     }
+}
 
+/// The addresses, routes and links on the host.
+impl Instance {
     /// The addresses and routes that the host needs while the instance is MASTER.
     pub(super) fn address_set(&self) -> AddressSet {
         let mut placements = self.attachment.placements();
         let mut routing = self.config.routing.clone();
 
-        match self.stage {
+        match self.route_stage {
             RouteStage::Incoming => routing = Routing::default(),
             RouteStage::Serving => {}
             // The address is the announcement. Routing daemons ignore a `local` route, which also
@@ -362,11 +367,11 @@ impl Instance {
     }
 
     pub(super) fn route_stage(&self) -> RouteStage {
-        self.stage
+        self.route_stage
     }
 
     pub(super) fn set_route_stage(&mut self, stage: RouteStage) {
-        self.stage = stage;
+        self.route_stage = stage;
     }
 
     /// Resets the state of the previous claim, and records the new `token`.
@@ -383,7 +388,7 @@ impl Instance {
 
         self.rejected.clear();
         self.token = Some(token);
-        self.stage = RouteStage::Serving;
+        self.route_stage = RouteStage::Serving;
         self.received.last_member_advert = None;
     }
 
@@ -449,7 +454,10 @@ impl Instance {
             error,
         })
     }
+}
 
+/// The FAULT state and the effective priority.
+impl Instance {
     pub(super) fn yields(&self) -> bool {
         self.yields
     }
@@ -524,7 +532,7 @@ impl Instance {
 
     /// Whether the instance is still waiting for its trackers or its anycast services.
     pub(super) fn is_tracking_pending(&self) -> bool {
-        self.tracking.pending || self.tracking.services_pending
+        self.tracking.trackers_pending || self.tracking.services_pending
     }
 
     pub(super) fn set_services_ready(&mut self) {
@@ -539,14 +547,14 @@ impl Instance {
     pub(super) fn apply_track_effect(&mut self, cx: &mut Context, effect: TrackEffect) {
         // A provisional result must not lower the priority of a resumed MASTER.
         if self.config.track.is_empty()
-            || (matches!(effect, TrackEffect::Provisional(_)) && !self.tracking.pending)
+            || (matches!(effect, TrackEffect::Provisional(_)) && !self.tracking.trackers_pending)
         {
             return;
         }
 
         self.update_tracking(cx, |tracking| {
             tracking.fault = effect == TrackEffect::Fault;
-            tracking.pending = false;
+            tracking.trackers_pending = false;
             if let TrackEffect::Priority(priority) | TrackEffect::Provisional(priority) = effect {
                 tracking.priority = priority;
             }
@@ -599,7 +607,10 @@ impl Instance {
         self.router.set_priority(self.priority());
         self.tracking.priority != previous
     }
+}
 
+/// Received advertisements.
+impl Instance {
     /// Validates a packet and queues it for the router.
     ///
     /// `from_member` is true if the sender is a director of this cluster. Returns true if the
@@ -671,19 +682,10 @@ impl Instance {
         Ok(advert)
     }
 
-    /// Drops the records of senders that were taken for external routers, but turned out
-    /// to be members.
-    pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
-        let is_member = |source| peers.is_member_source(&self.name, source);
-        let received = &mut self.received;
-        received
-            .external_masters
-            .retain(|source, _| !is_member(source));
-
-        // The other reasons also apply to a member's packets.
-        received
-            .recent_discards
-            .retain(|source, reason| *reason != Discard::DisjointAddresses || !is_member(source));
+    /// Drops the records of external routers. One that stays MASTER is recorded again within an
+    /// advertisement interval.
+    pub(super) fn forget_external_masters(&mut self) {
+        self.received.external_masters = RecentSenders::default();
     }
 
     /// Counts a discarded packet, and logs it at a limited rate.
@@ -720,7 +722,7 @@ impl Instance {
             return;
         }
 
-        if priority > 0 {
+        if priority != RESIGNING_PRIORITY {
             self.received.last_remote_advert = Some(now);
         }
         if self.is_master() {
@@ -729,13 +731,31 @@ impl Instance {
 
         if !from_member {
             self.failover_timer = FailoverTimer::Idle;
-        } else if priority == 0 {
+        } else if priority == RESIGNING_PRIORITY {
             self.failover_timer.on_resigned(now);
         } else {
             self.failover_timer = FailoverTimer::Advertised(now);
         }
     }
 
+    /// Drops the records of senders that were taken for external routers, but turned out
+    /// to be members.
+    pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
+        let is_member = |source| peers.is_member_source(&self.name, source);
+        let received = &mut self.received;
+        received
+            .external_masters
+            .retain(|source, _| !is_member(source));
+
+        // The other reasons also apply to a member's packets.
+        received
+            .recent_discards
+            .retain(|source, reason| *reason != Discard::DisjointAddresses || !is_member(source));
+    }
+}
+
+/// The router's events and actions.
+impl Instance {
     /// Runs the router and sends its packets.
     pub(super) fn handle(
         &mut self,
@@ -786,7 +806,9 @@ impl Instance {
             router::Action::SendAdvert => {
                 self.advertise(cx, self.attachment.primary_address, self.priority());
             }
-            router::Action::SendPriorityZero => self.advertise(cx, self.last_source, 0),
+            router::Action::SendPriorityZero => {
+                self.advertise(cx, self.last_source, RESIGNING_PRIORITY);
+            }
             router::Action::Announce(rounds) => {
                 for announcement in self.attachment.announcements(&self.config, rounds) {
                     cx.emit(Action::Announce(announcement));
@@ -842,15 +864,28 @@ impl Instance {
             );
         }
 
-        // Limits the notifications to about one per advertisement interval, even in a flood.
-        let last = self.received.last_lower_priority_notification;
-        let due = last.is_none_or(|last| now.since(last) >= self.config.interval * 9 / 10);
-        if was_master && self.is_master() && external.accepted && due {
+        if was_master
+            && self.is_master()
+            && external.accepted
+            && self.may_notify_lower_priority(now)
+        {
             self.received.last_lower_priority_notification = Some(now);
             self.notify(cx, EventKind::MasterRxLowerPri);
         }
     }
 
+    /// Limits [`EventKind::MasterRxLowerPri`] to about one per advertisement interval, even in a
+    /// flood.
+    fn may_notify_lower_priority(&self, now: LeaseInstant) -> bool {
+        // A full interval would skip each advertisement that arrives slightly early.
+        let min_spacing = self.config.interval * 9 / 10;
+        let last = self.received.last_lower_priority_notification;
+        last.is_none_or(|last| now.since(last) >= min_spacing)
+    }
+}
+
+/// Notifications and status.
+impl Instance {
     pub(super) fn notified_state(&self) -> Option<EventKind> {
         self.notified_state
     }
@@ -919,7 +954,7 @@ fn external_master_source(event: &router::Event) -> Option<IpAddr> {
         member,
     } = event
         && !member
-        && advert.priority > 0
+        && advert.priority != RESIGNING_PRIORITY
     {
         return Some(*source);
     }
@@ -941,7 +976,7 @@ fn keepalived_master_advert<'a>(
 
     // The extra interval lets another keepalived become MASTER before this host stops serving.
     let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
-    let is_master = latest.age < timeout && latest.priority > 0;
+    let is_master = latest.age < timeout && latest.priority != RESIGNING_PRIORITY;
     is_master.then_some(latest)
 }
 

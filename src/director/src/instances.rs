@@ -23,7 +23,7 @@ use hamesh_model::ipvs::ServiceGroup;
 use hamesh_model::track::TrackEffect;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Family, FencingToken, GroupName, NodeId, split_anycast_group};
-use hamesh_state::state::Candidate;
+use hamesh_state::state::{Candidate, State};
 use hamesh_vrrp::address_lists::AddressLists;
 use hamesh_vrrp::{advert, ah, router};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,8 @@ const SAVE_DELAY: Duration = Duration::from_millis(50);
 /// The lower bound of [`Instances::min_pass_interval`], and its growth per instance.
 const MIN_PASS_INTERVAL: Duration = Duration::from_millis(50);
 const PASS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(400);
+/// The priority in the notifications of a sync group, which has none of its own.
+const SYNC_GROUP_PRIORITY: u8 = 0;
 
 /// The instances by name, with their indexes and timers.
 pub(super) struct Instances {
@@ -163,12 +165,19 @@ impl Instances {
         MIN_PASS_INTERVAL.max(PASS_INTERVAL_PER_INSTANCE * count)
     }
 
+    pub(super) fn failovers(&self) -> FailoverDurations {
+        self.failovers
+    }
+
     /// Returns true if an instance's configuration, attachment or availability has changed since
     /// the last call.
     pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
+}
 
+/// Running the routers.
+impl Instances {
     pub(super) fn next_deadlines(&self) -> [Option<LeaseInstant>; 2] {
         [self.timers.next_deadline(), self.save_at]
     }
@@ -202,8 +211,8 @@ impl Instances {
             return;
         };
 
-        let member = peers.is_member_source(instance.name(), source);
-        let has_new_list = instance.receive(cx, packet, member);
+        let is_from_member = peers.is_member_source(instance.name(), source);
+        let has_new_list = instance.receive(cx, packet, is_from_member);
         if has_new_list {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
         }
@@ -213,6 +222,23 @@ impl Instances {
     pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
         for instance in self.instances.values_mut() {
             instance.forget_misattributed(peers);
+        }
+    }
+
+    /// Drops the records of external routers for the groups that have been granted since
+    /// `previous`. Advertisements from before a grant are no conflict with its holder.
+    pub(super) fn forget_replaced_masters(&mut self, previous: &State, state: &State) {
+        for group in state.changed_groups(previous) {
+            let token = |state: &State| state.holder(group).map(|grant| grant.token);
+            if token(state).is_none() || token(state) == token(previous) {
+                continue;
+            }
+
+            for name in self.index.in_group(group) {
+                if let Some(instance) = self.instances.get_mut(name) {
+                    instance.forget_external_masters();
+                }
+            }
         }
     }
 
@@ -229,14 +255,14 @@ impl Instances {
 
         // A resumed instance is about to be MASTER again, and an unavailable one is about to enter
         // FAULT.
-        let transient = matches!(
+        let is_transient = matches!(
             event,
             router::Event::Start { resumed } if resumed || !instance.is_available()
         );
         let effects = instance.handle(cx, event, &mut self.failovers);
         self.timers.set(name, instance.router().next_deadline());
 
-        let notify = instance.has_unnotified_state() && !transient;
+        let notify = instance.has_unnotified_state() && !is_transient;
         if !(notify || effects.campaign || effects.release_lease || effects.defended) {
             return effects;
         }
@@ -293,19 +319,13 @@ impl Instances {
             cx.push_router_event(instance.name(), event.clone());
         }
     }
+}
 
+/// Requesting a group's lease.
+impl Instances {
     /// Requests the group's lease, or updates the request, if all of its instances are candidates.
     pub(super) fn campaign(&self, cx: &mut Context, group: &str) {
-        let routers = || {
-            self.in_group(group)
-                .map(|instance| instance.router().status())
-        };
-        let names = self.names_in_group(group);
-        let may_campaign = routers().all(|router| router.candidate)
-            && !names.iter().any(|name| self.retiring.contains(name))
-            && !self.withheld.contains(group)
-            && names == local_instances(&self.config, group);
-        if !may_campaign {
+        if !self.may_campaign(group) {
             return;
         }
 
@@ -315,16 +335,34 @@ impl Instances {
         let Some(priority) = self.in_group(group).map(Instance::candidate_priority).min() else {
             return;
         };
-        let preempt = routers().any(|router| router.preempts)
-            && routers().all(|router| router.preempts || router.preempt_delay_pending);
         let candidate = Candidate {
             definition,
             priority,
-            preempt,
+            preempt: self.preempts(group),
         };
 
         cx.push_holder_event(holder::Event::Campaign(group.to_owned(), candidate));
         self.update_withdrawal_delay(cx, group);
+    }
+
+    /// Whether all routers of `group` are candidates, and nothing suspends its requests.
+    fn may_campaign(&self, group: &str) -> bool {
+        let names = self.names_in_group(group);
+        self.in_group(group).all(|instance| instance.router().status().candidate)
+            && !names.iter().any(|name| self.retiring.contains(name))
+            && !self.withheld.contains(group)
+            // During a reload, the group may have other instances than its configuration.
+            && names == local_instances(&self.config, group)
+    }
+
+    /// Whether a router of `group` preempts, and the others do too or are waiting for their delay.
+    fn preempts(&self, group: &str) -> bool {
+        let routers = || {
+            self.in_group(group)
+                .map(|instance| instance.router().status())
+        };
+        routers().any(|router| router.preempts)
+            && routers().all(|router| router.preempts || router.preempt_delay_pending)
     }
 
     /// Sets the longest time for which the holder of `group` keeps serving after its successor has
@@ -361,7 +399,10 @@ impl Instances {
         }
         self.services(group)
     }
+}
 
+/// Applying changes of interfaces, trackers and peers.
+impl Instances {
     /// Moves the group's routers into or out of FAULT, and starts the new ones.
     fn update_availability(&mut self, cx: &mut Context, group: &str, resumed: bool) {
         let fault = self
@@ -386,6 +427,7 @@ impl Instances {
                     );
                     cx.push_router_event(&name, router::Event::LinkDown);
                 }
+                // The router has not been started yet.
                 (None, _) => {
                     self.handle(cx, &name, router::Event::Start { resumed });
                     if fault.is_some() {
@@ -531,11 +573,10 @@ impl Instances {
             self.campaign(cx, group);
         }
     }
+}
 
-    pub(super) fn failovers(&self) -> FailoverDurations {
-        self.failovers
-    }
-
+/// Claims and notifications.
+impl Instances {
     pub(super) fn on_transfer_ready(&mut self, cx: &Context, token: FencingToken) {
         if self.transfer_ready.is_none_or(|ready| ready.token != token) {
             self.transfer_ready = Some(TransferReady {
@@ -595,10 +636,18 @@ impl Instances {
             && self.notified_sync_states.get(group) != Some(&kind)
         {
             self.notified_sync_states.insert(group.to_owned(), kind);
-            instance.notify_for(cx, Subject::SyncGroup(group.to_owned()), kind, 0);
+            instance.notify_for(
+                cx,
+                Subject::SyncGroup(group.to_owned()),
+                kind,
+                SYNC_GROUP_PRIORITY,
+            );
         }
     }
+}
 
+/// Reloading.
+impl Instances {
     /// Sets the configuration that the following methods move the instances to. Returns the
     /// previous one.
     pub(super) fn set_config(&mut self, config: Arc<Config>) -> Arc<Config> {

@@ -87,7 +87,7 @@ use leases::Leases;
 use links::Links;
 use outdated::OutdatedGroups;
 use peers::Peers;
-use reconfiguration::{Parts, Reconfiguration};
+use reconfiguration::Reconfiguration;
 use shutdown::Shutdown;
 use standalone::StandaloneServices;
 use std::collections::{BTreeMap, VecDeque};
@@ -308,41 +308,17 @@ impl Director {
                 if result.is_err() {
                     leases.on_close_failed(cx);
                 }
-                self.reconfigure(|reload, parts| reload.on_amended(parts, &after, &result));
+                self.with_reload(|reload, parts| reload.on_amended(parts, &after, &result));
             }
             FenceOp::Configure(_) => {
-                self.reconfigure(|reload, parts| reload.on_gate_configured(parts, result));
+                self.with_reload(|reload, parts| reload.on_gate_configured(parts, result));
                 self.standalone
                     .set_config(&mut self.cx, self.instances.config());
             }
             FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
-            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => {
+            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode { .. } => {
                 self.gate_options.on_written(cx, result);
             }
-        }
-    }
-
-    /// Finishes the release of one group, and reports the outcome to the holder or the fallback.
-    fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
-        let Self {
-            cx,
-            instances,
-            leases,
-            activations,
-            addresses,
-            ..
-        } = self;
-        match activations.on_closed(cx, instances, addresses, &hold, result) {
-            outcome if bypasses_gate(&hold) => {
-                self.anycast_fallback.on_released(cx, &hold.group, outcome);
-            }
-            ReleaseOutcome::Released => {
-                cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token));
-            }
-            ReleaseOutcome::ClaimFailed => {
-                cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token));
-            }
-            ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
         }
     }
 
@@ -375,10 +351,10 @@ impl Director {
     pub fn lease_deadline(&self) -> Option<LeaseInstant> {
         let is_urgent =
             |event: &Event| !matches!(event, Event::Tick | Event::Packet(_) | Event::Neighbour(_));
-        let busy = self.inputs.iter().any(is_urgent)
+        let has_urgent_work = self.inputs.iter().any(is_urgent)
             || self.cx.has_holder_events()
             || self.phase == Phase::Holder;
-        if busy && !self.is_idle() {
+        if has_urgent_work && !self.is_idle() {
             Some(self.cx.now())
         } else {
             self.leases.holder_deadline()
@@ -436,7 +412,10 @@ impl Director {
             problems,
         }
     }
+}
 
+/// The phases of a round.
+impl Director {
     /// Whether the round is complete and no work is queued, or the director has stopped.
     fn is_idle(&self) -> bool {
         let has_work =
@@ -458,7 +437,7 @@ impl Director {
             }
             Phase::Holder => {
                 if let Some(action) = self.leases.next_action() {
-                    self.perform(action);
+                    self.perform_holder_action(action);
                     return Phase::Holder;
                 }
 
@@ -483,42 +462,10 @@ impl Director {
             Phase::Maintenance => self.run_maintenance(),
         }
     }
+}
 
-    /// Runs the maintenance tasks until one emits an action, and returns the next phase.
-    ///
-    /// Each task can create work for the others, so the phase repeats until none has an action.
-    fn run_maintenance(&mut self) -> Phase {
-        let tasks = [
-            Self::poll_host,
-            Self::poll_reload,
-            Self::poll_anycast,
-            Self::poll_lan,
-        ];
-        for task in tasks {
-            task(self);
-            if self.cx.has_actions() {
-                return Phase::Maintenance;
-            }
-        }
-
-        Phase::Idle
-    }
-
-    /// Cancels the unfinished claims of the groups that have resigned, or of all groups at a stop.
-    fn cancel_claims(&mut self) {
-        let resigned = self.leases.take_resigned();
-        let groups = if self.shutdown.is_some() {
-            self.activations.groups()
-        } else {
-            resigned
-        };
-
-        for group in groups {
-            self.activations
-                .cancel_claim(&mut self.cx, &self.instances, &group);
-        }
-    }
-
+/// The handlers of inputs and of completed operations.
+impl Director {
     /// Passes an input to the parts that handle it.
     fn dispatch(&mut self, event: Event) {
         let Self {
@@ -615,6 +562,7 @@ impl Director {
         self.outdated
             .update(cx, instances, self.leases.holder(), state);
 
+        instances.forget_replaced_masters(&self.cluster, state);
         replay_to_new_directors(cx, instances, activations, self.node, &self.cluster, state);
         self.cluster = state.clone();
     }
@@ -651,8 +599,37 @@ impl Director {
         self.addresses.verify(interface);
     }
 
-    /// Performs one action of the holder.
-    fn perform(&mut self, action: holder::Action) {
+    /// Finishes the release of one group, and reports the outcome to the holder or the fallback.
+    fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
+        let Self {
+            cx,
+            instances,
+            leases,
+            activations,
+            addresses,
+            ..
+        } = self;
+        let outcome = activations.on_closed(cx, instances, addresses, &hold, result);
+        if bypasses_gate(&hold) {
+            self.anycast_fallback.on_released(cx, &hold.group, outcome);
+            return;
+        }
+
+        match outcome {
+            ReleaseOutcome::Released => {
+                cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token));
+            }
+            ReleaseOutcome::ClaimFailed => {
+                cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token));
+            }
+            ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
+        }
+    }
+}
+
+/// The actions of the holder, and the events of the routers.
+impl Director {
+    fn perform_holder_action(&mut self, action: holder::Action) {
         let Self {
             cx,
             instances,
@@ -683,7 +660,7 @@ impl Director {
                 activations.claim(cx, instances, addresses, &group, token, &granted);
             }
             holder::Action::Amend(group, _, allowed) => {
-                self.reconfigure(|reload, parts| reload.amend(parts, &group, &allowed));
+                self.with_reload(|reload, parts| reload.amend(parts, &group, &allowed));
             }
             holder::Action::Withdraw(group) => {
                 host_routes::withdraw(cx, instances, addresses, &group);
@@ -726,6 +703,21 @@ impl Director {
         }
     }
 
+    /// Cancels the unfinished claims of the groups that have resigned, or of all groups at a stop.
+    fn cancel_claims(&mut self) {
+        let resigned = self.leases.take_resigned();
+        let groups = if self.shutdown.is_some() {
+            self.activations.groups()
+        } else {
+            resigned
+        };
+
+        for group in groups {
+            self.activations
+                .cancel_claim(&mut self.cx, &self.instances, &group);
+        }
+    }
+
     /// Delivers one event to the router of the instance `name`, and applies its side effects.
     fn run_router(&mut self, name: &str, event: router::Event) {
         let Self { cx, instances, .. } = self;
@@ -743,6 +735,29 @@ impl Director {
             let group = instance.group().to_owned();
             self.with_anycast(|fallback, parts| fallback.release(parts, &group));
         }
+    }
+}
+
+/// The tasks of the maintenance phase.
+impl Director {
+    /// Runs the maintenance tasks until one emits an action, and returns the next phase.
+    ///
+    /// Each task can create work for the others, so the phase repeats until none has an action.
+    fn run_maintenance(&mut self) -> Phase {
+        let tasks = [
+            Self::poll_host,
+            Self::poll_stop_or_reload,
+            Self::poll_anycast,
+            Self::poll_lan,
+        ];
+        for task in tasks {
+            task(self);
+            if self.cx.has_actions() {
+                return Phase::Maintenance;
+            }
+        }
+
+        Phase::Idle
     }
 
     /// Advances the changes to host routes, addresses and interfaces.
@@ -777,12 +792,12 @@ impl Director {
     }
 
     /// Advances the stop if one was requested, and otherwise the reload.
-    fn poll_reload(&mut self) {
+    fn poll_stop_or_reload(&mut self) {
         if let Some(shutdown) = &mut self.shutdown {
             self.reconfiguration.stop(&mut self.cx);
             shutdown.poll(&mut self.cx, &self.addresses, &mut self.links);
         } else if !self.cx.has_holder_events() {
-            self.reconfigure(Reconfiguration::poll);
+            self.with_reload(Reconfiguration::poll);
         }
     }
 
@@ -834,8 +849,11 @@ impl Director {
     }
 
     /// Calls `step` with the state of the reload and the parts that it acts on.
-    fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {
-        let mut parts = Parts {
+    fn with_reload(
+        &mut self,
+        step: impl FnOnce(&mut Reconfiguration, &mut reconfiguration::Parts<'_>),
+    ) {
+        let mut parts = reconfiguration::Parts {
             cx: &mut self.cx,
             holder: self.leases.holder(),
             instances: &mut self.instances,

@@ -22,13 +22,13 @@ fn gossip() -> Event {
         rejected: None,
     };
     Event::Peers(PeerLinks {
-        groups: [("a".to_owned(), [(NodeId(2), state)].into())].into(),
+        instances: [("a".to_owned(), [(NodeId(2), state)].into())].into(),
     })
 }
 
 /// An advertisement with a low priority from the host `sender`, which lists the host `listed`.
 fn advert(sender: u8, listed: u8, ttl: u8) -> Event {
-    let codec = config(&vip("a", 1, &[listed])).instances["a"].advert_format();
+    let codec = config(&vip("a", 1, &[listed])).instances["a"].advert_codec();
     let header = IpHeader {
         source: address(sender),
         destination: [224, 0, 0, 18].into(),
@@ -76,6 +76,21 @@ fn gossip_ends_the_records_of_a_member_as_an_external_router() {
     let stranger = [address(STRANGER)];
     assert_eq!(senders(&test, &status.external_masters), stranger);
     assert_eq!(senders(&test, &status.recent_discards), stranger);
+}
+
+#[test]
+fn external_master_from_before_a_grant_is_no_conflict() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    test.send(advert(STRANGER, 1, 255));
+    let recorded = |test: &Fixture| senders(test, &test.status("a").external_masters);
+    assert_eq!(recorded(&test), [address(STRANGER)]);
+
+    test.send(link_down());
+    assert_eq!(recorded(&test), [address(STRANGER)]);
+
+    test.send(Event::Link("eth0".into(), Some(link("eth0", 2))));
+    assert!(test.state.holder("a").is_some());
+    assert!(recorded(&test).is_empty());
 }
 
 #[test]

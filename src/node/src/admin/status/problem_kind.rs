@@ -28,6 +28,21 @@ use std::time::{Duration, UNIX_EPOCH};
 /// The most differing settings that one message names.
 const MAX_LISTED_SETTINGS: usize = 8;
 
+/// The code of a node that cannot write its Raft log.
+pub const DISK_FAILED: &str = "disk_failed";
+/// The code of a node whose disk delays failovers.
+pub const DISK_SLOW: &str = "disk_slow";
+/// The code of a node that reaches no quorum on the lease port.
+pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
+/// The code of a holder that has stopped serving, because it cannot renew its lease.
+pub(super) const LEASE_EXPIRED: &str = "lease_expired";
+/// The code of a node whose last reload failed.
+pub(super) const RELOAD_REJECTED: &str = "reload_rejected";
+/// The code of a node without a quorum.
+pub(super) const NO_QUORUM: &str = "no_quorum";
+/// The code of a VIP that nobody serves.
+pub(super) const NO_HOLDER: &str = "no_holder";
+
 /// Something that is wrong, with the details for its message. Nodes are identified by name.
 ///
 /// The node that has the problem and the VIPs that it affects are added in [`Problem`].
@@ -238,7 +253,10 @@ pub enum ProblemKind {
     #[error("the tie-breaker {0} does not answer, so this node cannot serve without its peer")]
     TieBreakerSilent(IpAddr),
     #[error("does not serve, because it does not reach {peer} on the mesh and {cause}")]
-    NoTakeover { peer: String, cause: NoTakeover },
+    NoTakeover {
+        peer: String,
+        cause: TakeoverObstacle,
+    },
 
     // One node's VRRP instances.
     #[error("has stopped serving, because it cannot renew its lease without a quorum")]
@@ -327,7 +345,7 @@ pub enum ProblemKind {
 
 /// Why a director with a tie-breaker does not take over from its peer.
 #[derive(Clone, Copy, Debug, derive_more::Display)]
-pub enum NoTakeover {
+pub enum TakeoverObstacle {
     #[display("the tie-breaker does not answer")]
     TieBreakerSilent,
     #[display("that node is active on the LAN")]
@@ -389,7 +407,7 @@ impl ProblemKind {
             Self::RoleMismatch(_) => ("identity_mismatch", Warning),
             Self::Rejoining(_) => ("rejoining", Warning),
             Self::NoTakeover {
-                cause: NoTakeover::PeerActive,
+                cause: TakeoverObstacle::PeerActive,
                 ..
             } => ("waiting_for_peer", Warning),
             Self::WaitingForPeer { .. } | Self::NoTakeover { .. } => ("waiting_for_peer", Critical),
@@ -506,6 +524,10 @@ impl ProblemKind {
                 isolated: true,
                 ..
             } => &format!("Check the switch port and VLAN of {standby} first"),
+            Self::HolderUnreachable { standby, .. } => &format!(
+                "Check the switch ports and VLANs of both. \
+                 If clients can reach only {standby}, run `hamesh vip move {vip} --to {standby}`"
+            ),
             Self::NoAdverts(_) => {
                 "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`"
             }
@@ -517,10 +539,6 @@ impl ProblemKind {
                 })
             ),
             Self::ReloadRejected => "Run `hamesh config check` there, correct the file and reload",
-            Self::HolderUnreachable { standby, .. } => &format!(
-                "Check the switch ports and VLANs of both. \
-                 If clients can reach only {standby}, run `hamesh vip move {vip} --to {standby}`"
-            ),
             Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => {
                 &format!("`hamesh service show {service}` lists the failed checks")
             }
@@ -568,17 +586,17 @@ impl ProblemKind {
             }
             Self::NoTakeover {
                 peer,
-                cause: NoTakeover::TieBreakerSilent,
+                cause: TakeoverObstacle::TieBreakerSilent,
             } => &format!(
                 "Reconnect this node, the tie-breaker or {peer}. \
                  If {peer} is certainly not serving, run `hamesh recover`"
             ),
             Self::NoTakeover {
                 peer,
-                cause: NoTakeover::PeerActive,
+                cause: TakeoverObstacle::PeerActive,
             } => &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two"),
             Self::NoTakeover {
-                cause: NoTakeover::NotReady,
+                cause: TakeoverObstacle::NotReady,
                 ..
             } => {
                 "That takes a few seconds, unless its disk has failed or all its VIPs are in FAULT"
@@ -696,26 +714,11 @@ impl ProblemKind {
             } => "an external router and the cluster are both MASTER".to_owned(),
             Self::ExternalMaster {
                 has_holder: false, ..
-            } => "an external router is MASTER".to_owned(),
+            } => "only an external router is MASTER".to_owned(),
             _ => self.to_string(),
         }
     }
 }
-
-/// The code of a node that cannot write its Raft log.
-pub const DISK_FAILED: &str = "disk_failed";
-/// The code of a node whose disk delays failovers.
-pub const DISK_SLOW: &str = "disk_slow";
-/// The code of a node that reaches no quorum on the lease port.
-pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
-/// The code of a holder that has stopped serving, because it cannot renew its lease.
-pub(super) const LEASE_EXPIRED: &str = "lease_expired";
-/// The code of a node whose last reload failed.
-pub(super) const RELOAD_REJECTED: &str = "reload_rejected";
-/// The code of a node without a quorum.
-pub(super) const NO_QUORUM: &str = "no_quorum";
-/// The code of a VIP that nobody serves.
-pub(super) const NO_HOLDER: &str = "no_holder";
 
 /// Problems with the VIPs that they affect. Equal problems of several VIPs are merged.
 #[derive(Default)]
