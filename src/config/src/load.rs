@@ -40,7 +40,7 @@ impl ClusterConfig {
             .unwrap_or_default();
         cluster.warnings = cx.diagnostics();
 
-        validate(select_node(cluster.raw.clone(), None, &cx), &[], &cx);
+        validate(select_node(cluster.raw.clone(), None, &cx), None, &[], &cx);
         cx.finish(|_| Some(cluster))
     }
 
@@ -95,7 +95,9 @@ impl ClusterConfig {
         }
 
         let net_namespace = self.raw.net_namespace.clone();
-        let validated = validate(select_node(self.raw, node.as_ref(), &cx), listen, &cx);
+        let role = node.as_ref().map(|node| node.role);
+        let raw = select_node(self.raw, node.as_ref(), &cx);
+        let validated = validate(raw, role, listen, &cx);
         let included = cx.included();
 
         cx.finish(|warnings| {
@@ -212,7 +214,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
             FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
             FileFormat::Keepalived => keepalived::parse(&file, config_id, ParseMode::Full, &cx),
         };
-        validate(raw, &[], &cx);
+        validate(raw, None, &[], &cx);
     }
 
     cx.finish(Some)

@@ -77,6 +77,8 @@ pub struct RawConfig {
     pub node_statics: BTreeMap<String, StaticConfig>,
     pub notify: NotifyConfig,
     pub ipvs: IpvsConfig,
+    /// The location of `[ipvs]` in `cluster.toml`.
+    pub ipvs_span: Option<Span>,
     pub net_namespace: Option<String>,
 }
 
@@ -118,6 +120,7 @@ impl RawConfig {
             );
         }
 
+        // If both files have IPVS settings, those of `cluster.toml` apply without an error.
         if self.ipvs == IpvsConfig::default() {
             self.ipvs = other.ipvs;
         }

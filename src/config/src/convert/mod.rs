@@ -68,7 +68,7 @@ pub fn convert(
 
     let raw = keepalived::parse(&file, config_id, ParseMode::Full, &cx);
     let namespace = raw.net_namespace.clone();
-    let config = validate(raw, &[], &cx);
+    let config = validate(raw, None, &[], &cx);
 
     cx.finish(|warnings| {
         let body = render_body(&config, &node);

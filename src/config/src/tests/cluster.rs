@@ -227,7 +227,7 @@ fn service_can_listen_on_excluded_address() {
     assert_eq!(
         (
             web.excluded.len(),
-            web.advert_format().addresses.len(),
+            web.advert_codec().addresses.len(),
             web.definition().addresses.len()
         ),
         (2, 1, 3)
@@ -501,7 +501,7 @@ fn instance_converts_to_lease_and_vrrp_parameters() {
         [IpNet::new_assert(high, 24), IpNet::new_assert(low, 32)]
     );
     assert_eq!(web.definition().addresses, [low, high], "sorted");
-    assert_eq!(web.advert_format().addresses, [high, low], "as configured");
+    assert_eq!(web.advert_codec().addresses, [high, low], "as configured");
     let parameters = web.router_parameters(IpAddr::from([10, 0, 0, 11])).unwrap();
     assert_eq!((parameters.priority, parameters.preempt), (100, false));
 }
@@ -528,7 +528,7 @@ fn ipv4_and_ipv6_instances_can_share_vrid() {
         }
     );
     assert_eq!(
-        (web.advert_format().family, web.advert_format().addresses),
+        (web.advert_codec().family, web.advert_codec().addresses),
         (Family::V6, vec![link, global])
     );
     assert_eq!(config.instances["web"].family, Family::V4);

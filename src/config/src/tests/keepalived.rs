@@ -677,7 +677,7 @@ fn excluded_addresses_are_leased_but_not_advertised() {
         (1, 2, vec![])
     );
     assert_eq!(
-        parsed.advert_format().addresses,
+        parsed.advert_codec().addresses,
         [IpAddr::from([10, 0, 0, 100])]
     );
     assert_eq!(

@@ -187,6 +187,21 @@ fn unusable_servers_and_checks_are_reported() {
 }
 
 #[test]
+fn unknown_sync_vip_without_instances_is_rejected_only_on_directors() {
+    let cluster = "[ipvs]\nsync = { interface = 'eth0', vip = 'v' }\n";
+    let check = |node: &str| diagnostics(&[("hamesh.toml", node), ("cluster.toml", cluster)]);
+    assert_eq!(
+        check(NODE),
+        "cluster.toml:1:2: IPVS connection sync refers to the unknown VIP group `v`\n"
+    );
+    assert_eq!(check(&format!("{NODE}role = 'witness'\n")), "");
+    assert_eq!(diagnostics(&[("cluster.toml", cluster)]), "");
+
+    let config = load_conf("global_defs {\n lvs_sync_daemon eth0 v\n}\n");
+    assert_eq!(config.ipvs.sync, None);
+}
+
+#[test]
 fn ipvs_sync_with_empty_interface_is_rejected() {
     assert_eq!(
         check_toml("[ipvs.sync]\ninterface = ''\n"),

@@ -33,7 +33,7 @@ fn with_instances(instances: &str, sync: &str) -> (Vec<InstanceConfig>, Vec<Stri
         path: "k.conf".into(),
         text: format!("{instances}{sync}"),
     });
-    let validated = validate(parse(&file, None, ParseMode::Full, &cx), &[], &cx);
+    let validated = validate(parse(&file, None, ParseMode::Full, &cx), None, &[], &cx);
     let messages = cx
         .diagnostics()
         .into_iter()

@@ -39,27 +39,39 @@ fn read_cluster(root: &Section<'_>) -> RawConfig {
         ..RawConfig::default()
     };
 
+    let instances = root.read_sections("vip", |name, section| {
+        Some(read_instance(name, section, &globals))
+    });
+    let sync_groups = root.read_sections("sync", |name, section| {
+        Some(read_sync_group(name, section, &globals))
+    });
+    let services = root.read_sections("service", |name, section| {
+        Some(read_service(name, section, &globals.bfd))
+    });
+
+    let health = root.read_section("health", read_health);
+    let notify = root.read_section("notify", read_global_notify);
+    let (ipvs, ipvs_span) = root
+        .read_section("ipvs", |section| (read_ipvs(section), section.span.clone()))
+        .unzip();
+
+    let interface_delays = root.read_sections("interface", |name, section| {
+        Some((name.value, read_interface_delays(section)?))
+    });
+    let node_statics = root.read_sections("static", |node, section| {
+        Some((node.value, read_static(section)))
+    });
+
     RawConfig {
-        instances: root.read_sections("vip", |name, section| {
-            Some(read_instance(name, section, &globals))
-        }),
-        sync_groups: root.read_sections("sync", |name, section| {
-            Some(read_sync_group(name, section, &globals))
-        }),
-        services: root.read_sections("service", |name, section| {
-            Some(read_service(name, section, &globals.bfd))
-        }),
-        health: root.read_section("health", read_health).unwrap_or_default(),
-        notify: root
-            .read_section("notify", read_global_notify)
-            .unwrap_or_default(),
-        ipvs: root.read_section("ipvs", read_ipvs).unwrap_or_default(),
-        interface_delays: root.read_sections("interface", |name, section| {
-            Some((name.value, read_interface_delays(section)?))
-        }),
-        node_statics: root.read_sections("static", |node, section| {
-            Some((node.value, read_static(section)))
-        }),
+        instances,
+        sync_groups,
+        services,
+        health: health.unwrap_or_default(),
+        notify: notify.unwrap_or_default(),
+        ipvs: ipvs.unwrap_or_default(),
+        ipvs_span,
+        interface_delays,
+        node_statics,
         ..globals
     }
 }
@@ -136,6 +148,7 @@ fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
             .integer("max_hops", 0..=255)
             .unwrap_or(default_max_hops),
         multihop,
+        // Last, because an early return would leave the other keys unread, and so unknown.
         neighbour: neighbour.as_ref()?.value.address,
         interface: neighbour?.value.interface,
     };

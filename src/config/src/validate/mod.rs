@@ -36,9 +36,11 @@ pub struct Validated {
 
 /// Checks `raw`, reports all problems to `cx`, and converts it to schema types.
 ///
-/// `listen` holds this node's mesh addresses. It is empty if they are unknown.
+/// `role` is this node's role, if it is known. `listen` holds this node's mesh addresses. It is
+/// empty if they are unknown.
 pub fn validate(
     mut raw: RawConfig,
+    role: Option<Role>,
     listen: &[Spanned<SocketAddr>],
     cx: &ParseContext,
 ) -> Validated {
@@ -48,7 +50,7 @@ pub fn validate(
 
     instance::validate(&raw.instances, listen, cx);
     check_mail_delivery(&raw, cx);
-    check_ipvs_sync(&raw, cx);
+    check_ipvs_sync(&raw, role, cx);
     check_static_addresses(&raw, cx);
 
     let bfd = bfd::validate(raw.bfd, cx);
@@ -155,32 +157,34 @@ fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
 }
 
 /// Checks that `ipvs.sync.vip` names an instance, and that the instance is not anycast.
-fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
+fn check_ipvs_sync(raw: &RawConfig, role: Option<Role>, cx: &ParseContext) {
     let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref()) else {
         return;
     };
+    // The instances may all be in a `keepalived.conf` that only the directors load.
+    if raw.instances.is_empty() && role != Some(Role::Director) {
+        return;
+    }
 
     let followed = raw
         .instances
         .iter()
         .find(|instance| instance.name.value == *name);
-    match (followed, raw.instances.first()) {
-        (Some(instance), _) if instance.mode == VipMode::Anycast => {
-            let message = format!(
-                "IPVS connection sync cannot follow the anycast group `{name}`: \
-                 no director would receive"
-            );
-            cx.report(
-                Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"),
-            );
+    let Some(instance) = followed else {
+        // Only `cluster.toml` has a span. The parser of `keepalived.conf` checks the name itself.
+        if let Some(span) = &raw.ipvs_span {
+            let message = format!("IPVS connection sync refers to the unknown VIP group `{name}`");
+            cx.error(span, message);
         }
-        (None, Some(first)) => {
-            cx.error(
-                &first.name.span,
-                format!("IPVS connection sync refers to the unknown VIP group `{name}`"),
-            );
-        }
-        (Some(_), _) | (None, None) => {}
+        return;
+    };
+
+    if instance.mode == VipMode::Anycast {
+        let message = format!(
+            "IPVS connection sync cannot follow the anycast group `{name}`: \
+             no director would receive"
+        );
+        cx.report(Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"));
     }
 }
 

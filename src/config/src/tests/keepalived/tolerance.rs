@@ -194,7 +194,7 @@ fn duplicate_address_is_assigned_once_and_advertised_twice() {
     assert_eq!(
         (
             instance.definition().addresses,
-            instance.advert_format().addresses
+            instance.advert_codec().addresses
         ),
         (vec![VIP], vec![VIP, VIP])
     );
@@ -218,7 +218,7 @@ fn address_in_two_instances_has_one_lease_in_any_order() {
             .map(|definition| definition.addresses)
             .collect();
         assert_eq!(leased, [vec![VIP], vec![]]);
-        assert_eq!(config.instances["b"].advert_format().addresses, [VIP]);
+        assert_eq!(config.instances["b"].advert_codec().addresses, [VIP]);
     }
 }
 
