@@ -1,14 +1,14 @@
 //! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
-use hamesh_node::admin::status::host_check;
-use hamesh_node::admin::status::problem_kind::{DISK_FAILED, DISK_SLOW};
-use hamesh_node::admin::status::report::Status;
 use crate::setup::keepalived::Keepalived;
 use crate::setup::systemd::KEEPALIVED;
 use hamesh_config::Config;
 use hamesh_gate::Gate;
 use hamesh_kernel::address::find_unassigned;
+use hamesh_node::admin::status::host_check;
+use hamesh_node::admin::status::problem_kind::{DISK_FAILED, DISK_SLOW};
+use hamesh_node::admin::status::report::Status;
 use hamesh_state::command::Role;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
@@ -35,9 +35,10 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
             .map(|entry| (entry.interface_name, entry.flags))
             .collect(),
         Err(error) => {
-            return vec![Finding::skipped(format!(
+            findings.push(Finding::skipped(format!(
                 "cannot list the interfaces: {error}"
-            ))];
+            )));
+            return findings;
         }
     };
 
@@ -164,6 +165,8 @@ fn check_file_system(data_dir: &Path) -> Finding {
         .saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
     let space = format!("{name} has {} MiB free", free / MIB);
     let make_room = "Free space on its file system. Only the Raft log has reserved space";
+    // A file system without a fixed number of inodes reports a total of 0.
+    let lacks_inodes = disk.files() > 0 && disk.files_free() == 0;
 
     if disk.flags().contains(FsFlags::ST_RDONLY) {
         let fix = "Look for disk errors with `dmesg`, mount the file system for writing, \
@@ -171,7 +174,7 @@ fn check_file_system(data_dir: &Path) -> Finding {
         Finding::failed(format!("{name} is on a read-only file system"), fix)
     } else if free < MIN_FREE_BYTES {
         Finding::failed(space, make_room)
-    } else if disk.files() > 0 && disk.files_free() == 0 {
+    } else if lacks_inodes {
         Finding::failed(
             format!("{name} has no free inodes"),
             "Delete unused files on its file system",
@@ -214,7 +217,8 @@ pub fn check_fencing(config: &Config) -> Vec<Finding> {
     or_ok(findings, "no host setting bypasses the gate")
 }
 
-/// Checks that keepalived runs in guard mode, and otherwise that it does not compete with hamesh.
+/// Checks that keepalived is running if this node is its guard, and otherwise that it does not
+/// compete with hamesh.
 pub fn check_keepalived(config: &Config) -> Vec<Finding> {
     // With the mount option `hidepid`, a user sees only its own processes.
     if let Err(error) = fs::metadata("/proc/1/cmdline") {
@@ -247,7 +251,8 @@ fn check_guarded(running: &[Keepalived]) -> Finding {
 /// Reports each `running` keepalived that speaks VRRP, or else one that would take VIPs at boot.
 fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
     let vips = config.vips();
-    let stop = |finding: Finding| finding.with_command("systemctl disable --now keepalived");
+    let with_stop_command =
+        |finding: Finding| finding.with_command("systemctl disable --now keepalived");
     let fix = "Stop and disable keepalived, or remove these VIPs from its file";
 
     let mut findings = Vec::new();
@@ -264,7 +269,7 @@ fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
                 "Make sure that they share no VIP, VRID or virtual service, or stop keepalived",
             ),
         };
-        findings.push(stop(finding));
+        findings.push(with_stop_command(finding));
     }
 
     if running.is_empty()
@@ -274,7 +279,7 @@ fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
         && let Some(shared) = shared_vips(&stopped.config_file, &vips)
     {
         let message = format!("keepalived starts at the next boot, and manages {shared}");
-        findings.push(stop(Finding::warning(message, fix)));
+        findings.push(with_stop_command(Finding::warning(message, fix)));
     }
 
     findings

@@ -18,10 +18,10 @@ mod vrrp;
 
 pub use finding::{Check, Finding, Outcome};
 
-use hamesh_node::admin::status::report::{Health, Status};
-use hamesh_node::admin::status::survey::Survey;
 use hamesh_config::Config;
 use hamesh_kernel::netns;
+use hamesh_node::admin::status::report::{Health, Status};
+use hamesh_node::admin::status::survey::Survey;
 use hamesh_state::command::Role;
 use std::collections::BTreeMap;
 
@@ -103,10 +103,12 @@ pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
 
 /// Reports the checks of [`check_host`] as skipped.
 pub fn skip_host(reason: &str) -> Findings {
-    skip(
-        &[&[Check::Scripts, Check::Disk], &NAMESPACE_CHECKS[..]].concat(),
+    let mut findings = skip(
+        &[Check::Routing, Check::Power, Check::Scripts, Check::Disk],
         reason,
-    )
+    );
+    findings.extend(skip(&NAMESPACE_CHECKS, reason));
+    findings
 }
 
 /// Reports each of `checks` as skipped for `reason`.

@@ -241,6 +241,7 @@ server = [{{ address = "10.77.0.21:80" }}]
     fs::write(cluster.cluster_file(LB1), "[vip.web]\nvird = 1\n")?;
     let report = Report::new(host, "")?;
     report.find("configuration", "failed", "vird")?;
+    report.find("routing", "skipped", "needs the configuration")?;
     report
         .find("scripts", "skipped", "needs the configuration")
         .map(drop)
