@@ -22,7 +22,7 @@ const SPARE_CONTENTS: [u8; 4096] = [b'\n'; 4096];
 /// After [`create_spare_files`] in the same directory, up to 4 KiB can be written even if the file
 /// system is full.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let Err(error) = write_new_file(path, bytes, mode) else {
+    let Err(error) = replace_file(path, mode, |mut file| file.write_all(bytes)) else {
         return Ok(());
     };
 
@@ -41,8 +41,15 @@ pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     Err(io::Error::new(error.kind(), message))
 }
 
-/// Writes a temporary file, and renames it to `path`.
-fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+/// Replaces a file atomically and durably with the output of `write`. Returns the new file, which
+/// has the permission bits `mode` and is still open for writing.
+///
+/// Unlike [`write_atomically`], this uses no spare file, and the error does not name the file.
+pub fn replace_file(
+    path: &Path,
+    mode: u32,
+    write: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<File> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = path.with_file_name(format!(".{name}.hamesh-tmp"));
     // A temporary file left by a crash would keep its old permissions.
@@ -52,19 +59,22 @@ fn write_new_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         return Err(error);
     }
 
-    let mut file = OpenOptions::new()
+    let file = OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(mode)
         .open(&temporary)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    if let Err(error) = written {
+    let replaced = write(&file)
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::rename(&temporary, path));
+    if let Err(error) = replaced {
+        // If the disk is full, other files need the space.
         fs::remove_file(&temporary).ok();
         return Err(error);
     }
 
-    fs::rename(&temporary, path)?;
-    File::open(directory_of(path))?.sync_all()
+    sync_directory_of(path)?;
+    Ok(file)
 }
 
 /// Overwrites the block of `spare`, and puts that file in the place of `path`. The previous file
@@ -81,7 +91,7 @@ fn write_spare_file(spare: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::R
     } else {
         fs::rename(spare, path)?;
     }
-    File::open(directory_of(path))?.sync_all()?;
+    sync_directory_of(path)?;
 
     // Overwrite the previous contents, which may be a private key.
     open_own_file(spare)
@@ -127,6 +137,11 @@ pub fn create_spare_files(directory: &Path) -> io::Result<()> {
 
 fn spare_files(directory: &Path) -> impl Iterator<Item = PathBuf> {
     (0..SPARE_FILES).map(move |number| directory.join(format!(".spare-{number}")))
+}
+
+/// Makes a rename to `path` durable.
+fn sync_directory_of(path: &Path) -> io::Result<()> {
+    File::open(directory_of(path))?.sync_all()
 }
 
 /// The directory that contains `path`. For a bare file name this is `.`, because the empty path

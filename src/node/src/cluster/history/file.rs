@@ -5,9 +5,9 @@
 
 use super::handle::History;
 use super::log::{EventLog, Record};
-use std::fs::{self, File, OpenOptions};
+use hamesh_kernel::files::replace_file;
+use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "events.jsonl";
@@ -99,7 +99,7 @@ impl HistoryFile {
             None => {
                 records = records_after(history, 0);
                 self.lines = records.len();
-                self.replace(&records)?
+                replace_file(&self.path, 0o600, |file| write_records(file, &records))?
             }
         };
         self.appendable = Some(file);
@@ -114,33 +114,6 @@ impl HistoryFile {
     pub(super) fn sync(&self) -> io::Result<()> {
         self.appendable.as_ref().map_or(Ok(()), File::sync_data)
     }
-
-    /// Atomically replaces the file with `records`, and returns the new file for appending.
-    fn replace(&self, records: &[Record]) -> io::Result<File> {
-        let temporary = self.path.with_extension("tmp");
-        let result = write_and_rename(records, &temporary, &self.path);
-
-        // Remove a partial file: if the disk is full, the Raft log needs the space.
-        if result.is_err() {
-            fs::remove_file(&temporary).ok();
-        }
-        result
-    }
-}
-
-/// Writes `records` to `temporary`, syncs that file, and moves it to `path`.
-fn write_and_rename(records: &[Record], temporary: &Path, path: &Path) -> io::Result<File> {
-    let file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(temporary)?;
-    write_records(&file, records)?;
-    file.sync_data()?;
-
-    fs::rename(temporary, path)?;
-    Ok(file)
 }
 
 /// Copies the records with a sequence number above `sequence`, so that no write holds the lock.
@@ -163,6 +136,7 @@ mod tests {
     use super::*;
     use crate::cluster::history::event::{EventFilter, EventKind, NewEvent, Severity};
     use hamesh_state::command::NodeId;
+    use std::fs;
 
     fn open(directory: &Path, incarnation: u64) -> (HistoryFile, History) {
         let (file, log) = HistoryFile::load(directory);
@@ -219,7 +193,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut file, history) = open(dir.path(), 1);
         for batch in 0..20 {
-            (0..500).for_each(|number| record(&history, &format!("{batch}.{number}")));
+            for number in 0..500 {
+                record(&history, &format!("{batch}.{number}"));
+            }
             file.save(&history).unwrap();
             assert!(fs::read_to_string(&file.path).unwrap().lines().count() <= 3500);
         }
