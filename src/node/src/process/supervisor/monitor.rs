@@ -23,6 +23,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A longer time between two polls shows that the supervisor was paused too, for example with its
 /// virtual machine.
 const MAX_POLL_GAP: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
+/// The longest wait between two polls is the heartbeat interval plus the interval divided by this,
+/// so that a heartbeat usually comes first.
+const POLL_MARGIN_DIVISOR: u32 = 4;
 /// The delay before the second restart in a row, which doubles with each further one.
 ///
 /// The first restart is immediate, so that the daemon can resume its lease.
@@ -48,14 +51,45 @@ pub enum Action {
     /// Start the daemon. With `rereads_config`, first read the configuration files again, because
     /// the previous daemon failed with the configuration in effect.
     Start { rereads_config: bool },
-    /// Kill the daemon, because the named threads are hung.
-    Kill(&'static str),
+    /// Kill the daemon, because these threads are hung.
+    Kill(HungThreads),
     /// Remove the addresses, routes and rules of all VIPs, unless a daemon holds the gate's lock.
     CleanUp,
     /// Clean up as for [`Self::CleanUp`], and then deliver these BACKUP notifications.
     Demote(Vec<Event>),
     /// Exit with the daemon's exit code.
     Exit,
+}
+
+/// The threads of the daemon whose heartbeat has timed out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HungThreads {
+    /// The heartbeats of the lease thread have stopped.
+    Lease,
+    /// The heartbeats of the tokio runtime have stopped.
+    Workers,
+    /// The daemon has not finished starting in time.
+    Main,
+}
+
+impl HungThreads {
+    /// The name of the threads in the log.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Lease => "the lease thread",
+            Self::Workers => "the worker threads",
+            Self::Main => "the main thread",
+        }
+    }
+}
+
+/// How the supervisor must handle an event of the daemon; see [`Monitor::on_event`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// Pass the event to the notification thread.
+    Notify,
+    /// Drop the event, because it repeats the BACKUP notification of a demotion.
+    Suppress,
 }
 
 /// The state of the daemon process.
@@ -107,6 +141,7 @@ pub struct Monitor {
     demoted: BTreeSet<Subject>,
 }
 
+/// Recording the inputs.
 impl Monitor {
     /// Creates a monitor whose first action starts the daemon.
     ///
@@ -164,15 +199,15 @@ impl Monitor {
         }
     }
 
+    /// Records the new end of the running daemon's lease.
     pub fn on_renewal(&mut self, lease_end: LeaseInstant) {
         self.lease_end = lease_end;
     }
 
-    /// Records an event of the daemon. Returns false if it repeats the BACKUP notification of a
-    /// demotion, and must therefore be dropped.
-    pub fn on_event(&mut self, event: &Event) -> bool {
+    /// Records an event of the daemon, and decides whether it is notified.
+    pub fn on_event(&mut self, event: &Event) -> Delivery {
         if !event.kind.is_transition() {
-            return true;
+            return Delivery::Notify;
         }
 
         self.orphans.remove(&event.subject);
@@ -183,7 +218,11 @@ impl Monitor {
         }
 
         let was_demoted = self.demoted.remove(&event.subject);
-        !(was_demoted && event.kind == EventKind::Backup)
+        if was_demoted && event.kind == EventKind::Backup {
+            Delivery::Suppress
+        } else {
+            Delivery::Notify
+        }
     }
 
     pub fn on_ready(&mut self) {
@@ -241,19 +280,23 @@ impl Monitor {
         };
         self.restart_delay = (self.restart_delay * 2).clamp(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
     }
+}
 
+/// Deriving the actions.
+impl Monitor {
     /// Returns the next action. Call it until it returns `None`, and again after an input or
     /// [`Self::timeout`].
     pub fn poll(&mut self, now: LeaseInstant) -> Option<Action> {
         if now.since(self.last_poll) > MAX_POLL_GAP {
-            self.restart_timeouts(now);
+            self.reset_timeouts(now);
         }
         self.last_poll = now;
 
         // If the supervisor exits, no daemon will resume the lease.
-        let has_lease_ended = now.reached(self.orphans_end) || matches!(self.phase, Phase::Exiting);
+        let is_orphan_lease_over =
+            now.reached(self.orphans_end) || matches!(self.phase, Phase::Exiting);
         let has_daemon = matches!(self.phase, Phase::Running { .. } | Phase::Killed { .. });
-        if has_lease_ended && !self.orphans.is_empty() {
+        if is_orphan_lease_over && !self.orphans.is_empty() {
             let events = self.demote_orphans();
             // A daemon may hold the gate's lock, in which case the demotion cannot clean up.
             if !has_daemon {
@@ -262,7 +305,7 @@ impl Monitor {
             return Some(Action::Demote(events));
         }
 
-        let is_cleanup_due = has_lease_ended && self.needs_cleanup;
+        let is_cleanup_due = is_orphan_lease_over && self.needs_cleanup;
         if is_cleanup_due && !has_daemon {
             self.needs_cleanup = false;
             return Some(Action::CleanUp);
@@ -292,9 +335,24 @@ impl Monitor {
         }
     }
 
-    /// Restarts all heartbeat timeouts at `now`, so that a pause of the supervisor does not make
+    /// The longest time until the next call of [`Self::poll`].
+    pub fn timeout(&self, now: LeaseInstant) -> Duration {
+        let mut deadlines = vec![self.lease_end, self.orphans_end];
+        if let Phase::Waiting { until, .. } = self.phase {
+            deadlines.push(until);
+        }
+
+        let limit = HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL / POLL_MARGIN_DIVISOR;
+        deadlines
+            .into_iter()
+            .map(|deadline| now.until(deadline))
+            .filter(|remaining| !remaining.is_zero())
+            .fold(limit, Ord::min)
+    }
+
+    /// Counts all heartbeat timeouts from `now`, so that a pause of the supervisor does not make
     /// the daemon appear hung.
-    fn restart_timeouts(&mut self, now: LeaseInstant) {
+    fn reset_timeouts(&mut self, now: LeaseInstant) {
         let Phase::Running {
             started,
             last_runtime_heartbeat,
@@ -304,12 +362,15 @@ impl Monitor {
             return;
         };
 
-        *started = now;
-        if let Some(heard) = last_runtime_heartbeat {
-            *heard = now;
+        // After the first heartbeats, `started` only measures how long the daemon has been stable.
+        if last_runtime_heartbeat.is_none() || last_lease_heartbeat.is_none() {
+            *started = now;
         }
-        if let Some(heard) = last_lease_heartbeat {
-            *heard = now;
+        if let Some(heartbeat) = last_runtime_heartbeat {
+            *heartbeat = now;
+        }
+        if let Some(heartbeat) = last_lease_heartbeat {
+            *heartbeat = now;
         }
     }
 
@@ -324,8 +385,8 @@ impl Monitor {
         events
     }
 
-    /// Names the threads of a running daemon whose heartbeat has timed out.
-    fn find_hung_threads(&self, now: LeaseInstant, is_cleanup_due: bool) -> Option<&'static str> {
+    /// Returns the threads of a running daemon whose heartbeat has timed out.
+    fn find_hung_threads(&self, now: LeaseInstant, is_cleanup_due: bool) -> Option<HungThreads> {
         let Phase::Running {
             started,
             last_runtime_heartbeat,
@@ -335,18 +396,20 @@ impl Monitor {
             return None;
         };
 
-        let is_overdue = !self.masters.is_empty() && now.reached(self.lease_end);
-        let lease_thread_timeout = if is_overdue {
+        let is_master_without_lease = !self.masters.is_empty() && now.reached(self.lease_end);
+        let lease_thread_timeout = if is_master_without_lease {
             HOLDER_TIMEOUT
         } else {
             HANG_TIMEOUT
         };
 
-        if last_lease_heartbeat.is_some_and(|heard| now.since(heard) >= lease_thread_timeout) {
-            return Some("the lease thread");
+        if last_lease_heartbeat
+            .is_some_and(|heartbeat| now.since(heartbeat) >= lease_thread_timeout)
+        {
+            return Some(HungThreads::Lease);
         }
-        if last_runtime_heartbeat.is_some_and(|heard| now.since(heard) >= HANG_TIMEOUT) {
-            return Some("the worker threads");
+        if last_runtime_heartbeat.is_some_and(|heartbeat| now.since(heartbeat) >= HANG_TIMEOUT) {
+            return Some(HungThreads::Workers);
         }
 
         // A daemon that is still starting gets less time if it delays the cleanup of the orphans.
@@ -354,23 +417,7 @@ impl Monitor {
         let delays_cleanup =
             last_lease_heartbeat.is_none() && is_cleanup_due && run_time >= HANG_TIMEOUT;
         let has_not_started = last_runtime_heartbeat.is_none() && run_time >= START_TIMEOUT;
-        (delays_cleanup || has_not_started).then_some("the main thread")
-    }
-
-    /// The longest time until the next call of [`Self::poll`].
-    pub fn timeout(&self, now: LeaseInstant) -> Duration {
-        let mut deadlines = vec![self.lease_end, self.orphans_end];
-        if let Phase::Waiting { until, .. } = self.phase {
-            deadlines.push(until);
-        }
-
-        // The upper limit is a little longer than the interval, so a heartbeat usually comes first.
-        let limit = HEARTBEAT_INTERVAL * 5 / 4;
-        deadlines
-            .into_iter()
-            .map(|deadline| now.until(deadline))
-            .filter(|remaining| !remaining.is_zero())
-            .fold(limit, Ord::min)
+        (delays_cleanup || has_not_started).then_some(HungThreads::Main)
     }
 
     /// Turns the MASTER subjects of the running daemon into orphans.
@@ -419,7 +466,10 @@ mod tests {
     fn holder() -> Monitor {
         let mut monitor = standby();
         monitor.on_renewal(at(1000));
-        assert!(monitor.on_event(&event(EventKind::Master)));
+        assert_eq!(
+            monitor.on_event(&event(EventKind::Master)),
+            Delivery::Notify
+        );
         monitor
     }
 
@@ -440,7 +490,7 @@ mod tests {
         let mut monitor = holder();
         assert_eq!(
             next_action(&mut monitor, 5000),
-            Some((1000, Action::Kill("the lease thread")))
+            Some((1000, Action::Kill(HungThreads::Lease)))
         );
         assert_eq!(monitor.poll(at(1000)), Some(demotion()));
         assert_eq!(
@@ -453,11 +503,15 @@ mod tests {
             [(); 3].map(|()| monitor.poll(at(1001))),
             [Some(Action::CleanUp), Some(START), None]
         );
-        assert!(
-            !monitor.on_event(&event(EventKind::Backup)),
+        assert_eq!(
+            monitor.on_event(&event(EventKind::Backup)),
+            Delivery::Suppress,
             "the demotion is notified twice"
         );
-        assert!(monitor.on_event(&event(EventKind::Backup)));
+        assert_eq!(
+            monitor.on_event(&event(EventKind::Backup)),
+            Delivery::Notify
+        );
     }
 
     #[test]
@@ -476,20 +530,20 @@ mod tests {
         };
         assert_eq!(
             kill(&mut standby()),
-            Some((10, Action::Kill("the lease thread")))
+            Some((10, Action::Kill(HungThreads::Lease)))
         );
         let mut monitor = Monitor::new(at(0), false);
         monitor.poll(at(0));
         assert_eq!(
             kill(&mut monitor),
-            Some((60, Action::Kill("the main thread")))
+            Some((60, Action::Kill(HungThreads::Main)))
         );
         let mut monitor = Monitor::new(at(0), false);
         monitor.poll(at(0));
         monitor.on_runtime_heartbeat(at(0));
         assert_eq!(
             kill(&mut monitor),
-            Some((10, Action::Kill("the worker threads")))
+            Some((10, Action::Kill(HungThreads::Workers)))
         );
     }
 
@@ -506,7 +560,10 @@ mod tests {
         monitor.on_exit(at(100), Ending::Interrupted);
         assert_eq!(monitor.poll(at(100)), Some(START));
         monitor.on_renewal(at(3000));
-        assert!(monitor.on_event(&event(EventKind::Master)));
+        assert_eq!(
+            monitor.on_event(&event(EventKind::Master)),
+            Delivery::Notify
+        );
         assert_eq!(next_action(&mut monitor, 2900), None);
     }
 
@@ -515,7 +572,7 @@ mod tests {
         let mut monitor = holder();
         monitor.on_exit(at(0), Ending::Interrupted);
         assert_eq!(monitor.poll(at(0)), Some(START));
-        // A new session says nothing about the old one.
+        // The lease of a new session does not cover the orphans.
         monitor.on_renewal(at(3000));
         assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
         monitor.on_exit(at(1000), Ending::Failed);
@@ -539,7 +596,7 @@ mod tests {
         assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
         assert_eq!(
             next_action(&mut monitor, 11_000).unwrap().1,
-            Action::Kill("the main thread")
+            Action::Kill(HungThreads::Main)
         );
         monitor.on_exit(at(11_000), Ending::Interrupted);
         assert_eq!(monitor.poll(at(11_000)), Some(Action::CleanUp));
@@ -547,15 +604,28 @@ mod tests {
 
     #[test]
     fn restart_delay_grows_and_is_reset_by_a_stable_run() {
-        let (mut monitor, mut now, mut delays) = (standby(), 0, Vec::new());
+        let mut monitor = standby();
+        let mut now = 0;
+        let mut delays = Vec::new();
         for run_time in [0, 0, 0, 0, 0, 0, 0, 0, 0, 10_000] {
             now += run_time;
             monitor.last_poll = at(now);
             monitor.on_exit(at(now), Ending::Interrupted);
             let started = u64::try_from(next_action(&mut monitor, 99_000).unwrap().0).unwrap();
-            delays.push(started - std::mem::replace(&mut now, started));
+            delays.push(started - now);
+            now = started;
         }
         assert_eq!(delays, [0, 100, 200, 400, 800, 1600, 3200, 5000, 5000, 0]);
+    }
+
+    #[test]
+    fn pause_of_the_supervisor_does_not_end_a_stable_run() {
+        let mut monitor = standby();
+        monitor.restart_delay = Duration::from_secs(5);
+
+        assert_eq!(monitor.poll(at(60_000)), None);
+        monitor.on_exit(at(60_001), Ending::Interrupted);
+        assert_eq!(next_action(&mut monitor, 99_000), Some((60_001, START)));
     }
 
     #[test]
