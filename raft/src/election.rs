@@ -31,6 +31,10 @@ use tokio::time::sleep_until;
 
 /// After a vote is flushed, the winner has this many heartbeat intervals to announce itself.
 const ANNOUNCEMENT_HEARTBEATS: u32 = 2;
+/// A leader without a quorum is silent for this many leader leases, and then sends for as many.
+const LEASES_PER_PHASE: u32 = 2;
+/// A sole voter starts at most this many pre-vote rounds per heartbeat interval.
+const SOLE_VOTER_ROUNDS_PER_HEARTBEAT: u32 = 5;
 
 /// The state that the election timer shares with the RPC server and clients.
 pub(crate) struct Election {
@@ -159,11 +163,35 @@ impl Election {
             return false;
         };
 
-        // Silence and sending take turns, for two leases each.
-        let phase = overdue.as_nanos() / (2 * lease).as_nanos();
+        let phase = overdue.as_nanos() / (LEASES_PER_PHASE * lease).as_nanos();
         phase.is_multiple_of(2)
     }
 
+    /// The time since a quorum last accepted this node as its leader. `None` unless it
+    /// is the leader.
+    fn time_without_quorum(&self) -> Option<Duration> {
+        let membership = self.view.borrow().effective.clone();
+        self.read_followers(|followers| followers.time_without_quorum(Instant::now(), &membership))
+    }
+
+    /// Calls `read` on the record of the followers, if this node's current vote is for the
+    /// leadership that it belongs to.
+    fn read_followers<T>(&self, read: impl FnOnce(&Followers) -> T) -> Option<T> {
+        let leadership = self.store.vote()?.leadership;
+        self.contacts()
+            .followers
+            .as_ref()
+            .filter(|followers| followers.leadership() == leadership)
+            .map(read)
+    }
+
+    fn contacts(&self) -> MutexGuard<'_, Contacts> {
+        self.contacts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The pre-vote and the election timer.
+impl Election {
     /// Whether this node would vote for a candidate whose log ends at `last`.
     pub(crate) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
         let announcement = self.timing.heartbeat * ANNOUNCEMENT_HEARTBEATS;
@@ -229,7 +257,7 @@ impl Election {
             && self.store.may_vote()
         {
             // No other node can lead. The delay only lets the role change after the previous round.
-            last_round + self.timing.heartbeat / 5
+            last_round + self.timing.heartbeat / SOLE_VOTER_ROUNDS_PER_HEARTBEAT
         } else {
             self.timer_start(last_round) + timeout
         }
@@ -295,28 +323,6 @@ impl Election {
 
     fn is_sole_voter(&self) -> bool {
         self.view.borrow().effective.voters() == [self.me].into()
-    }
-
-    /// The time since a quorum last accepted this node as its leader. `None` unless it
-    /// is the leader.
-    fn time_without_quorum(&self) -> Option<Duration> {
-        let membership = self.view.borrow().effective.clone();
-        self.read_followers(|followers| followers.time_without_quorum(Instant::now(), &membership))
-    }
-
-    /// Calls `read` on the record of the followers, if this node's current vote is for the
-    /// leadership that it belongs to.
-    fn read_followers<T>(&self, read: impl FnOnce(&Followers) -> T) -> Option<T> {
-        let leadership = self.store.vote()?.leadership;
-        self.contacts()
-            .followers
-            .as_ref()
-            .filter(|followers| followers.leadership() == leadership)
-            .map(read)
-    }
-
-    fn contacts(&self) -> MutexGuard<'_, Contacts> {
-        self.contacts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -149,6 +149,20 @@ impl Raft {
         })
     }
 
+    /// Shuts the node down and closes the store, without transferring leadership.
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Ok(Err(error)) = timeout(SHUTDOWN_TIMEOUT, self.inner.shutdown()).await {
+                tracing::error!(%error, "Raft shutdown failed");
+            }
+
+            self.store.close().await;
+        })
+    }
+}
+
+/// Proposals.
+impl Raft {
     /// Proposes `command` and waits until it is applied on this node, which must be the leader.
     ///
     /// Without a quorum this can wait indefinitely, so callers need a timeout. A cancelled proposal
@@ -224,7 +238,10 @@ impl Raft {
             Ok(())
         }
     }
+}
 
+/// RPCs, and faults of the log.
+impl Raft {
     /// Handles an RPC that the authenticated node `from` sent with [`RaftTransport::call`].
     pub fn serve(
         &self,
@@ -234,6 +251,14 @@ impl Raft {
         Box::pin(async move {
             rpc::serve(&self.inner, &self.election, &self.guard, from, &request).await
         })
+    }
+
+    /// Retries RPCs to `node` immediately. Call this when the connection to it is restored.
+    pub fn reset_backoff(&self, node: NodeId) {
+        let raft = self.inner.clone();
+        // This fails only if Raft has stopped, and then there is nothing to retry.
+        self.runtime
+            .spawn(async move { raft.trigger().reset_backoff([node.0]).await.is_ok() });
     }
 
     /// Stops voting, campaigning and accepting entries, and marks the log as unusable. Does not
@@ -249,7 +274,10 @@ impl Raft {
     pub fn new_log_fault(&self) -> watch::Receiver<Option<LogFault>> {
         self.guard.new_fault()
     }
+}
 
+/// Changes of the membership and of the leader.
+impl Raft {
     /// Adds `node` as a learner. Waits for the commit, but not for the learner to catch up.
     pub fn add_learner(
         &self,
@@ -288,7 +316,7 @@ impl Raft {
     ) -> Result<Applied, MembershipChangeError> {
         let members =
             ChangeMembers::ReplaceAllVoters(voters.into_iter().map(|node| node.0).collect());
-        self.change(members, FormerVoters::BecomeLearners, expected)
+        self.change_membership(members, FormerVoters::BecomeLearners, expected)
             .await
     }
 
@@ -304,11 +332,12 @@ impl Raft {
         }
 
         let members = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
-        self.change(members, FormerVoters::Leave, expected).await
+        self.change_membership(members, FormerVoters::Leave, expected)
+            .await
     }
 
     /// Changes the membership, provided that `expected` is still the last one in the log.
-    fn change(
+    fn change_membership(
         &self,
         members: ChangeMembers<u64, EmptyNode>,
         former_voters: FormerVoters,
@@ -352,12 +381,10 @@ impl Raft {
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), Stopped>> {
         Box::pin(async move { Ok(self.inner.trigger().transfer_leader(to.0).await?) })
     }
+}
 
-    #[cfg(test)]
-    pub(crate) fn openraft(&self) -> &OpenRaft {
-        &self.inner
-    }
-
+/// Status.
+impl Raft {
     /// Returns the format level of this node's store. It is above the cluster's while a raise is
     /// not committed.
     pub fn stored_format_level(&self) -> FormatLevel {
@@ -401,23 +428,9 @@ impl Raft {
         self.store.disk_health()
     }
 
-    /// Retries RPCs to `node` immediately. Call this when the connection to it is restored.
-    pub fn reset_backoff(&self, node: NodeId) {
-        let raft = self.inner.clone();
-        // This fails only if Raft has stopped, and then there is nothing to retry.
-        self.runtime
-            .spawn(async move { raft.trigger().reset_backoff([node.0]).await.is_ok() });
-    }
-
-    /// Shuts the node down and closes the store, without transferring leadership.
-    pub fn stop(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            if let Ok(Err(error)) = timeout(SHUTDOWN_TIMEOUT, self.inner.shutdown()).await {
-                tracing::error!(%error, "Raft shutdown failed");
-            }
-
-            self.store.close().await;
-        })
+    #[cfg(test)]
+    pub(crate) fn openraft(&self) -> &OpenRaft {
+        &self.inner
     }
 }
 

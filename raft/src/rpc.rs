@@ -42,6 +42,13 @@ pub const MAX_MESSAGE: usize = 64 << 20;
 /// within the leader lease.
 const APPEND_TIMEOUT_HEARTBEATS: u32 = 4;
 
+/// A follower waits for its disk for one part in this many of a heartbeat's timeout, which is one
+/// interval.
+const HEARTBEAT_FLUSH_DIVISOR: u32 = 4;
+
+/// After a slow response, [`Client::max_entries`] grows by one part in this many.
+const SLOW_GROWTH_DIVISOR: usize = 8;
+
 /// Carries Raft RPCs to other nodes.
 pub trait RaftTransport: Send + Sync + 'static {
     /// Delivers `request` to [`crate::Raft::serve`] on node `to` and returns the response.
@@ -265,6 +272,29 @@ pub(crate) async fn serve(
     Ok(WIRE.encode(level, &response))
 }
 
+/// Fails if `request` has a false sender, is inconsistent, or needs a newer build.
+fn validate_request(request: &Request, from: NodeId) -> Result<(), ServeError> {
+    if request.sender() != from {
+        return Err(ServeError::Refused {
+            from,
+            reason: "the request names another node as its sender",
+        });
+    }
+
+    if let Some(reason) = request.find_violation() {
+        return Err(ServeError::Refused { from, reason });
+    }
+
+    // The entries that follow may have fields that this build would lose.
+    if let Some(level) = request.required_level()
+        && level > LEVELS.newest
+    {
+        return Err(ServeError::UnsupportedLevel(level));
+    }
+
+    Ok(())
+}
+
 /// Fails if the status of this node's log forbids serving `request`. An append that passes also
 /// restarts the election timer.
 fn admit_request(
@@ -291,29 +321,6 @@ fn admit_request(
             guard.check_vote()
         }
     }
-}
-
-/// Fails if `request` has a false sender, is inconsistent, or needs a newer build.
-fn validate_request(request: &Request, from: NodeId) -> Result<(), ServeError> {
-    if request.sender() != from {
-        return Err(ServeError::Refused {
-            from,
-            reason: "the request names another node as its sender",
-        });
-    }
-
-    if let Some(reason) = request.find_violation() {
-        return Err(ServeError::Refused { from, reason });
-    }
-
-    // The entries that follow may have fields that this build would lose.
-    if let Some(level) = request.required_level()
-        && level > LEVELS.newest
-    {
-        return Err(ServeError::UnsupportedLevel(level));
-    }
-
-    Ok(())
 }
 
 async fn dispatch_request(
@@ -364,34 +371,6 @@ async fn dispatch_request(
     Ok(response)
 }
 
-async fn serve_transfer(
-    raft: &OpenRaft,
-    leader: Vote,
-    to: NodeId,
-    last: Option<LogId>,
-) -> Result<TransferResult, ServeError> {
-    let request = TransferLeaderRequest::new(
-        to_openraft::vote(leader),
-        to.0,
-        last.map(to_openraft::log_id),
-    );
-    let response = raft.handle_transfer_leader(request).await?;
-
-    Ok(match response {
-        Ok(()) => TransferResult::Done,
-        Err(TransferLeaderError::VoteChanged { expected, actual }) => TransferResult::VoteChanged {
-            expected: from_openraft::vote(&expected),
-            actual: from_openraft::vote(&actual),
-        },
-        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-            TransferResult::NotFlushed {
-                expected: expected.as_ref().map(from_openraft::log_id),
-                actual: actual.as_ref().map(from_openraft::log_id),
-            }
-        }
-    })
-}
-
 /// The entries that an append shows to be in the leader's log.
 fn log_ids(previous: Option<LogId>, entries: &[LogEntry]) -> impl Iterator<Item = LogId> {
     previous
@@ -413,9 +392,8 @@ async fn serve_append(
     committed: Option<LogId>,
 ) -> Result<AppendResult, ServeError> {
     let ids: Vec<_> = log_ids(previous, &entries).collect();
-    // A heartbeat times out after one interval.
     let flush_timeout = if entries.is_empty() {
-        election.timing.heartbeat / 4
+        election.timing.heartbeat / HEARTBEAT_FLUSH_DIVISOR
     } else {
         election.timing.heartbeat
     };
@@ -454,6 +432,34 @@ fn durable_part(election: &Election, leader: Leadership, ids: &[LogId]) -> Optio
 
     let last_durable = *ids[..count].last()?;
     Some(AppendResult::Partial(Some(last_durable)))
+}
+
+async fn serve_transfer(
+    raft: &OpenRaft,
+    leader: Vote,
+    to: NodeId,
+    last: Option<LogId>,
+) -> Result<TransferResult, ServeError> {
+    let request = TransferLeaderRequest::new(
+        to_openraft::vote(leader),
+        to.0,
+        last.map(to_openraft::log_id),
+    );
+    let response = raft.handle_transfer_leader(request).await?;
+
+    Ok(match response {
+        Ok(()) => TransferResult::Done,
+        Err(TransferLeaderError::VoteChanged { expected, actual }) => TransferResult::VoteChanged {
+            expected: from_openraft::vote(&expected),
+            actual: from_openraft::vote(&actual),
+        },
+        Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+            TransferResult::NotFlushed {
+                expected: expected.as_ref().map(from_openraft::log_id),
+                actual: actual.as_ref().map(from_openraft::log_id),
+            }
+        }
+    })
 }
 
 fn vote_request(candidate: Vote, last: Option<LogId>, transfer: bool) -> VoteRequest<TypeConfig> {
@@ -520,6 +526,16 @@ impl ClientFactory {
     }
 }
 
+impl RaftNetworkFactory<TypeConfig> for ClientFactory {
+    type Network = Client;
+
+    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Client {
+        // The node may have been removed and added again, with an empty log.
+        self.election.forget_acknowledged(NodeId(target));
+        self.client(NodeId(target))
+    }
+}
+
 /// Sends RPCs to one node.
 pub(crate) struct Client {
     to: NodeId,
@@ -530,16 +546,6 @@ pub(crate) struct Client {
     /// It halves after a failure, doubles after a response within one heartbeat interval, and grows
     /// slowly otherwise. With a fixed size, a slow link could time out on every retry.
     max_entries: usize,
-}
-
-impl RaftNetworkFactory<TypeConfig> for ClientFactory {
-    type Network = Client;
-
-    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Client {
-        // The node may have been removed and added again, with an empty log.
-        self.election.forget_acknowledged(NodeId(target));
-        self.client(NodeId(target))
-    }
 }
 
 impl Client {
@@ -605,23 +611,25 @@ impl Client {
         count: usize,
         heartbeat: Duration,
     ) -> RpcResult<AppendResult> {
-        let started = Instant::now();
-        let timeout = if count > 0 {
-            heartbeat * APPEND_TIMEOUT_HEARTBEATS
+        let kind = RPCTypes::AppendEntries;
+        let response = if count == 0 {
+            self.call(kind, request, heartbeat).await
         } else {
-            heartbeat
-        };
-        let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
+            let started = Instant::now();
+            let timeout = heartbeat * APPEND_TIMEOUT_HEARTBEATS;
+            let response = self.call(kind, request, timeout).await;
 
-        if count > 0 {
             self.max_entries = match &response {
-                // A partial batch is no evidence for a higher limit.
+                // A batch below the limit is no evidence for a higher one.
                 Ok(_) if count < self.max_entries => self.max_entries,
                 Ok(_) if started.elapsed() < heartbeat => self.max_entries.saturating_mul(2),
-                Ok(_) => self.max_entries.saturating_add(self.max_entries / 8 + 1),
+                Ok(_) => self
+                    .max_entries
+                    .saturating_add(self.max_entries / SLOW_GROWTH_DIVISOR + 1),
                 Err(_) => (count / 2).max(1),
             };
-        }
+            response
+        };
 
         let Response::Append(result) = response? else {
             return Err(self.unexpected_response());

@@ -21,11 +21,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The log entries by index.
-const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// All other records, by name.
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
-// The keys of the table `META`.
+// The keys of `META_TABLE`.
 
 /// The format level, as one byte. A file without it has [`FIRST_LEVEL`].
 const LEVEL: &str = "level";
@@ -43,6 +43,12 @@ pub(super) const WHOLE_FILE: &str = "file";
 const MAX_RECORD_SIZE: usize = 256 << 20;
 /// The size of redb's cache. It is small, because [`Contents`] serves the reads.
 const CACHE_BYTES: usize = 1 << 20;
+
+// The tables in a read transaction and in a write transaction.
+type LogReader = redb::ReadOnlyTable<u64, &'static [u8]>;
+type MetaReader = redb::ReadOnlyTable<&'static str, &'static [u8]>;
+type LogWriter<'a> = Table<'a, u64, &'static [u8]>;
+type MetaWriter<'a> = Table<'a, &'static str, &'static [u8]>;
 
 /// The in-memory copy of the file.
 #[derive(Debug, Default)]
@@ -80,7 +86,11 @@ pub(super) enum Write {
     Incarnation(u64, FlushCallback),
     Status(LogStatus, FlushCallback),
     /// Removes the entries and the snapshot, and sets the vote and the status.
-    Clear(Option<Vote>, LogStatus, FlushCallback),
+    Clear {
+        vote: Option<Vote>,
+        status: LogStatus,
+        done: FlushCallback,
+    },
     /// Flushes the earlier writes and closes the file.
     Close(FlushCallback),
 }
@@ -98,7 +108,7 @@ impl Write {
             | Self::Committed(_)
             | Self::Incarnation(..)
             | Self::Status(..)
-            | Self::Clear(..)
+            | Self::Clear { .. }
             | Self::Close(_) => None,
         }
     }
@@ -128,7 +138,7 @@ impl Write {
             | Self::Snapshot(_, done)
             | Self::Incarnation(_, done)
             | Self::Status(_, done)
-            | Self::Clear(_, _, done)
+            | Self::Clear { done, .. }
             | Self::Close(done) => done(result),
             Self::Elected(_) | Self::Committed(_) => {}
         }
@@ -161,8 +171,8 @@ fn write_batch(
     batch: &[Write],
     committed: Option<CommitUpdate>,
 ) -> Result<(), redb::Error> {
-    let mut log = transaction.open_table(LOG)?;
-    let mut meta = transaction.open_table(META)?;
+    let mut log = transaction.open_table(LOG_TABLE)?;
+    let mut meta = transaction.open_table(META_TABLE)?;
 
     let level = raise_level(&mut log, &mut meta, batch)?;
 
@@ -186,7 +196,7 @@ fn write_batch(
             Write::Snapshot(newest, _) => snapshot = Some(newest),
             Write::Incarnation(count, _) => write_meta(&mut meta, INCARNATION, level, count)?,
             Write::Status(status, _) => write_meta(&mut meta, STATUS, level, status)?,
-            Write::Clear(vote, status, _) => {
+            Write::Clear { vote, status, .. } => {
                 log.retain(|_, _| false)?;
                 for key in [VOTE, PURGED, COMMITTED, SNAPSHOT] {
                     meta.remove(key)?;
@@ -211,10 +221,24 @@ fn write_batch(
     Ok(())
 }
 
+fn write_meta<T: Serialize>(
+    meta: &mut MetaWriter<'_>,
+    key: &str,
+    level: FormatLevel,
+    value: &T,
+) -> Result<(), StorageError> {
+    meta.insert(key, encode(level, value).as_slice())?;
+    Ok(())
+}
+
+fn encode<T: Serialize>(level: FormatLevel, value: &T) -> Vec<u8> {
+    codec::LOG.encode(level, value)
+}
+
 /// Converts the file if `batch` needs a higher format level. Returns the level to write at.
 fn raise_level(
-    log: &mut Table<'_, u64, &'static [u8]>,
-    meta: &mut Table<'_, &'static str, &'static [u8]>,
+    log: &mut LogWriter<'_>,
+    meta: &mut MetaWriter<'_>,
     batch: &[Write],
 ) -> Result<FormatLevel, redb::Error> {
     let stored = read_level(&*meta)?;
@@ -231,24 +255,10 @@ fn raise_level(
     Ok(level)
 }
 
-fn write_meta<T: Serialize>(
-    meta: &mut Table<'_, &'static str, &'static [u8]>,
-    key: &str,
-    level: FormatLevel,
-    value: &T,
-) -> Result<(), StorageError> {
-    meta.insert(key, encode(level, value).as_slice())?;
-    Ok(())
-}
-
-fn encode<T: Serialize>(level: FormatLevel, value: &T) -> Vec<u8> {
-    codec::LOG.encode(level, value)
-}
-
 /// Rewrites all records at `level`.
 fn convert(
-    log: &mut Table<'_, u64, &'static [u8]>,
-    meta: &mut Table<'_, &'static str, &'static [u8]>,
+    log: &mut LogWriter<'_>,
+    meta: &mut MetaWriter<'_>,
     level: FormatLevel,
 ) -> Result<(), redb::Error> {
     type Conversion = fn(&[u8], FormatLevel) -> Result<Vec<u8>, redb::Error>;
@@ -354,7 +364,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
         .begin_read()
         .map_err(|error| corrupt_file(&error))?;
     let meta = transaction
-        .open_table(META)
+        .open_table(META_TABLE)
         .map_err(|error| corrupt_file(&error))?;
 
     let level = read_level(&meta)
@@ -379,7 +389,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
     };
 
     let log = transaction
-        .open_table(LOG)
+        .open_table(LOG_TABLE)
         .map_err(|error| corrupt_file(&error))?;
     contents.log = read_entries(&log, path)?;
 
@@ -388,7 +398,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
 }
 
 /// Reads all entries, and checks that they are consecutive.
-fn read_entries(log: &LogTable, path: &Path) -> Result<BTreeMap<u64, LogEntry>, StoreError> {
+fn read_entries(log: &LogReader, path: &Path) -> Result<BTreeMap<u64, LogEntry>, StoreError> {
     let corrupt_file = |error: StorageError| StoreError::corrupt(path, WHOLE_FILE, error);
 
     let mut entries = BTreeMap::<u64, LogEntry>::new();
@@ -442,11 +452,8 @@ fn check_purged(contents: &Contents, path: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-type LogTable = redb::ReadOnlyTable<u64, &'static [u8]>;
-type MetaTable = redb::ReadOnlyTable<&'static str, &'static [u8]>;
-
 fn read_meta<T: DeserializeOwned>(
-    meta: &MetaTable,
+    meta: &MetaReader,
     path: &Path,
     key: &str,
 ) -> Result<Option<T>, StoreError> {

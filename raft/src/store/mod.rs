@@ -81,6 +81,14 @@ impl Store {
         })
     }
 
+    /// Flushes the queued writes, closes the file and releases its lock.
+    pub async fn close(&self) {
+        self.inner.writer.close().await;
+    }
+}
+
+/// Rewrites or reads the whole log.
+impl Store {
     /// Atomically replaces the log with `state` at log index `index`, and blocks until that is
     /// durable. Raft must not be running.
     ///
@@ -118,12 +126,47 @@ impl Store {
             };
 
             vec![
-                Write::Clear(Some(vote), contents.status, Box::new(drop)),
-                Write::Snapshot(snapshot, Box::new(drop)),
-                Write::Purge(last, Box::new(drop)),
+                Write::Clear {
+                    vote: Some(vote),
+                    status: contents.status,
+                    done: ignore_result(),
+                },
+                Write::Snapshot(snapshot, ignore_result()),
+                Write::Purge(last, ignore_result()),
                 Write::Committed(Some(last)),
                 Write::Incarnation(incarnation, done),
             ]
+        })
+    }
+
+    /// Discards the log, and blocks until that is durable. Raft must not be running.
+    ///
+    /// A [demoted](LogStatus::Demoted) node can follow the leader again afterwards. Any other node
+    /// must be demoted first.
+    pub fn clear(&self) -> Result<(), StoreError> {
+        self.write_and_wait(|contents, done| {
+            let (vote, status) = match contents.status {
+                // The vote keeps out earlier leaders, for which this node may still be a voter.
+                LogStatus::Demoted { index, leadership } => {
+                    let vote = Vote {
+                        leadership,
+                        committed: false,
+                    };
+                    (Some(vote), LogStatus::Usable { votes_from: index })
+                }
+                LogStatus::Unusable(fault) => (None, LogStatus::Unusable(fault)),
+                LogStatus::Usable { .. } => (None, LogStatus::Unusable(LogFault::Lost)),
+            };
+
+            *contents = Contents {
+                vote,
+                status,
+                incarnation: contents.incarnation,
+                level: contents.level,
+                ..Contents::default()
+            };
+
+            vec![Write::Clear { vote, status, done }]
         })
     }
 
@@ -144,6 +187,19 @@ impl Store {
         let last_index = index(last_in_log).max(index(snapshot.last));
 
         (last_index, state)
+    }
+
+    /// Returns the state of the last snapshot and the committed entries after it, for use while
+    /// Raft is not running.
+    pub fn history(&self) -> (Arc<State>, Vec<LogEntry>) {
+        let snapshot = self.snapshot().unwrap_or_default();
+        let first = snapshot.last.map_or(0, |last| last.index + 1);
+        let entries = match self.committed() {
+            Some(committed) => self.entries(first..=committed.index),
+            None => Vec::new(),
+        };
+
+        (snapshot.state.clone(), entries)
     }
 
     /// Returns the last membership in the log, committed or not.
@@ -169,7 +225,10 @@ impl Store {
             .cloned()
             .unwrap_or_default()
     }
+}
 
+/// The status of the log and of the disk.
+impl Store {
     /// Returns the format level of the file, including queued writes. Only a build that supports it
     /// can open the file.
     pub fn format_level(&self) -> FormatLevel {
@@ -216,6 +275,14 @@ impl Store {
         })
     }
 
+    /// Makes the log unusable with immediate effect. The write is only queued.
+    pub(crate) fn mark_unusable(&self, fault: LogFault) {
+        let mut contents = self.contents();
+        let status = LogStatus::Unusable(fault);
+        contents.status = status;
+        self.queue(&mut contents, Write::Status(status, ignore_result()));
+    }
+
     /// Whether the log has reached [`LogStatus::votes_from`].
     pub(crate) fn may_vote(&self) -> bool {
         let last = self.log_bounds().last;
@@ -225,58 +292,6 @@ impl Store {
     /// Whether the node has discarded its log, and has not yet received the entries that it lost.
     pub fn is_catching_up(&self) -> bool {
         matches!(self.status(), LogStatus::Usable { .. }) && !self.may_vote()
-    }
-
-    /// Discards the log, and blocks until that is durable. Raft must not be running.
-    ///
-    /// A [demoted](LogStatus::Demoted) node can follow the leader again afterwards. Any other node
-    /// must be demoted first.
-    pub fn clear(&self) -> Result<(), StoreError> {
-        self.write_and_wait(|contents, done| {
-            let (vote, status) = match contents.status {
-                // The vote keeps out earlier leaders, for which this node may still be a voter.
-                LogStatus::Demoted { index, leadership } => {
-                    let vote = Vote {
-                        leadership,
-                        committed: false,
-                    };
-                    (Some(vote), LogStatus::Usable { votes_from: index })
-                }
-                LogStatus::Unusable(fault) => (None, LogStatus::Unusable(fault)),
-                LogStatus::Usable { .. } => (None, LogStatus::Unusable(LogFault::Lost)),
-            };
-
-            *contents = Contents {
-                vote,
-                status,
-                incarnation: contents.incarnation,
-                level: contents.level,
-                ..Contents::default()
-            };
-
-            vec![Write::Clear(vote, status, done)]
-        })
-    }
-
-    /// Calls `change` on the locked contents, and queues the writes that it returns as one
-    /// transaction. Blocks until that is durable.
-    ///
-    /// `change` must put the callback that it receives into the last write.
-    fn write_and_wait(
-        &self,
-        change: impl FnOnce(&mut Contents, FlushCallback) -> Vec<Write>,
-    ) -> Result<(), StoreError> {
-        let (sender, flushed) = std::sync::mpsc::sync_channel(1);
-        let done: FlushCallback = Box::new(move |result| drop(sender.send(result)));
-
-        let mut contents = self.contents();
-        let writes = change(&mut contents, done);
-        self.queue_transaction(&mut contents, writes);
-        drop(contents);
-
-        flushed.recv().map_err(|_| StoreError::Closed {
-            path: self.inner.path.clone(),
-        })?
     }
 
     /// Returns the current state of the disk.
@@ -314,6 +329,7 @@ impl Store {
 
         let first_unflushed = progress.unflushed_appends.iter().min();
         let is_durable = |id: &&LogId| {
+            // The last purged entry has left `log`, but its ID is still known.
             let stored = contents
                 .log
                 .get(&id.index)
@@ -324,25 +340,10 @@ impl Store {
 
         Some(ids.iter().take_while(is_durable).count())
     }
+}
 
-    /// Flushes the queued writes, closes the file and releases its lock.
-    pub async fn close(&self) {
-        self.inner.writer.close().await;
-    }
-
-    /// Returns the state of the last snapshot and the committed entries after it, for use while
-    /// Raft is not running.
-    pub fn history(&self) -> (Arc<State>, Vec<LogEntry>) {
-        let snapshot = self.snapshot().unwrap_or_default();
-        let first = snapshot.last.map_or(0, |last| last.index + 1);
-        let entries = match self.committed() {
-            Some(committed) => self.entries(first..=committed.index),
-            None => Vec::new(),
-        };
-
-        (snapshot.state.clone(), entries)
-    }
-
+/// The entries, the vote and the snapshot, as Raft reads and writes them.
+impl Store {
     /// Returns both ends of the log, including queued writes.
     pub(crate) fn log_bounds(&self) -> LogBounds {
         let contents = self.contents();
@@ -364,14 +365,6 @@ impl Store {
             last: self.log_bounds().last,
             committed: self.committed(),
         }
-    }
-
-    /// Makes the log unusable with immediate effect. The write is only queued.
-    pub(crate) fn mark_unusable(&self, fault: LogFault) {
-        let mut contents = self.contents();
-        let status = LogStatus::Unusable(fault);
-        contents.status = status;
-        self.queue(&mut contents, Write::Status(status, Box::new(drop)));
     }
 
     /// Returns the entries in `range` that have not been purged.
@@ -496,6 +489,30 @@ impl Store {
             self.queue(&mut contents, Write::Snapshot(newest, done));
         }
     }
+}
+
+/// Keeps the memory and the disk in step.
+impl Store {
+    /// Calls `change` on the locked contents, and queues the writes that it returns as one
+    /// transaction. Blocks until that is durable.
+    ///
+    /// `change` must put the callback that it receives into the last write.
+    fn write_and_wait(
+        &self,
+        change: impl FnOnce(&mut Contents, FlushCallback) -> Vec<Write>,
+    ) -> Result<(), StoreError> {
+        let (sender, flushed) = std::sync::mpsc::sync_channel(1);
+        let done: FlushCallback = Box::new(move |result| drop(sender.send(result)));
+
+        let mut contents = self.contents();
+        let writes = change(&mut contents, done);
+        self.queue_transaction(&mut contents, writes);
+        drop(contents);
+
+        flushed.recv().map_err(|_| StoreError::Closed {
+            path: self.inner.path.clone(),
+        })?
+    }
 
     fn queue(&self, contents: &mut Contents, write: Write) {
         self.queue_transaction(contents, vec![write]);
@@ -519,6 +536,11 @@ impl Store {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The callback for a write whose completion nothing waits for.
+fn ignore_result() -> FlushCallback {
+    Box::new(drop)
 }
 
 /// The membership at the entry `id`, in which its leader is the only voter and the other members of

@@ -59,7 +59,7 @@ impl Progress {
         if let Write::Vote(vote, _) = write {
             self.flushed_vote = Some(vote.leadership);
             self.voted_at = Some(Instant::now());
-        } else if let Write::Clear(vote, ..) = write {
+        } else if let Write::Clear { vote, .. } = write {
             self.flushed_vote = vote.map(|vote| vote.leadership);
         }
     }
@@ -70,7 +70,7 @@ impl Progress {
 pub(super) struct Writer {
     path: PathBuf,
     /// The channel to the thread. The writes of one item go into the same transaction.
-    queue: Sender<Vec<Write>>,
+    sender: Sender<Vec<Write>>,
     progress: Arc<Mutex<Progress>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -83,7 +83,7 @@ impl Writer {
         path: PathBuf,
         flushed_vote: Option<Leadership>,
     ) -> Result<Self, StoreError> {
-        let (queue, writes) = channel();
+        let (sender, writes) = channel();
         let progress = Arc::new(Mutex::new(Progress {
             flushed_vote,
             ..Progress::default()
@@ -104,7 +104,7 @@ impl Writer {
 
         Ok(Self {
             path,
-            queue,
+            sender,
             progress,
             thread: Mutex::new(Some(thread)),
         })
@@ -116,7 +116,7 @@ impl Writer {
             self.progress().unflushed_appends.push_back(index);
         }
 
-        if let Err(unsent) = self.queue.send(writes) {
+        if let Err(unsent) = self.sender.send(writes) {
             for write in unsent.0 {
                 write.report(Err(StoreError::Closed {
                     path: self.path.clone(),
@@ -201,14 +201,15 @@ impl Worker {
                 return;
             }
 
-            if is_probe_due || result.is_err() {
-                self.reserve_space();
-            }
             if result.is_err() {
+                self.reserve_space();
                 probe_at = Instant::now() + RETRY_INTERVAL;
                 continue;
             }
 
+            if is_probe_due {
+                self.reserve_space();
+            }
             self.report_flushed();
             if is_probe_due {
                 probe_at = Instant::now() + PROBE_INTERVAL;
@@ -221,7 +222,7 @@ impl Worker {
     /// Normally this waits until `deadline` only for the first write. After a failure it keeps
     /// collecting until `deadline`, which is the time of the next retry.
     fn receive(&mut self, writes: &Receiver<Vec<Write>>, deadline: Instant) {
-        let has_failed = self.database.is_none();
+        let has_failed = self.has_failed();
         let mut received = 0;
         while received < MAX_BATCH || has_failed {
             let waits = received == 0 || has_failed;
@@ -256,6 +257,11 @@ impl Worker {
         }
     }
 
+    /// Whether the last transaction has failed.
+    fn has_failed(&self) -> bool {
+        self.database.is_none()
+    }
+
     /// Whether the batch stores the incarnation. A node that cannot record its start, or begin its
     /// new log, must not run.
     fn is_starting(&self) -> bool {
@@ -271,9 +277,9 @@ impl Worker {
 
     /// Commits the batch, which may be empty, and records the health of the disk.
     fn flush(&mut self) -> Result<(), StoreError> {
-        let had_failed = self.database.is_none();
+        let had_failed = self.has_failed();
         lock(&self.progress).disk.write_started(Instant::now());
-        let result = self.commit();
+        let result = self.commit_batch();
         let failure = result.as_ref().err().map(ToString::to_string);
         lock(&self.progress)
             .disk
@@ -293,7 +299,7 @@ impl Worker {
     /// A failed transaction may have reached the disk. Repeating it is harmless, because each write
     /// only sets or removes records. Opening rewrites and flushes the header, the only page whose
     /// state the failure left unknown.
-    fn commit(&mut self) -> Result<(), StoreError> {
+    fn commit_batch(&mut self) -> Result<(), StoreError> {
         let database = match self.database.take() {
             Some(database) => database,
             None => self.medium.open()?,
