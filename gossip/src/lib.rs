@@ -48,6 +48,10 @@ const INBOX_CAPACITY: usize = 256;
 /// The threshold of chitchat's own failure detector, which only affects its choice of gossip
 /// partners. [`FailureDetector`] decides liveness.
 const PHI_THRESHOLD: f64 = 8.0;
+/// chitchat's failure detector ignores a longer gap between two heartbeats, in rounds.
+const MAX_SAMPLE_ROUNDS: u32 = 10;
+/// After a change, the driver pauses for one part in this many of a round, to batch a burst.
+const BATCH_PAUSE_DIVISOR: u32 = 10;
 /// How long a deletion is remembered. A node that is absent for longer receives the full state
 /// again.
 const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(15 * 60);
@@ -84,29 +88,6 @@ pub fn validate_message(message: &[u8]) -> Result<(), GossipError> {
         .map_err(GossipError::Malformed)
 }
 
-/// A handle to the gossip task, which stops when the last clone is dropped. No method blocks.
-#[derive(Clone)]
-pub struct Gossip {
-    shared: Arc<Shared>,
-    facts: watch::Receiver<BTreeMap<NodeId, NodeFacts>>,
-    inbox: mpsc::Sender<Incoming>,
-}
-
-/// Passes changes to the [`Driver`], so that callers never wait for chitchat's lock.
-#[derive(Default)]
-struct Shared {
-    pending: Mutex<Pending>,
-    wake: Notify,
-}
-
-/// The input that the [`Driver`] takes from the handles.
-#[derive(Default)]
-struct Pending {
-    /// The latest value of each changed key. `None` deletes the key.
-    changes: BTreeMap<String, Option<String>>,
-    members: BTreeSet<NodeId>,
-}
-
 /// An error from chitchat.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
@@ -116,6 +97,14 @@ pub enum GossipError {
     /// A message could not be decoded.
     #[error("malformed gossip message: {0}")]
     Malformed(anyhow::Error),
+}
+
+/// A handle to the gossip task, which stops when the last clone is dropped. No method blocks.
+#[derive(Clone)]
+pub struct Gossip {
+    shared: Arc<Shared>,
+    facts: watch::Receiver<BTreeMap<NodeId, NodeFacts>>,
+    inbox: mpsc::Sender<Incoming>,
 }
 
 impl Gossip {
@@ -232,7 +221,7 @@ fn chitchat_config(
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI_THRESHOLD,
             initial_interval: interval.mul_f32(IDLE_ROUNDS),
-            max_interval: interval * 10,
+            max_interval: interval * MAX_SAMPLE_ROUNDS,
             dead_node_grace_period: interval * DEAD_NODE_ROUNDS,
             ..FailureDetectorConfig::default()
         },
@@ -241,6 +230,13 @@ fn chitchat_config(
         // Stops chitchat from cloning all node states into an unused watch channel.
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
+}
+
+/// Passes changes to the [`Driver`], so that callers never wait for chitchat's lock.
+#[derive(Default)]
+struct Shared {
+    pending: Mutex<Pending>,
+    wake: Notify,
 }
 
 impl Shared {
@@ -258,6 +254,14 @@ impl Shared {
     }
 }
 
+/// The input that the [`Driver`] takes from the handles.
+#[derive(Default)]
+struct Pending {
+    /// The latest value of each changed key. `None` deletes the key.
+    changes: BTreeMap<String, Option<String>>,
+    members: BTreeSet<NodeId>,
+}
+
 /// Copies local changes into chitchat, and chitchat's state to the subscribers.
 struct Driver {
     local: NodeId,
@@ -273,12 +277,6 @@ struct Driver {
     _listener: ListenerHandle,
 }
 
-/// chitchat's record of one start of a node.
-struct Incarnation<'a> {
-    id: &'a ChitchatId,
-    state: &'a NodeState,
-}
-
 impl Driver {
     async fn run(mut self, round_duration: Duration) {
         // Failure detection needs its own timer: chitchat reports neither rounds nor heartbeats.
@@ -290,8 +288,7 @@ impl Driver {
                 () = self.shared.wake.notified() => {
                     self.synchronise(Trigger::Change).await;
                     self.spread_new_facts();
-                    // Batches a burst of changes.
-                    sleep(round_duration / 10).await;
+                    sleep(round_duration / BATCH_PAUSE_DIVISOR).await;
                 }
                 _ = rounds.tick() => {
                     let missing = self.synchronise(Trigger::RoundEnded).await;
@@ -439,6 +436,12 @@ impl Driver {
 
         latest
     }
+}
+
+/// chitchat's record of one start of a node.
+struct Incarnation<'a> {
+    id: &'a ChitchatId,
+    state: &'a NodeState,
 }
 
 /// Writes `changes` to this node's facts. `None` deletes a key.

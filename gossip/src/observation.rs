@@ -26,18 +26,43 @@ const REASON_PREFIX: &str = "why/";
 /// The number of leading bits of a [`TargetId`] that select its bucket.
 const BUCKET_BITS: u32 = 6;
 /// A target is written as this many hexadecimal digits.
-const TARGET_BYTES: usize = 16;
+const TARGET_DIGITS: usize = 16;
 /// The length of one entry in a bucket of states, which is sorted by target.
-const STATE_BYTES: usize = TARGET_BYTES + 1;
+const STATE_ENTRY_BYTES: usize = TARGET_DIGITS + 1;
 /// Longer failure reasons are truncated.
 const MAX_REASON_BYTES: usize = 100;
 /// Limits a bucket of reasons, because a fact must fit into one gossip message.
-const MAX_BUCKET_BYTES: usize = 8 * 1024;
+const MAX_REASON_BUCKET_BYTES: usize = 8 * 1024;
+/// The [`ObservedWeight::percent`] of a server that is not slow.
+const FULL_PERCENT: u8 = 100;
 
 /// Identifies an address and a check. Nodes with the same configuration derive the same ID.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[display("{_0:016x}")]
 pub struct TargetId(pub u64);
+
+impl TargetId {
+    /// Hashes `description` with FNV-1a. Nodes compare the result, so it must not change between
+    /// versions.
+    ///
+    /// Colliding targets would share their observations. Among 10,000 targets the odds are 1 in 370
+    /// billion.
+    pub fn from_description(description: &str) -> Self {
+        const FNV_OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
+        const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
+        const MIX_MULTIPLIER: u64 = 0xBF58_476D_1CE4_E5B9;
+        const MIX_SHIFT: u32 = 29;
+
+        let mut hash = FNV_OFFSET_BASIS;
+        for byte in description.bytes() {
+            hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
+        }
+
+        // Mix the result, because its leading bits select the bucket. FNV barely changes them for
+        // texts that differ only at the end.
+        Self((hash ^ (hash >> MIX_SHIFT)).wrapping_mul(MIX_MULTIPLIER))
+    }
+}
 
 /// The state of a target, after the check's rise and fall thresholds are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +107,7 @@ impl Default for ObservedWeight {
     fn default() -> Self {
         Self {
             adjustment: WeightAdjustment::Configured,
-            percent: 100,
+            percent: FULL_PERCENT,
         }
     }
 }
@@ -93,28 +118,6 @@ impl From<TargetState> for Observation {
             state,
             weight: ObservedWeight::default(),
         }
-    }
-}
-
-impl TargetId {
-    /// Hashes `description` with FNV-1a. Nodes compare the result, so it must not change between
-    /// versions.
-    ///
-    /// Colliding targets would share their observations. Among 10,000 targets the odds are 1 in 370
-    /// billion.
-    pub fn from_description(description: &str) -> Self {
-        const FNV_OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
-        const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
-        const MIX_MULTIPLIER: u64 = 0xBF58_476D_1CE4_E5B9;
-
-        let mut hash = FNV_OFFSET_BASIS;
-        for byte in description.bytes() {
-            hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
-        }
-
-        // Mix the result, because its leading bits select the bucket. FNV barely changes them for
-        // texts that differ only at the end.
-        Self((hash ^ (hash >> 29)).wrapping_mul(MIX_MULTIPLIER))
     }
 }
 
@@ -225,7 +228,7 @@ impl Encoder {
     fn format_reasons(&self, bucket: Bucket) -> String {
         let mut fact = String::new();
         for (target, reason) in self.reasons.range(bucket.targets()) {
-            if fact.len() + reason.len() < MAX_BUCKET_BYTES {
+            if fact.len() + reason.len() < MAX_REASON_BUCKET_BYTES {
                 fact += &format!("{target}{reason}\n");
             }
         }
@@ -245,12 +248,12 @@ impl Encoder {
         let fact = self.states.entry(Bucket::of(target)).or_default();
         let digits = target.to_string();
         let position = state_entries(fact)
-            .binary_search_by(|stored| stored[..TARGET_BYTES].cmp(digits.as_bytes()));
+            .binary_search_by(|stored| stored[..TARGET_DIGITS].cmp(digits.as_bytes()));
 
         // The bytes of the existing entry, or the empty range at which it belongs.
         let range = match position {
-            Ok(index) => index * STATE_BYTES..(index + 1) * STATE_BYTES,
-            Err(index) => index * STATE_BYTES..index * STATE_BYTES,
+            Ok(index) => index * STATE_ENTRY_BYTES..(index + 1) * STATE_ENTRY_BYTES,
+            Err(index) => index * STATE_ENTRY_BYTES..index * STATE_ENTRY_BYTES,
         };
 
         let changed = fact[range.clone()] != entry;
@@ -446,11 +449,11 @@ fn trim_common_ends<'a, T: PartialEq>(old: &'a [T], new: &'a [T]) -> (&'a [T], &
 }
 
 /// Splits a bucket of states into its entries.
-fn state_entries(fact: &str) -> &[[u8; STATE_BYTES]] {
+fn state_entries(fact: &str) -> &[[u8; STATE_ENTRY_BYTES]] {
     fact.as_bytes().as_chunks().0
 }
 
-fn parse_state([digits @ .., state]: &[u8; STATE_BYTES]) -> Option<(TargetId, TargetState)> {
+fn parse_state([digits @ .., state]: &[u8; STATE_ENTRY_BYTES]) -> Option<(TargetId, TargetState)> {
     let state = match state {
         b'u' => TargetState::Up,
         b'd' => TargetState::Down,
@@ -459,6 +462,10 @@ fn parse_state([digits @ .., state]: &[u8; STATE_BYTES]) -> Option<(TargetId, Ta
     let target = parse_target(str::from_utf8(digits).ok()?)?;
 
     Some((target, state))
+}
+
+fn parse_target(digits: &str) -> Option<TargetId> {
+    u64::from_str_radix(digits, 16).ok().map(TargetId)
 }
 
 fn format_weight(target: TargetId, weight: ObservedWeight) -> String {
@@ -474,13 +481,9 @@ fn format_weight(target: TargetId, weight: ObservedWeight) -> String {
     }
 }
 
-fn parse_target(digits: &str) -> Option<TargetId> {
-    u64::from_str_radix(digits, 16).ok().map(TargetId)
-}
-
 /// Parses `TARGET[=N|+N|-N]%PERCENT`.
 fn parse_weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
-    let (id, rest) = entry.split_at_checked(TARGET_BYTES)?;
+    let (id, rest) = entry.split_at_checked(TARGET_DIGITS)?;
     let (adjustment, percent) = rest.split_once('%')?;
 
     let adjustment = match adjustment.as_bytes() {
@@ -491,7 +494,7 @@ fn parse_weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
     };
 
     let percent = percent.parse().ok()?;
-    if !(1..=100).contains(&percent) {
+    if !(1..=FULL_PERCENT).contains(&percent) {
         return None;
     }
 
@@ -732,7 +735,8 @@ mod tests {
             ("a b", "\u{fc}".repeat(50).as_str())
         );
         assert!(
-            facts["why/00"].len() <= MAX_BUCKET_BYTES + MAX_REASON_BYTES && decoded.len() > 50,
+            facts["why/00"].len() <= MAX_REASON_BUCKET_BYTES + MAX_REASON_BYTES
+                && decoded.len() > 50,
             "{}",
             decoded.len()
         );
