@@ -44,7 +44,10 @@
 
 use super::advertisements::RETENTION;
 use super::expression::*;
-use super::sets::{DESTINATION_TAG, Scope, Set};
+use super::sets::{
+    DESTINATION_TAG, ND_TARGET_LENGTH, ND_TARGET_OFFSET, PRIORITY_OFFSET, Scope, Set, TAG_NUMBER,
+    VRID_AND_PRIORITY_LENGTH, VRID_OFFSET,
+};
 use super::table::{KernelFeatures, Table};
 use super::usage::Usage;
 use hamesh_state::command::Family;
@@ -68,7 +71,9 @@ const TAG_MESH: &str = "tag_mesh";
 const VERIFY_MESH: &str = "verify_mesh";
 
 /// Selects the kind of a tag. The remaining bits number the VIP.
-const TAG_KIND: u32 = 0xffff_0000;
+const TAG_KIND: u32 = !TAG_NUMBER;
+/// The value of `meta priority` in a packet without a tag.
+const NO_TAG: u32 = 0;
 /// The kind of tag that records a packet's source VIP.
 const SOURCE_TAG: u32 = 0x7113_0000;
 /// The tag of a packet that this node's mesh has sent.
@@ -87,11 +92,14 @@ const BEFORE_LOCAL_IPVS: i32 = -99;
 const UDP: u8 = 17;
 const AH: u8 = 51;
 const VRRP: u8 = 112;
+// Byte offsets in the authentication header. Each field has one byte.
+const AH_NEXT_PROTOCOL_OFFSET: u32 = 0;
+const AH_WORDS_OFFSET: u32 = 1;
 /// The length in bytes of VRRPv2's authentication header (RFC 2338 section 5.3.6.3).
 const AH_LENGTH: u32 = 24;
 // ICMPv6 types (RFC 4861 sections 4.3 and 4.4).
-const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+const ND_SOLICITATION: u8 = 135;
+const ND_ADVERTISEMENT: u8 = 136;
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
@@ -279,7 +287,7 @@ impl Field {
 
         // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).
         if self == Self::Destination(Family::V6) {
-            for kind in [SOLICITATION, ADVERTISEMENT] {
+            for kind in [ND_SOLICITATION, ND_ADVERTISEMENT] {
                 rules.push(rule![has_icmpv6_type(kind), leave_chain()]);
             }
         }
@@ -384,7 +392,7 @@ fn inbound_chains() -> [Chain; 5] {
     let mut input = vec![
         rule![
             is_family(table, V6),
-            has_icmpv6_type(SOLICITATION),
+            has_icmpv6_type(ND_SOLICITATION),
             jump(ND_TARGET)
         ],
         Field::Destination(V4).fence(table),
@@ -417,7 +425,7 @@ fn outbound_chains(guard_mode: bool) -> [Chain; 4] {
         // A packet that is already tagged has been redirected by IPVS. With a running daemon that
         // is a synchronized connection of the holder. Otherwise it may be a stale service.
         rule![has_tag(DESTINATION_TAG), jump(LEASE)],
-        rule![has_tag(DESTINATION_TAG), set_tag(0), accept()],
+        rule![has_tag(DESTINATION_TAG), set_tag(NO_TAG), accept()],
         tag_destination(V4),
         tag_destination(V6),
         rule![is_from_mesh(V4), jump(TAG_MESH)],
@@ -445,27 +453,6 @@ fn outbound_chains(guard_mode: bool) -> [Chain; 4] {
         base("output_end", OUTPUT, LAST, output_end),
         base("postrouting", POSTROUTING, LAST, postrouting),
     ]
-}
-
-/// Sends a packet for a VIP to the chain that tags its destination.
-fn tag_destination(family: Family) -> Rule {
-    rule![
-        Field::Destination(family).is(Table::Inet, Scope::Guarded),
-        jump(destination_tagger(family))
-    ]
-}
-
-/// Sends a packet from a VIP to the chain that tags its source.
-fn tag_source(family: Family) -> Rule {
-    rule![
-        Field::Source(family).is(Table::Inet, Scope::Guarded),
-        jump(source_tagger(family))
-    ]
-}
-
-/// Sends a packet with a destination tag to the chain that drops it if it was translated.
-fn verify_destination() -> Rule {
-    rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)]
 }
 
 /// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a
@@ -531,6 +518,27 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     base(EGRESS, HOOK, LAST, rules)
 }
 
+/// Sends a packet for a VIP to the chain that tags its destination.
+fn tag_destination(family: Family) -> Rule {
+    rule![
+        Field::Destination(family).is(Table::Inet, Scope::Guarded),
+        jump(destination_tagger(family))
+    ]
+}
+
+/// Sends a packet from a VIP to the chain that tags its source.
+fn tag_source(family: Family) -> Rule {
+    rule![
+        Field::Source(family).is(Table::Inet, Scope::Guarded),
+        jump(source_tagger(family))
+    ]
+}
+
+/// Sends a packet with a destination tag to the chain that drops it if it was translated.
+fn verify_destination() -> Rule {
+    rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)]
+}
+
 /// The name of the chain that tags packets with their destination VIP.
 fn destination_tagger(family: Family) -> &'static str {
     by_family(family, "tag_destination4", "tag_destination6")
@@ -550,7 +558,7 @@ fn has_tag(kind: u32) -> Rule {
     ]
 }
 
-/// Replaces the packet's tag. Zero clears it.
+/// Replaces the packet's tag.
 fn set_tag(tag: u32) -> Rule {
     rule![constant(&tag.to_ne_bytes()), store_meta(MetaKey::Priority)]
 }
@@ -582,12 +590,16 @@ fn translation_chains() -> Vec<Chain> {
                 is_in(Set::Tags(family).name())
             ]
         };
-        destination_rules.push(rule![is_unchanged(destination), set_tag(0), leave_chain()]);
-        source_rules.push(rule![is_unchanged(source), set_tag(0), accept()]);
+        destination_rules.push(rule![
+            is_unchanged(destination),
+            set_tag(NO_TAG),
+            leave_chain()
+        ]);
+        source_rules.push(rule![is_unchanged(source), set_tag(NO_TAG), accept()]);
     }
 
     destination_rules.push(drop_packet());
-    source_rules.push(set_tag(0));
+    source_rules.push(set_tag(NO_TAG));
     chains.extend([
         regular(VERIFY_DESTINATION, destination_rules),
         regular(VERIFY_SOURCE, source_rules),
@@ -655,7 +667,7 @@ fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
         set_tag(MESH_TAG),
     ];
 
-    let mut verify = vec![set_tag(0)];
+    let mut verify = vec![set_tag(NO_TAG)];
     for family in Family::ALL {
         let translated = Field::Source(family).is(Table::Inet, Scope::Guarded);
         verify.push(rule![translated, key(), update(flag, None), drop_packet()]);
@@ -685,7 +697,7 @@ fn fence_announcements(table: Table) -> Vec<Rule> {
         ],
         rule![
             is_family(table, V6),
-            has_icmpv6_type(ADVERTISEMENT),
+            has_icmpv6_type(ND_ADVERTISEMENT),
             jump(ND_TARGET)
         ],
     ]
@@ -696,15 +708,21 @@ fn announcement_chains() -> [Chain; 4] {
     /// The header's length field counts 32-bit words, less two.
     const AH_WORDS: u8 = 4;
 
-    // The first two bytes of an authentication header are the next protocol and the length.
     let mut ah_rules = vec![
-        rule![transport(0, 1), not_equal(&[VRRP]), leave_chain()],
-        rule![transport(1, 1), not_equal(&[AH_WORDS]), leave_chain()],
+        rule![
+            transport(AH_NEXT_PROTOCOL_OFFSET, 1),
+            not_equal(&[VRRP]),
+            leave_chain()
+        ],
+        rule![
+            transport(AH_WORDS_OFFSET, 1),
+            not_equal(&[AH_WORDS]),
+            leave_chain()
+        ],
     ];
     ah_rules.extend(fence_advert(AH_LENGTH, Family::V4));
 
-    // The target address of neighbour discovery (RFC 4861 section 4.4).
-    let nd_target = transport(8, 16);
+    let nd_target = transport(ND_TARGET_OFFSET, ND_TARGET_LENGTH);
 
     [
         regular(advert_chain(Family::V4), fence_advert(0, Family::V4)),
@@ -717,8 +735,8 @@ fn announcement_chains() -> [Chain; 4] {
 /// Fences an advertisement that starts `offset` bytes after the IP header. Priority 0 passes: it
 /// releases the VIP.
 fn fence_advert(offset: u32, family: Family) -> Vec<Rule> {
-    let vrid = transport(offset + 1, 1);
-    let priority = transport(offset + 2, 1);
+    let vrid = transport(offset + VRID_OFFSET, 1);
+    let priority = transport(offset + PRIORITY_OFFSET, 1);
 
     let mut rules = vec![rule![priority, equal(&[0]), leave_chain()]];
     rules.extend(fence_payload(&vrid, |scope| Set::Vrids(scope, family)));
@@ -744,7 +762,7 @@ fn record_adverts() -> [Rule; 2] {
         rule![has_protocol(VRRP), jump(RECORD_PLAIN)],
         rule![
             has_protocol(AH),
-            transport(0, 1),
+            transport(AH_NEXT_PROTOCOL_OFFSET, 1),
             equal(&[VRRP]),
             jump(RECORD_AH)
         ],
@@ -757,7 +775,7 @@ fn record_chain(name: &'static str, offset: u32) -> Chain {
     let record = |family| {
         let key = rule![
             meta(MetaKey::Oifname),
-            append_transport_to_name(offset + 1, 2)
+            append_transport_to_name(offset + VRID_OFFSET, VRID_AND_PRIORITY_LENGTH)
         ];
         rule![
             is_family(Table::Inet, family),

@@ -15,6 +15,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
+/// The number of rules in the lease chains of a disarmed table: the final drop.
+const DISARMED_LEASE_RULES: usize = 1;
+/// The number of rules in an armed [`LEASE`] chain. Arming adds one before the final drop.
+const ARMED_LEASE_RULES: usize = 2;
+
 /// An existing table of the gate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TableInfo {
@@ -124,8 +129,7 @@ pub(super) fn is_lease_chain_intact(socket: &mut NftSocket, table: Table) -> io:
         .last()
         .is_some_and(|rule| rule.attributes.contains(&drop_all));
 
-    // Arming adds one rule before the final drop.
-    Ok(rules.len() <= 2 && ends_with_drop)
+    Ok(rules.len() <= ARMED_LEASE_RULES && ends_with_drop)
 }
 
 /// The rules of one `chain`, or of the whole table if it is `None`.
@@ -172,9 +176,9 @@ pub(super) fn is_intact(
             return Ok(false);
         }
 
-        // The lease chains of a disarmed gate have one rule per table.
         let rules = rules(socket, table, None)?;
-        rule_count += 1 + rules.iter().filter(|rule| !is_lease_rule(rule)).count();
+        rule_count +=
+            DISARMED_LEASE_RULES + rules.iter().filter(|rule| !is_lease_rule(rule)).count();
     }
     if rule_count != expected_rules {
         return Ok(false);
@@ -260,6 +264,48 @@ pub(super) fn elements(
     Ok(per_message.concat())
 }
 
+/// Parses the set elements in one message. The parser of netlink-packet-netfilter 0.4.0 takes
+/// quadratic time (seconds for 4,000 VIPs), because it formats the whole list as error context for
+/// each element.
+fn parse_elements(message: &[u8]) -> io::Result<Option<Vec<Vec<SetElementAttribute>>>> {
+    const NFT_MSG_NEWSETELEM: u16 = 12;
+    // The high byte of a message type is the subsystem.
+    const MESSAGE_TYPE: u16 = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWSETELEM;
+
+    if let Ok(buffer) = NetlinkBuffer::new_checked(message)
+        && buffer.message_type() == MESSAGE_TYPE
+    {
+        let elements = parse_element_list(buffer.payload()).map_err(io::Error::other)?;
+        return Ok(Some(elements));
+    }
+
+    // Any other message has no elements, but may report an error.
+    netlink::parse_message(message)?;
+    Ok(None)
+}
+
+fn parse_element_list(payload: &[u8]) -> Result<Vec<Vec<SetElementAttribute>>, DecodeError> {
+    const NFGENMSG_LENGTH: usize = 4;
+    const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+
+    let attributes = payload.get(NFGENMSG_LENGTH..).unwrap_or_default();
+    let mut elements = Vec::new();
+    for attribute in NlasIterator::new(attributes) {
+        let attribute = attribute?;
+        if attribute.kind() != NFTA_SET_ELEM_LIST_ELEMENTS {
+            continue;
+        }
+
+        for element in NlasIterator::new(attribute.value()) {
+            if let ListAttribute::Element(element) = ListAttribute::parse(&element?)? {
+                elements.push(element);
+            }
+        }
+    }
+
+    Ok(elements)
+}
+
 /// The names of all flowtables in this network namespace. The flows in a flowtable bypass the gate.
 ///
 /// # Errors
@@ -306,44 +352,4 @@ pub fn is_mesh_untracked() -> io::Result<bool> {
         Err(error) => Err(error),
         Ok(elements) => Ok(!elements.is_empty()),
     }
-}
-
-/// Parses the set elements in one message. The parser of netlink-packet-netfilter 0.4.0 takes
-/// quadratic time (seconds for 4,000 VIPs), because it formats the whole list as error context for
-/// each element.
-fn parse_elements(message: &[u8]) -> io::Result<Option<Vec<Vec<SetElementAttribute>>>> {
-    const NFT_MSG_NEWSETELEM: u16 = NFNL_SUBSYS_NFTABLES << 8 | 12;
-
-    if let Ok(buffer) = NetlinkBuffer::new_checked(message)
-        && buffer.message_type() == NFT_MSG_NEWSETELEM
-    {
-        let elements = parse_element_list(buffer.payload()).map_err(io::Error::other)?;
-        return Ok(Some(elements));
-    }
-
-    // Any other message has no elements, but may report an error.
-    netlink::parse_message(message)?;
-    Ok(None)
-}
-
-fn parse_element_list(payload: &[u8]) -> Result<Vec<Vec<SetElementAttribute>>, DecodeError> {
-    const NFGENMSG_LENGTH: usize = 4;
-    const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-
-    let attributes = payload.get(NFGENMSG_LENGTH..).unwrap_or_default();
-    let mut elements = Vec::new();
-    for attribute in NlasIterator::new(attributes) {
-        let attribute = attribute?;
-        if attribute.kind() != NFTA_SET_ELEM_LIST_ELEMENTS {
-            continue;
-        }
-
-        for element in NlasIterator::new(attribute.value()) {
-            if let ListAttribute::Element(element) = ListAttribute::parse(&element?)? {
-                elements.push(element);
-            }
-        }
-    }
-
-    Ok(elements)
 }

@@ -161,13 +161,14 @@ pub(super) fn wall_time() -> Part {
     const NFTA_BYTEORDER_SIZE: u16 = 5;
 
     const HTON: u32 = 1;
+    const TIME_LEN: u32 = 8;
 
     let attributes = vec![
         number(NFTA_BYTEORDER_SREG, Register::Reg1.into()),
         number(NFTA_BYTEORDER_DREG, Register::Reg1.into()),
         number(NFTA_BYTEORDER_OP, HTON),
-        number(NFTA_BYTEORDER_LEN, 8),
-        number(NFTA_BYTEORDER_SIZE, 8),
+        number(NFTA_BYTEORDER_LEN, TIME_LEN),
+        number(NFTA_BYTEORDER_SIZE, TIME_LEN),
     ];
 
     [meta(MetaKey::TimeNs), untyped("byteorder", attributes)].concat()

@@ -28,6 +28,10 @@ pub(super) const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 /// A dump is repeated if another process commits during it.
 const MAX_DUMP_ATTEMPTS: usize = 16;
+/// Netlink messages are padded to a multiple of this many bytes (`NLMSG_ALIGNTO`).
+const MESSAGE_ALIGNMENT: usize = 4;
+/// The `resource` of a message that is neither a batch delimiter nor for NFLOG; see [`encode`].
+const NO_RESOURCE: u16 = 0;
 
 /// One message of a transaction. It is stored encoded, because encoding a gate takes longer than
 /// committing it, and a flushed gate must be restored quickly.
@@ -44,12 +48,31 @@ impl Request {
         Self {
             table,
             kind: message.message_type(),
-            bytes: encode(table.family(), 0, message, flags),
+            bytes: encode(table.family(), NO_RESOURCE, message, flags),
         }
     }
 
     pub(super) fn is_rule(&self) -> bool {
         self.kind == NfTablesMessageType::NewRule
+    }
+}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // `NewSetElement` becomes "new set element".
+        for (position, letter) in format!("{:?}", self.kind).chars().enumerate() {
+            if position > 0 && letter.is_uppercase() {
+                f.write_str(" ")?;
+            }
+            write!(f, "{}", letter.to_ascii_lowercase())?;
+        }
+
+        let family = match self.table {
+            Table::Arp => "arp",
+            Table::Inet => "inet",
+            Table::Netdev => "netdev",
+        };
+        write!(f, " in the nftables table `{family} {TABLE_NAME}`")
     }
 }
 
@@ -273,15 +296,10 @@ impl NftSocket {
         query: &NfTablesMessage,
         parse: impl Fn(&[u8]) -> io::Result<Option<T>>,
     ) -> io::Result<Vec<T>> {
-        let interrupted = |message: &Vec<u8>| {
-            NetlinkBuffer::new_checked(message)
-                .is_ok_and(|message| message.flags() & NLM_F_DUMP_INTR != 0)
-        };
-
-        let query = encode(family, 0, query.clone(), NLM_F_DUMP);
+        let query = encode(family, NO_RESOURCE, query.clone(), NLM_F_DUMP);
         for _ in 0..MAX_DUMP_ATTEMPTS {
             let messages = self.query(&query)?;
-            if messages.iter().any(interrupted) {
+            if messages.iter().any(|message| is_dump_interrupted(message)) {
                 continue;
             }
 
@@ -301,7 +319,7 @@ impl NftSocket {
         let query = NfTablesMessage::GetGen(GenMessage {
             attributes: Vec::new(),
         });
-        let replies = self.query(&encode(NetfilterProtoFamily::Unspec, 0, query, 0))?;
+        let replies = self.query(&encode(NetfilterProtoFamily::Unspec, NO_RESOURCE, query, 0))?;
 
         for reply in &replies {
             if let Some(NfTablesMessage::NewGen(generation)) = parse_message(reply)?
@@ -350,7 +368,7 @@ impl NftSocket {
     }
 }
 
-/// Splits a datagram into its netlink messages, which are aligned to four bytes.
+/// Splits a datagram into its netlink messages.
 pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let mut messages = Vec::new();
     while !datagram.is_empty() {
@@ -360,11 +378,16 @@ pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         let length = usize::try_from(length).map_err(io::Error::other)?;
         messages.push(datagram[..length].to_vec());
         datagram = datagram
-            .get(length.next_multiple_of(4)..)
+            .get(length.next_multiple_of(MESSAGE_ALIGNMENT)..)
             .unwrap_or_default();
     }
 
     Ok(messages)
+}
+
+/// Whether the ruleset changed during the dump that `message` belongs to.
+fn is_dump_interrupted(message: &[u8]) -> bool {
+    NetlinkBuffer::new_checked(message).is_ok_and(|message| message.flags() & NLM_F_DUMP_INTR != 0)
 }
 
 /// Sends one message with `NLM_F_ACK` outside a transaction, and returns the kernel's result.
@@ -386,33 +409,16 @@ pub(super) fn encode<T: Into<NetfilterMessageInner>>(
     inner: T,
     flags: u16,
 ) -> Vec<u8> {
-    let header = NetfilterHeader::new(family, 0, resource);
+    const NFNETLINK_V0: u8 = 0;
+
+    let header = NetfilterHeader::new(family, NFNETLINK_V0, resource);
     let mut message = NetlinkMessage::from(NetfilterMessage::new(header, inner));
     message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();
 
-    let mut bytes = vec![0; message.buffer_len().next_multiple_of(4)];
+    let mut bytes = vec![0; message.buffer_len().next_multiple_of(MESSAGE_ALIGNMENT)];
     message.serialize(&mut bytes);
     bytes
-}
-
-impl fmt::Display for Request {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // `NewSetElement` becomes "new set element".
-        for (position, letter) in format!("{:?}", self.kind).chars().enumerate() {
-            if position > 0 && letter.is_uppercase() {
-                f.write_str(" ")?;
-            }
-            write!(f, "{}", letter.to_ascii_lowercase())?;
-        }
-
-        let family = match self.table {
-            Table::Arp => "arp",
-            Table::Inet => "inet",
-            Table::Netdev => "netdev",
-        };
-        write!(f, " in the nftables table `{family} {TABLE_NAME}`")
-    }
 }
 
 pub(super) fn is_errno(error: &io::Error, errno: Errno) -> bool {

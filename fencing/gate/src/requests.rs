@@ -16,6 +16,9 @@ use std::time::Duration;
 /// The comment of each table. A gate with another layout number is replaced instead of adopted.
 const COMMENT: &str = "hamesh gate, layout 11. Do not edit or save this table.\0";
 
+/// The key of the only element in [`Set::Session`].
+const SESSION_KEY: [u8; 4] = [0; 4];
+
 /// The chains that [`arm`] rewrites.
 fn lease_chains(table: Table) -> &'static [&'static str] {
     if table == Table::Inet {
@@ -182,13 +185,6 @@ fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
     )
 }
 
-fn append_rules(table: Table, chain: &Chain) -> impl Iterator<Item = Request> {
-    chain
-        .rules
-        .iter()
-        .map(move |expressions| rule(table, chain.name, expressions.clone()))
-}
-
 pub(super) fn delete_chain(table: Table, name: &str) -> Request {
     let attributes = vec![
         ChainAttribute::Table(TABLE_NAME.into()),
@@ -214,13 +210,34 @@ pub(super) fn flush_chain(table: Table, chain: &str) -> Request {
     )
 }
 
+fn append_rules(table: Table, chain: &Chain) -> impl Iterator<Item = Request> {
+    chain
+        .rules
+        .iter()
+        .map(move |expressions| rule(table, chain.name, expressions.clone()))
+}
+
+/// Appends a rule to `chain`.
+pub(super) fn rule(table: Table, chain: &str, expressions: Rule) -> Request {
+    let attributes = vec![
+        RuleAttribute::Table(TABLE_NAME.into()),
+        RuleAttribute::Chain(chain.into()),
+        RuleAttribute::Expressions(expressions.into_iter().map(Into::into).collect()),
+    ];
+    Request::new(
+        table,
+        NfTablesMessage::NewRule(RuleMessage { attributes }),
+        NLM_F_CREATE | NLM_F_APPEND,
+    )
+}
+
 /// Makes the lease valid for `timeout` from now, but only while the wall clock is within `valid`.
 ///
 /// The session set is flushed first, because adding an existing element does not restart its
 /// timeout, and deleting an expired one fails.
 pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Vec<Request> {
     let element = vec![
-        SetElementAttribute::Key(DataAttribute::Value(vec![0; 4])),
+        SetElementAttribute::Key(DataAttribute::Value(SESSION_KEY.to_vec())),
         SetElementAttribute::Timeout(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
     ];
     let add_session = NfTablesMessage::NewSetElement(element_message(Set::Session, vec![element]));
@@ -245,7 +262,7 @@ fn is_lease_valid(valid: Range<Duration>) -> Rule {
     let start = nanos(valid.start);
     let end = nanos(valid.end);
 
-    // The key is always zero. nft has no syntax for looking up a constant.
+    // nft has no syntax for looking up a constant, so the mark is masked to `SESSION_KEY`.
     let has_session = [
         meta(MetaKey::Mark),
         and_xor(0, 0),
@@ -275,18 +292,4 @@ fn clear_lease(table: Table) -> Vec<Request> {
         .map(|chain| flush_chain(table, chain))
         .chain([flush(table, Set::Session)])
         .collect()
-}
-
-/// Appends a rule to `chain`.
-pub(super) fn rule(table: Table, chain: &str, expressions: Rule) -> Request {
-    let attributes = vec![
-        RuleAttribute::Table(TABLE_NAME.into()),
-        RuleAttribute::Chain(chain.into()),
-        RuleAttribute::Expressions(expressions.into_iter().map(Into::into).collect()),
-    ];
-    Request::new(
-        table,
-        NfTablesMessage::NewRule(RuleMessage { attributes }),
-        NLM_F_CREATE | NLM_F_APPEND,
-    )
 }

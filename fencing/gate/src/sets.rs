@@ -16,6 +16,18 @@ use std::net::IpAddr;
 
 /// The upper bits of the values in [`Set::TagMap`].
 pub(super) const DESTINATION_TAG: u32 = 0x7112_0000;
+/// The lower bits of a tag, which number the VIP.
+pub(super) const TAG_NUMBER: u32 = 0x0000_ffff;
+
+// Byte offsets in a VRRP advertisement (RFC 9568 section 5.1). Each field has one byte.
+pub(super) const VRID_OFFSET: u32 = 1;
+pub(super) const PRIORITY_OFFSET: u32 = 2;
+/// The length of the adjacent VRID and priority.
+pub(super) const VRID_AND_PRIORITY_LENGTH: u32 = 2;
+
+// The target address in a neighbour solicitation or advertisement (RFC 4861 section 4.4).
+pub(super) const ND_TARGET_OFFSET: u32 = 8;
+pub(super) const ND_TARGET_LENGTH: u32 = 16;
 
 /// Selects one of two related sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,14 +96,14 @@ impl Set {
         }
 
         if table == Table::Inet {
-            let per_family = [
+            let kinds = [
                 Self::TagMap,
                 Self::Tags,
                 Self::NoAccept,
                 Self::Mesh,
                 Self::Adverts,
             ];
-            sets.extend(per_family.into_iter().flat_map(|set| Family::ALL.map(set)));
+            sets.extend(kinds.into_iter().flat_map(|set| Family::ALL.map(set)));
             sets.extend(Family::ALL.map(Self::Services));
             sets.extend(Family::ALL.map(Self::WildcardServices));
             sets.extend([Self::DirectorMacs, Self::ServiceMarks, Self::MeshUntracked]);
@@ -149,11 +161,11 @@ impl Set {
                 vec![Address(family)]
             }
             Self::NdTargets(_) => vec![Raw {
-                offset: 8,
-                length: 16,
+                offset: ND_TARGET_OFFSET,
+                length: ND_TARGET_LENGTH,
             }],
             Self::Vrids(..) => vec![Raw {
-                offset: 1,
+                offset: VRID_OFFSET,
                 length: 1,
             }],
             Self::Devices(_) => vec![InterfaceName],
@@ -167,8 +179,8 @@ impl Set {
             Self::Adverts(_) => vec![
                 InterfaceName,
                 Raw {
-                    offset: 1,
-                    length: 2,
+                    offset: VRID_OFFSET,
+                    length: VRID_AND_PRIORITY_LENGTH,
                 },
             ],
         }
@@ -242,6 +254,7 @@ pub(super) fn group_elements(
 
 /// The sets that depend only on `config`: the mesh endpoints and the IPVS services.
 fn config_elements(config: &GateConfig) -> Elements {
+    // Each part of a key is padded to four bytes.
     let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
     let mesh = config
         .mesh_endpoints
@@ -255,7 +268,6 @@ fn config_elements(config: &GateConfig) -> Elements {
         .map(|mark| mark.to_ne_bytes().into());
     elements.insert(Set::ServiceMarks, marks.collect());
 
-    // Each part of a key is padded to four bytes.
     let mut services = Vec::new();
     let mut wildcards = Vec::new();
     for &ServiceEndpoint { protocol, address } in &config.service_endpoints {
@@ -358,8 +370,7 @@ impl Resources {
         }
 
         if scope == Scope::Guarded {
-            // The lower 16 bits of a tag number the VIP.
-            let tags = (1..=0xffff)
+            let tags = (1..=TAG_NUMBER)
                 .cycle()
                 .map(|number: u32| (DESTINATION_TAG | number).to_ne_bytes());
             let tagged = self.addresses.iter().copied().zip(tags);
@@ -482,16 +493,16 @@ pub(super) fn flush(table: Table, set: Set) -> Request {
 
 /// Adds `elements` to their sets. The kernel ignores those that already exist.
 pub(super) fn add(elements: &Elements) -> Vec<Request> {
-    changes(elements, NfTablesMessage::NewSetElement, NLM_F_CREATE)
+    element_requests(elements, NfTablesMessage::NewSetElement, NLM_F_CREATE)
 }
 
 /// Removes `elements` from their sets. The kernel rejects the transaction if one does not exist.
 pub(super) fn remove(elements: &Elements) -> Vec<Request> {
-    changes(elements, NfTablesMessage::DeleteSetElement, 0)
+    element_requests(elements, NfTablesMessage::DeleteSetElement, 0)
 }
 
 /// Applies `operation` to `elements` in every table, in as many messages as they need.
-fn changes(
+fn element_requests(
     elements: &Elements,
     operation: fn(SetElementMessage) -> NfTablesMessage,
     flags: u16,
