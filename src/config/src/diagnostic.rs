@@ -169,6 +169,14 @@ impl Diagnostic {
         }
     }
 
+    /// Marks a warning about a block that is still open at the end of the input.
+    pub(super) fn unclosed_block(self) -> Self {
+        Self {
+            is_unclosed_block: true,
+            ..self
+        }
+    }
+
     pub(super) fn label(self, label: impl Into<String>) -> Self {
         Self {
             label: Some(label.into()),
@@ -218,14 +226,6 @@ impl Diagnostic {
                 value: label.into(),
                 span: span.clone(),
             }),
-            ..self
-        }
-    }
-
-    /// Marks a warning about a block that is still open at the end of the input.
-    pub(super) fn unclosed_block(self) -> Self {
-        Self {
-            is_unclosed_block: true,
             ..self
         }
     }
@@ -385,6 +385,8 @@ impl ParseContext {
         }
     }
 
+    // Reading files.
+
     pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
         Ok(Arc::new(SourceFile::decode(path, &self.files.read(path)?)))
     }
@@ -414,6 +416,20 @@ impl ParseContext {
         }
     }
 
+    /// Records an included file or pattern, so that a reload can detect that it has become empty.
+    pub fn record_include(&self, path: &Path, has_content: bool) {
+        self.included
+            .borrow_mut()
+            .insert(path.to_owned(), has_content);
+    }
+
+    /// Returns the recorded includes, and whether each has content.
+    pub fn included(&self) -> BTreeMap<PathBuf, bool> {
+        self.included.borrow().clone()
+    }
+
+    // Reporting problems.
+
     /// Records a diagnostic. Within [`Self::recover`], an error becomes a warning.
     pub fn report(&self, mut diagnostic: Diagnostic) {
         if diagnostic.severity == Severity::Error
@@ -425,6 +441,32 @@ impl ParseContext {
 
         self.diagnostics.borrow_mut().push(diagnostic);
     }
+
+    pub fn error(&self, span: &Span, message: impl Into<String>) {
+        self.report(Diagnostic::error(span, message));
+    }
+
+    /// Like [`Self::report`], but returns `None` for the caller to pass on.
+    pub fn reject<T>(&self, diagnostic: Diagnostic) -> Option<T> {
+        self.report(diagnostic);
+        None
+    }
+
+    /// Like [`Self::reject`], but an error remains an error even within [`Self::recover`].
+    pub fn refuse<T>(&self, diagnostic: Diagnostic) -> Option<T> {
+        self.without_recovery(|| self.reject(diagnostic))
+    }
+
+    /// Like [`Self::error`], but returns `None` for the caller to pass on.
+    pub fn fail<T>(&self, span: &Span, message: impl Into<String>) -> Option<T> {
+        self.reject(Diagnostic::error(span, message))
+    }
+
+    pub fn warn(&self, span: &Span, message: impl Into<String>) {
+        self.report(Diagnostic::warning(span, message));
+    }
+
+    // Turning errors into warnings.
 
     /// Runs `parse`, and reports its errors as warnings of the form "PROBLEM; FALLBACK". `fallback`
     /// states what the caller does instead, such as "the route is skipped". If calls are nested,
@@ -438,11 +480,6 @@ impl ParseContext {
         self.with_fallback(None, parse)
     }
 
-    /// Like [`Self::reject`], but an error remains an error even within [`Self::recover`].
-    pub fn refuse<T>(&self, diagnostic: Diagnostic) -> Option<T> {
-        self.without_recovery(|| self.reject(diagnostic))
-    }
-
     fn with_fallback<T>(&self, fallback: Option<String>, parse: impl FnOnce() -> T) -> T {
         let outer = self.fallback.replace(fallback);
         let parsed = parse();
@@ -450,40 +487,11 @@ impl ParseContext {
         parsed
     }
 
+    // The result.
+
     /// Returns the diagnostics reported so far.
     pub fn diagnostics(&self) -> Vec<Diagnostic> {
         self.diagnostics.borrow().clone()
-    }
-
-    pub fn error(&self, span: &Span, message: impl Into<String>) {
-        self.report(Diagnostic::error(span, message));
-    }
-
-    /// Like [`Self::report`], but returns `None` for the caller to pass on.
-    pub fn reject<T>(&self, diagnostic: Diagnostic) -> Option<T> {
-        self.report(diagnostic);
-        None
-    }
-
-    /// Like [`Self::error`], but returns `None` for the caller to pass on.
-    pub fn fail<T>(&self, span: &Span, message: impl Into<String>) -> Option<T> {
-        self.reject(Diagnostic::error(span, message))
-    }
-
-    pub fn warn(&self, span: &Span, message: impl Into<String>) {
-        self.report(Diagnostic::warning(span, message));
-    }
-
-    /// Records an included file or pattern, so that a reload can detect that it has become empty.
-    pub fn record_include(&self, path: &Path, has_content: bool) {
-        self.included
-            .borrow_mut()
-            .insert(path.to_owned(), has_content);
-    }
-
-    /// Returns the recorded includes, and whether each has content.
-    pub fn included(&self) -> BTreeMap<PathBuf, bool> {
-        self.included.borrow().clone()
     }
 
     /// Whether there are so many diagnostics that parsing should stop.

@@ -81,11 +81,17 @@ impl Program {
     pub fn check_executable(&self) -> Result<(), ProgramError> {
         let failed = |error| ProgramError::NotRunnable(self.name.clone(), error);
         let path = self.path.canonicalize().map_err(failed)?;
+        let denied = || failed(io::Error::from_raw_os_error(libc::EACCES));
+
+        // `execve` also fails with `EACCES` for anything but a regular file.
+        if !path.metadata().map_err(failed)?.is_file() {
+            return Err(denied());
+        }
 
         for part in path.ancestors() {
             let metadata = part.metadata().map_err(failed)?;
-            if !self.may_execute(&metadata) || !path.is_file() {
-                return Err(failed(io::Error::from_raw_os_error(libc::EACCES)));
+            if !self.may_execute(&metadata) {
+                return Err(denied());
             }
         }
 

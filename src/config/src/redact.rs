@@ -92,14 +92,14 @@ struct SecretScanner {
     /// One of [`SECRET_BLOCKS`] is open, so every word that is not known to be public is secret.
     in_secret_block: bool,
     /// The line has had a password keyword, so all its remaining words are secret.
-    follows_keyword: bool,
+    follows_password_keyword: bool,
     /// The line has had a `#` or `!`, so it can no longer open a block.
     in_comment: bool,
 }
 
 impl SecretScanner {
     fn start_line(&mut self) {
-        self.follows_keyword = false;
+        self.follows_password_keyword = false;
         self.in_comment = false;
     }
 
@@ -108,14 +108,14 @@ impl SecretScanner {
     fn advance(&mut self, word: &str, piece: &str) -> bool {
         if matches!(word, "" | "{" | "}") {
             // `authentication = { ... }` in TOML only names files, so it is no secret block.
-            let is_toml_assignment = piece == "=" && !self.follows_keyword;
+            let is_toml_assignment = piece == "=" && !self.follows_password_keyword;
             if word == "}" || is_toml_assignment {
                 self.in_secret_block = false;
             }
             return false;
         }
 
-        let is_secret = self.follows_keyword
+        let is_secret = self.follows_password_keyword
             || (self.in_secret_block && !is_public(word) && !is_password_keyword(word));
         if is_secret {
             if word.ends_with('}') {
@@ -125,10 +125,10 @@ impl SecretScanner {
         }
 
         self.in_comment |= word.starts_with(['#', '!']);
-        self.follows_keyword = is_password_keyword(word);
+        self.follows_password_keyword = is_password_keyword(word);
 
-        let keyword = piece.trim_end().trim_end_matches('{');
-        if !self.in_comment && SECRET_BLOCKS.contains(&keyword) {
+        let block_name = piece.trim_end().trim_end_matches('{');
+        if !self.in_comment && SECRET_BLOCKS.contains(&block_name) {
             self.in_secret_block = true;
         }
 
@@ -144,12 +144,12 @@ fn is_separator(c: char) -> bool {
 fn open_block_start(text: &str, position: usize) -> Option<usize> {
     let after_brace = text[..position].rfind('}').map_or(0, |brace| brace + 1);
     let unclosed = &text[after_brace..position];
-    let keyword = SECRET_BLOCKS
+    let name_start = SECRET_BLOCKS
         .iter()
         .filter_map(|block| unclosed.find(block))
         .min()?;
 
-    let line_start = unclosed[..keyword]
+    let line_start = unclosed[..name_start]
         .rfind('\n')
         .map_or(0, |newline| newline + 1);
     Some(after_brace + line_start)

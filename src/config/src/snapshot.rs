@@ -41,6 +41,7 @@ pub struct ConfigSnapshot {
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Query {
     Read(OsString),
+    /// The path and the limit in bytes.
     ReadStart(OsString, usize),
     Kind(OsString),
     List(OsString),
@@ -48,6 +49,7 @@ enum Query {
     HostName,
     Variable(String),
     UserExists(String),
+    /// The `name`, `user` and `protect_root` of [`FileSource::find_program`].
     Program(String, Option<String>, bool),
     Addresses,
 }
@@ -97,7 +99,7 @@ impl ConfigSnapshot {
     ///
     /// This reads the files again, so it can block.
     pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
-        let results = self.read_results();
+        let reads = self.recorded_reads();
 
         if let Some(path) = cluster_file
             && let Some(text) = &self.cluster_text
@@ -106,7 +108,7 @@ impl ConfigSnapshot {
             return Some(path.to_owned());
         }
 
-        for (path, encoded) in results {
+        for (path, encoded) in reads {
             // Skip the files that could not be read during the load.
             let Ok(Ok::<&[u8], SerialError>(loaded)) = decode_unversioned(&encoded) else {
                 continue;
@@ -120,7 +122,7 @@ impl ConfigSnapshot {
     }
 
     /// Returns the encoded result of each [`FileSource::read`].
-    fn read_results(&self) -> Vec<(PathBuf, Arc<[u8]>)> {
+    fn recorded_reads(&self) -> Vec<(PathBuf, Arc<[u8]>)> {
         let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
 
         let mut reads = Vec::new();

@@ -85,7 +85,7 @@ impl Scripts {
                     });
 
                     let names_user = line.arguments.len() > 1
-                        || statements.iter().any(|line| line.keyword() == "user");
+                        || statements.iter().any(|sibling| sibling.keyword() == "user");
                     *is_default_used |= !names_user && !keyword.ends_with("_fifo");
                 }
                 _ => self.record_default_users(line.children(), is_default_used, cx),
@@ -181,7 +181,7 @@ impl Scripts {
         let command = ScriptCommand {
             user,
             rules,
-            ..ScriptCommand::new(interpret(argv, word, cx))
+            ..ScriptCommand::new(effective_argv(argv, word, cx))
         };
         let command = check_on_host(command, line, cx)?;
 
@@ -276,7 +276,7 @@ fn split(command: &str) -> Option<Vec<String>> {
 ///
 /// keepalived executes a command directly. It uses a shell only for a command that starts with a
 /// redirection, such as `</dev/tcp/127.0.0.1/80`.
-fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<String> {
+fn effective_argv(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<String> {
     let is_redirection = argv[0]
         .strip_prefix('<')
         .is_some_and(|path| path.trim_start().starts_with('/'));
@@ -295,21 +295,25 @@ fn interpret(mut argv: Vec<String>, word: &Word, cx: &ParseContext) -> Vec<Strin
 
 /// Warns about the first of `arguments` that only a shell would interpret, such as `|` or `2>&1`.
 fn warn_about_shell_operators(arguments: &[String], word: &Word, cx: &ParseContext) {
-    // Only a whole, unquoted word counts, so that `sh -c 'a | b'` and URLs cause no warning.
-    let is_operator = |argument: &&String| {
-        let without_descriptor = argument.trim_start_matches(['1', '2']);
-        let mut unquoted_words = word.value.split_whitespace();
-        without_descriptor.starts_with(SHELL_METACHARACTERS)
-            && unquoted_words.any(|unquoted| unquoted == *argument)
-    };
-
-    if let Some(operator) = arguments.iter().find(is_operator) {
+    let operator = arguments
+        .iter()
+        .find(|argument| is_shell_operator(argument, &word.value));
+    if let Some(operator) = operator {
         let message = format!(
             "`{operator}` is passed as an argument, as in keepalived: no shell reads the command"
         );
         let help = "move the command into a script file, or use /bin/sh -c '...'";
         cx.report(Diagnostic::warning(&word.span, message).help(help));
     }
+}
+
+/// Whether a shell would treat `argument`, a part of `command`, as an operator.
+///
+/// Only a whole, unquoted word counts, so that `sh -c 'a | b'` and URLs cause no warning.
+fn is_shell_operator(argument: &str, command: &str) -> bool {
+    let without_descriptor = argument.trim_start_matches(['1', '2']);
+    without_descriptor.starts_with(SHELL_METACHARACTERS)
+        && command.split_whitespace().any(|word| word == argument)
 }
 
 /// Returns the shell command that runs the redirection `</PATH` in `argv`.

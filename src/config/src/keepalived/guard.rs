@@ -12,16 +12,15 @@ use crate::raw::RawInstance;
 
 /// The keywords of `global_defs` that guard mode reads, besides those for timing.
 const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
-    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 \
+    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2
      vrrp_check_unicast_src vmac_prefix",
 );
 /// The keywords of `vrrp_instance` that guard mode reads, besides those for timing and transport.
 const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
-    "strict_mode dont_track_primary use_vmac use_vmac_addr state interface \
-     virtual_router_id priority advert_int
-     version vrrp_version authentication virtual_ipaddress virtual_ipaddress_excluded \
-     preempt nopreempt
-     v3_checksum_as_v2 no_virtual_ipaddress use_ipvlan",
+    "strict_mode dont_track_primary use_vmac use_vmac_addr state interface virtual_router_id
+     priority advert_int version vrrp_version authentication virtual_ipaddress
+     virtual_ipaddress_excluded preempt nopreempt v3_checksum_as_v2 no_virtual_ipaddress
+     use_ipvlan",
 );
 
 /// Removes the statements and address options that affect neither leases nor announcements.

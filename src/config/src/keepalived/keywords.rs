@@ -41,18 +41,15 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "hamesh receives link state from netlink"),
     (Ignored, "child_wait_time", "hamesh has no subsystem processes to wait for"),
     (Ignored,
-        "instance use_pid_dir process_names process_name vrrp_process_name checker_process_name \
-        lvs_process_name
-        bfd_process_name",
+        "instance use_pid_dir process_names process_name vrrp_process_name checker_process_name
+        lvs_process_name bfd_process_name",
         "hamesh runs as one process without a PID file"),
     (Ignored,
-        "vrrp_priority vrrp_no_swap vrrp_cpu_affinity vrrp_rt_priority vrrp_rlimit_rttime \
-        vrrp_rlimit_rtime
-        checker_priority checker_no_swap checker_cpu_affinity checker_rt_priority \
-        checker_rlimit_rttime
-        checker_rlimit_rtime bfd_priority bfd_no_swap bfd_cpu_affinity bfd_rt_priority \
-        bfd_rlimit_rttime
-        bfd_rlimit_rtime max_auto_priority min_auto_priority_delay",
+        "vrrp_priority vrrp_no_swap vrrp_cpu_affinity vrrp_rt_priority vrrp_rlimit_rttime
+        vrrp_rlimit_rtime checker_priority checker_no_swap checker_cpu_affinity
+        checker_rt_priority checker_rlimit_rttime checker_rlimit_rtime bfd_priority bfd_no_swap
+        bfd_cpu_affinity bfd_rt_priority bfd_rlimit_rttime bfd_rlimit_rtime max_auto_priority
+        min_auto_priority_delay",
         "the lease thread uses real-time priority and locked memory where permitted"),
     (Ignored,
         "enable_snmp_vrrp enable_snmp_checker enable_snmp_rfc enable_snmp_rfcv2 enable_snmp_rfcv3
@@ -63,9 +60,10 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "hamesh writes no dump files; use `hamesh status --json`"),
     (Ignored,
         "vrrp_netlink_cmd_rcv_bufs vrrp_netlink_cmd_rcv_bufs_force vrrp_netlink_monitor_rcv_bufs
-        vrrp_netlink_monitor_rcv_bufs_force lvs_netlink_cmd_rcv_bufs lvs_netlink_cmd_rcv_bufs_force
-        lvs_netlink_monitor_rcv_bufs lvs_netlink_monitor_rcv_bufs_force process_monitor_rcv_bufs
-        process_monitor_rcv_bufs_force vrrp_rx_bufs_policy vrrp_rx_bufs_multiplier \
+        vrrp_netlink_monitor_rcv_bufs_force lvs_netlink_cmd_rcv_bufs
+        lvs_netlink_cmd_rcv_bufs_force lvs_netlink_monitor_rcv_bufs
+        lvs_netlink_monitor_rcv_bufs_force process_monitor_rcv_bufs
+        process_monitor_rcv_bufs_force vrrp_rx_bufs_policy vrrp_rx_bufs_multiplier
         kernel_rx_buf_size",
         "hamesh reads the kernel's state again after a buffer overflow"),
     (Ignored, "reload_check_config config_save_dir tmp_config_directory",
@@ -83,9 +81,8 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "a delayed MASTER is fenced when its lease expires"),
     (Ignored, "nat_mask", "it is also obsolete in keepalived"),
     (Ignored,
-        "native_ipv6 debug hashed use_symlink_paths umask iproute_usr_dir iproute_etc_dir \
-        log_unknown_vrids
-        random_seed lvs_flush_onstop namespace_with_ipsets",
+        "native_ipv6 debug hashed use_symlink_paths umask iproute_usr_dir iproute_etc_dir
+        log_unknown_vrids random_seed lvs_flush_onstop namespace_with_ipsets",
         "it does not apply to hamesh"),
     (Rejected,
         "net_namespace_ipvs",
@@ -129,11 +126,9 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
     (Misplaced, "lb_kind", "it is valid only in `virtual_server`; a real server has `lvs_method`"),
     (Misplaced, "nb_get_retry", "it is valid only in `HTTP_GET` and `SSL_GET`; use `retry`"),
     (Misplaced,
-        "global_defs vrrp_instance vrrp_sync_group vrrp_script virtual_server real_server group \
-        authentication
-        virtual_ipaddress unicast_peer track_script track_interface notify notify_master \
-        notify_backup notify_fault
-        notify_stop",
+        "global_defs vrrp_instance vrrp_sync_group vrrp_script virtual_server real_server group
+        authentication virtual_ipaddress unicast_peer track_script track_interface notify
+        notify_master notify_backup notify_fault notify_stop",
         "check the braces above this line"),
 ];
 

@@ -95,6 +95,7 @@ impl TimingOptions {
             "higher_prio_send_advert" => timing.higher_prio_send_advert = flag(line, cx),
             "startup_delay" => timing.startup_delay = delay(line, cx).unwrap_or_default(),
             "delay_after_boot" => timing.delay_after_boot = delay(line, cx).unwrap_or_default(),
+            // Only `preempt_delay` remains.
             _ => self.preempt_delay = delay(line, cx).map(|delay| line.spanned(delay)),
         }
     }

@@ -25,6 +25,7 @@ use std::time::Duration;
 pub(super) const MAX_PRIORITY_WEIGHT: i32 = 254;
 
 const DEFAULT_FILE_WEIGHT: i32 = 1;
+const DEFAULT_SCRIPT_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_SCRIPT_INTERVAL: Duration = Duration::from_millis(10);
 const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(10);
 const DEFAULT_BFD_MULTIPLIER: u8 = 5;
@@ -62,13 +63,7 @@ impl Weight {
             Some(word) if word.value == "reverse" => true,
             Some(word) if word.value == "noreverse" => false,
             Some(word) => {
-                cx.warn(
-                    &word.span,
-                    format!(
-                        "unknown option `{}`; it is ignored, as in keepalived",
-                        word.value
-                    ),
-                );
+                warn_unknown_option(word, cx);
                 self.reverse
             }
             None => self.reverse,
@@ -77,6 +72,12 @@ impl Weight {
         let value = value::leading_number(number, "`weight`", -max..=max, cx)?;
         Some(Self { value, reverse })
     }
+}
+
+fn warn_unknown_option(word: &Word, cx: &ParseContext) {
+    let option = &word.value;
+    let message = format!("unknown option `{option}`; it is ignored, as in keepalived");
+    cx.warn(&word.span, message);
 }
 
 /// A tracked object, and the weight that references to it inherit.
@@ -197,13 +198,12 @@ fn parse_script(
         KeywordSet("script interval timeout weight rise fall user init_fail");
 
     let mut weight = Weight::default();
-    let mut interval = Duration::from_secs(1);
+    let mut interval = DEFAULT_SCRIPT_INTERVAL;
     let mut timeout = None;
     let mut rise = 1;
     let mut fall = 1;
     let mut init_fail = false;
 
-    let count = |line| value::number(line, 0..=u32::MAX, cx).unwrap_or(1).max(1);
     for line in block.children() {
         match line.keyword() {
             // `parse_check` reads these below.
@@ -211,8 +211,8 @@ fn parse_script(
             "interval" => interval = script_duration(line, cx).unwrap_or(interval),
             "timeout" => timeout = script_duration(line, cx).or(timeout),
             "weight" => weight = script_weight(line, cx).unwrap_or(weight),
-            "rise" => rise = count(line),
-            "fall" => fall = count(line),
+            "rise" => rise = script_count(line, cx),
+            "fall" => fall = script_count(line, cx),
             "init_fail" => init_fail = true,
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
@@ -231,6 +231,11 @@ fn parse_script(
         },
         weight,
     })
+}
+
+/// Parses a script's `rise` or `fall`. 0 and an invalid value count as 1.
+fn script_count(line: &Statement, cx: &ParseContext) -> u32 {
+    value::number(line, 0..=u32::MAX, cx).unwrap_or(1).max(1)
 }
 
 /// Parses the `weight` of a script, and clamps it to the valid range.
@@ -452,13 +457,7 @@ fn parse_init_file(line: &Statement, cx: &ParseContext) -> FileInit {
         match word.value.parse() {
             Ok(number) => init.initial_value = number,
             Err(_) if word.value == "overwrite" => init.overwrite = true,
-            Err(_) => cx.warn(
-                &word.span,
-                format!(
-                    "unknown option `{}`; it is ignored, as in keepalived",
-                    word.value
-                ),
-            ),
+            Err(_) => warn_unknown_option(word, cx),
         }
     }
 

@@ -4,7 +4,7 @@ use super::notify::InstanceNotify;
 use super::track::Track;
 use derive_more::Display;
 use hamesh_model::InstanceName;
-use hamesh_model::address::{AddressAttributes, Vip};
+use hamesh_model::address::{AddressAttributes, Mac, Vip};
 use hamesh_model::route::Routing;
 use hamesh_state::command::{Family, GroupDefinition, GroupName};
 use hamesh_vrrp::advert::AdvertCodec;
@@ -238,10 +238,10 @@ impl InstanceConfig {
     }
 
     /// Returns the name and MAC address of the macvlan on the primary interface.
-    pub fn virtual_mac(&self) -> Option<(&str, [u8; 6])> {
+    pub fn virtual_mac(&self) -> Option<(&str, Mac)> {
         self.virtual_mac
             .as_deref()
-            .map(|device| (device, virtual_mac(self.family, self.vrid)))
+            .map(|device| (device, virtual_router_mac(self.family, self.vrid)))
     }
 
     /// Returns all macvlans that hamesh creates for this instance.
@@ -258,7 +258,7 @@ impl InstanceConfig {
                 Some(Macvlan {
                     name: options.device.as_deref()?,
                     parent: options.parent.as_deref()?,
-                    mac: virtual_mac(Family::of(*address), self.vrid),
+                    mac: virtual_router_mac(Family::of(*address), self.vrid),
                 })
             });
 
@@ -275,7 +275,7 @@ impl InstanceConfig {
     }
 
     /// Returns the codec for this instance's advertisements.
-    pub fn advert_format(&self) -> AdvertCodec {
+    pub fn advert_codec(&self) -> AdvertCodec {
         let addresses = self
             .addresses
             .iter()
@@ -312,7 +312,7 @@ impl InstanceConfig {
 
 /// Returns the virtual router MAC address: 00-00-5e-00-01-VRID for IPv4, and 00-00-5e-00-02-VRID
 /// for IPv6 (RFC 9568 section 7.3).
-fn virtual_mac(family: Family, vrid: u8) -> [u8; 6] {
+fn virtual_router_mac(family: Family, vrid: u8) -> Mac {
     let family_octet = if family == Family::V4 { 1 } else { 2 };
     [0, 0, 0x5e, 0, family_octet, vrid]
 }
@@ -338,7 +338,7 @@ pub struct Macvlan<'a> {
     /// The underlying interface.
     pub parent: &'a str,
     /// 00-00-5e-00-01-VRID, or 00-00-5e-00-02-VRID for IPv6.
-    pub mac: [u8; 6],
+    pub mac: Mac,
 }
 
 /// A set of instances that fail over together under one lease.

@@ -28,17 +28,23 @@ pub struct Track {
 }
 
 impl Track {
-    /// Returns the entry as keepalived applies it to an instance that ignores weights, or `None` if
-    /// keepalived drops the entry.
-    ///
-    /// Address owners ignore weights, and by default so do the members of a sync group.
-    pub(crate) fn unweighted(self, is_owner: bool) -> Option<Self> {
+    /// Returns the entry as keepalived applies it to an address owner, or `None` if keepalived
+    /// drops the entry.
+    pub(crate) fn unweighted_for_owner(self) -> Option<Self> {
+        if self.weight != 0 && matches!(self.target, TrackTarget::Interface(_)) {
+            return None;
+        }
+
+        self.unweighted()
+    }
+
+    /// Returns the entry as keepalived applies it to an instance that ignores weights, such as a
+    /// member of a sync group by default. Returns `None` if keepalived drops the entry.
+    pub(crate) fn unweighted(self) -> Option<Self> {
         match self.target {
             _ if self.weight == 0 => Some(self),
-            // keepalived keeps the weight of a process. Except for an owner, it also keeps that of
-            // an interface, although it logs that it ignores it.
-            TrackTarget::Process(_) => Some(self),
-            TrackTarget::Interface(_) => (!is_owner).then_some(self),
+            // keepalived keeps these weights, although it logs that it ignores an interface's.
+            TrackTarget::Process(_) | TrackTarget::Interface(_) => Some(self),
             // A file with the default weight of 1 stays, and causes FAULT.
             TrackTarget::File(_) => (self.weight == 1).then_some(Self { weight: 0, ..self }),
             TrackTarget::Script(_) | TrackTarget::Bfd(_) | TrackTarget::Check(_) => None,

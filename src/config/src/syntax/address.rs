@@ -12,14 +12,15 @@ use crate::schema::AddressOptions;
 use hamesh_model::address::{FLAGS, Label, Vip};
 use ipnet::{IpNet, Ipv4Net};
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::ControlFlow;
 
 /// Parses an address and its options. Returns `None` if the address is missing or invalid.
 ///
-/// `on_unknown` is called for each word that is not a known option. It returns true to continue
-/// with the next word, or false to ignore the rest of the line.
+/// `on_unknown` is called for each word that is not a known option. If it breaks, the rest of the
+/// line is ignored.
 pub fn parse_address(
     words: &[Spanned<String>],
-    on_unknown: impl Fn(&Spanned<String>) -> bool,
+    on_unknown: impl Fn(&Spanned<String>) -> ControlFlow<()>,
     cx: &ParseContext,
 ) -> Option<(Spanned<IpNet>, AddressOptions)> {
     let mut words = words.iter();
@@ -49,8 +50,7 @@ pub fn parse_address(
                     continue;
                 }
 
-                let should_continue = on_unknown(keyword);
-                if !should_continue {
+                if on_unknown(keyword).is_break() {
                     break;
                 }
             }
@@ -76,7 +76,7 @@ pub fn parse_static_address(
     let on_unknown = |word: &Spanned<String>| {
         let message = format!("unsupported address option `{}`", word.value);
         cx.report(Diagnostic::error(&word.span, message).help(EXAMPLE));
-        false
+        ControlFlow::Break(())
     };
     let (Spanned { value: net, span }, options) = parse_address(words, on_unknown, cx)?;
 
@@ -161,6 +161,23 @@ fn set_option(
     }
 }
 
+/// Applies `INTERFACE[@PARENT]`.
+fn set_device(options: &mut AddressOptions, value: &Spanned<String>, cx: &ParseContext) {
+    let Spanned { value: text, span } = value;
+    let (device, parent) = match text.split_once('@') {
+        Some((device, parent)) => (device, Some(parent)),
+        None => (text.as_str(), None),
+    };
+
+    if let Some(parent) = parent {
+        check_interface_name(parent, span, cx);
+    }
+    check_interface_name(device, span, cx);
+
+    options.device = Some(device.to_owned());
+    options.parent = parent.map(str::to_owned);
+}
+
 /// Applies `preferred_lft SECONDS` or `preferred_lft forever`.
 fn set_preferred_lifetime(
     options: &mut AddressOptions,
@@ -230,23 +247,6 @@ fn set_ipv4_option(
             ),
         },
     }
-}
-
-/// Applies `INTERFACE[@PARENT]`.
-fn set_device(options: &mut AddressOptions, value: &Spanned<String>, cx: &ParseContext) {
-    let Spanned { value: text, span } = value;
-    let (device, parent) = match text.split_once('@') {
-        Some((device, parent)) => (device, Some(parent)),
-        None => (text.as_str(), None),
-    };
-
-    if let Some(parent) = parent {
-        check_interface_name(parent, span, cx);
-    }
-    check_interface_name(device, span, cx);
-
-    options.device = Some(device.to_owned());
-    options.parent = parent.map(str::to_owned);
 }
 
 /// Parses an address, `+` (all host bits set) or `-` (all host bits clear).

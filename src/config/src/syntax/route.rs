@@ -22,6 +22,13 @@ const DEFAULT_TABLE: u32 = 253;
 const LOCAL_TABLE: u32 = 255;
 /// The priorities between the kernel's own rules for the tables `local` and `main`.
 const RULE_PRIORITIES: Range<u32> = 1..32766;
+/// The table of a rule that does not name one, the kernel's `RT_TABLE_UNSPEC`.
+const UNSPECIFIED_TABLE: u32 = 0;
+/// The `protocol` that marks hamesh's routes and rules.
+const OWN_PROTOCOL: &str = "112";
+const DEFAULT_HOP_WEIGHT: u16 = 1;
+/// The kernel stores a next hop's weight minus one in a byte.
+const MAX_HOP_WEIGHT: u16 = 256;
 
 /// The names of scopes, with the kernel's `RT_SCOPE_*` values.
 const SCOPES: [(&str, u8); 5] = [
@@ -127,7 +134,7 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
             _ => match METRICS.iter().position(|metric| metric.keyword == keyword) {
                 Some(index) => parse_route_metric(&mut parser, &mut route, index)?,
                 None if destination.is_none() => destination = Some(parser.keyword),
-                None => return parser.unsupported("route"),
+                None => return parser.reject_route_option("route"),
             },
         }
     }
@@ -162,7 +169,7 @@ fn parse_route_metric(
     }
 
     let name = METRICS[index].keyword;
-    let value = parser.parse("a number", |text| parse_metric(name, text))?;
+    let value = parser.parse("a number", |text| parse_metric_value(name, text))?;
     route.metrics.insert(index, value);
     Some(())
 }
@@ -185,7 +192,7 @@ fn add_second_gateway(route: &mut Route, gateway: IpAddr) {
     let hop = |via| NextHop {
         via,
         device: device.clone(),
-        weight: 1,
+        weight: DEFAULT_HOP_WEIGHT,
         onlink,
         realms: None,
     };
@@ -233,14 +240,14 @@ fn parse_next_hops(parser: &mut OptionParser<'_>) -> Option<Vec<NextHop>> {
     let empty = || NextHop {
         via: None,
         device: None,
-        weight: 1,
+        weight: DEFAULT_HOP_WEIGHT,
         onlink: false,
         realms: None,
     };
     let parse_weight = |text: &str| {
         text.parse()
             .ok()
-            .filter(|weight| (1..=256).contains(weight))
+            .filter(|weight| (1..=MAX_HOP_WEIGHT).contains(weight))
     };
 
     let mut hops = Vec::new();
@@ -253,7 +260,7 @@ fn parse_next_hops(parser: &mut OptionParser<'_>) -> Option<Vec<NextHop>> {
             "weight" => hop.weight = parser.parse("a weight from 1 to 256", parse_weight)?,
             "onlink" => hop.onlink = true,
             "realms" => hop.realms = Some(parser.realms()?),
-            _ => return parser.unsupported("nexthop"),
+            _ => return parser.reject_route_option("nexthop"),
         }
     }
 
@@ -313,7 +320,7 @@ pub fn parse_rule(
             "table" | "lookup" => table = Some(parse_table(parser.value()?, cx)?),
             "priority" | "preference" | "order" => priority = Some(parser.number()?),
             "no_track" => rule.untracked = true,
-            _ => return parser.unsupported("rule"),
+            _ => return parser.reject_option("rule", RULE_USAGE),
         }
     }
 
@@ -348,7 +355,7 @@ fn finish_rule(
     }
 
     Some(Rule {
-        table: table.unwrap_or(0),
+        table: table.unwrap_or(UNSPECIFIED_TABLE),
         priority,
         ..rule
     })
@@ -483,7 +490,7 @@ impl<'a> OptionParser<'a> {
     /// Consumes the value of `protocol`, and warns unless it is the number that hamesh always uses.
     fn ignore_protocol(&mut self) -> Option<()> {
         let protocol = self.value()?;
-        if protocol.value != "112" {
+        if protocol.value != OWN_PROTOCOL {
             let warning = Diagnostic::warning(&self.keyword.span, "`protocol` is ignored");
             self.cx
                 .report(warning.help("hamesh identifies its routes and rules by protocol 112"));
@@ -492,17 +499,18 @@ impl<'a> OptionParser<'a> {
         Some(())
     }
 
-    /// Rejects the current keyword. `object` is `route`, `nexthop` or `rule`.
-    fn unsupported<T>(&self, object: &str) -> Option<T> {
+    /// Rejects the current keyword of a `route` or `nexthop`, with specific help if there is any.
+    fn reject_route_option<T>(&self, object: &str) -> Option<T> {
+        let help = lookup(&UNSUPPORTED_ROUTE_OPTIONS, &self.keyword.value).unwrap_or(ROUTE_USAGE);
+        self.reject_option(object, help)
+    }
+
+    /// Rejects the current keyword as an unsupported option of `object`.
+    fn reject_option<T>(&self, object: &str, help: &str) -> Option<T> {
         let Spanned {
             value: keyword,
             span,
         } = self.keyword;
-        let help = match object {
-            "rule" => RULE_USAGE,
-            _ => lookup(&UNSUPPORTED_ROUTE_OPTIONS, keyword).unwrap_or(ROUTE_USAGE),
-        };
-
         let message = format!("unsupported {object} option `{keyword}`");
         self.cx.reject(Diagnostic::error(span, message).help(help))
     }
@@ -522,7 +530,7 @@ fn parse_word<T>(
 /// Converts the value of a route metric to the kernel's unit.
 ///
 /// Accepts a raw number, a time in `ms` or `s`, or a boolean.
-fn parse_metric(metric: &str, text: &str) -> Option<u32> {
+fn parse_metric_value(metric: &str, text: &str) -> Option<u32> {
     match text {
         "on" | "true" | "yes" => return Some(1),
         "off" | "false" | "no" => return Some(0),
@@ -556,7 +564,7 @@ fn parse_table(word: &Spanned<String>, cx: &ParseContext) -> Option<u32> {
         "default" => Some(DEFAULT_TABLE),
         "main" => Some(MAIN_TABLE),
         "local" => Some(LOCAL_TABLE),
-        _ => parse_id(text, TABLE_NAMES_FILE, cx).filter(|table| *table != 0),
+        _ => parse_id(text, TABLE_NAMES_FILE, cx).filter(|table| *table != UNSPECIFIED_TABLE),
     })
 }
 

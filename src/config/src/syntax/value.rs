@@ -15,20 +15,24 @@ use std::time::Duration;
 pub const MAX_DELAY: Duration = Duration::from_secs(1000);
 /// The maximum interval between gratuitous ARP refreshes, as in keepalived.
 pub const MAX_GARP_REFRESH: Duration = Duration::from_secs(u32::MAX as u64);
-/// The longest BFD interval. Packets carry intervals as 32-bit numbers of microseconds.
-const MAX_BFD_INTERVAL: Duration = Duration::from_secs(4294);
-/// The longest interface name, in bytes: the kernel's `IFNAMSIZ` without the terminating NUL.
-const MAX_INTERFACE_NAME_LEN: usize = 15;
-/// The longest name of an instance or sync group, in bytes.
-pub const MAX_GROUP_NAME_LEN: usize = 64;
-/// The port of an SMTP server that is configured without one.
-const DEFAULT_SMTP_PORT: u16 = 25;
-/// The shortest value of a BFD session's `min_tx` and `min_rx`.
-const MIN_BFD_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest text that [`parse_duration`] accepts, in bytes.
 const MAX_DURATION_TEXT_LEN: usize = 24;
 /// The longest duration that [`parse_duration`] accepts, about 584 years.
 const MAX_DURATION: Duration = Duration::from_nanos(u64::MAX);
+
+/// The shortest value of a BFD session's `min_tx` and `min_rx`.
+const MIN_BFD_INTERVAL: Duration = Duration::from_millis(1);
+/// The longest BFD interval. Packets carry intervals as 32-bit numbers of microseconds.
+const MAX_BFD_INTERVAL: Duration = Duration::from_secs(4294);
+
+/// The longest interface name, in bytes: the kernel's `IFNAMSIZ` without the terminating NUL.
+const MAX_INTERFACE_NAME_LEN: usize = 15;
+/// The longest name of an instance or sync group, in bytes.
+pub const MAX_GROUP_NAME_LEN: usize = 64;
+
+/// The port of an SMTP server that is configured without one.
+const DEFAULT_SMTP_PORT: u16 = 25;
+
 /// The bits of an IPv6 multicast address's second byte that hold its scope (RFC 4291 section 2.7).
 const MULTICAST_SCOPE_MASK: u8 = 0x0f;
 /// The scope of an IPv6 multicast group that routers do not forward.
@@ -101,6 +105,23 @@ pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
     }
 
     Some(bytes)
+}
+
+/// Parses a duration such as `200ms` or `1h`.
+///
+/// Durations above about 584 years are rejected, so that deadline arithmetic cannot overflow.
+pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
+    // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
+    if text.len() > MAX_DURATION_TEXT_LEN {
+        return Err(humantime::DurationError::NumberOverflow);
+    }
+
+    let duration = humantime::parse_duration(text)?;
+    if duration > MAX_DURATION {
+        return Err(humantime::DurationError::NumberOverflow);
+    }
+
+    Ok(duration)
 }
 
 /// Returns `duration` if it is at most `max`. Otherwise reports an error that names `key`.
@@ -209,21 +230,4 @@ pub fn smtp_server_address(text: &str, port: Option<u16>) -> String {
 pub fn is_smtp_word(text: &str) -> bool {
     !text.is_empty()
         && !text.contains(|c: char| c.is_control() || c.is_whitespace() || matches!(c, '<' | '>'))
-}
-
-/// Parses a duration such as `200ms` or `1h`.
-///
-/// Durations above about 584 years are rejected, so that deadline arithmetic cannot overflow.
-pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
-    // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
-    if text.len() > MAX_DURATION_TEXT_LEN {
-        return Err(humantime::DurationError::NumberOverflow);
-    }
-
-    let duration = humantime::parse_duration(text)?;
-    if duration > MAX_DURATION {
-        return Err(humantime::DurationError::NumberOverflow);
-    }
-
-    Ok(duration)
 }

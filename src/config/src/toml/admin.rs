@@ -16,13 +16,14 @@ const MAX_SOCKET_PATH_LEN: usize = 107;
 pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
     let defaults = AdminConfig::default();
     let config = AdminConfig {
-        listen: read_api_address(section, defaults.listen),
+        listen: read_api_address(section),
         socket: read_socket_path(section).unwrap_or(defaults.socket),
         ..defaults
     };
 
     let token_file = section.get("token_file").and_then(Value::path);
     let tls_files = section.read_table("tls", read_tls_files);
+    // `tls_files` is also `None` for an invalid table, which has already been reported.
     let has_tls = section.get("tls").is_some();
     if let Some(token_file) = &token_file
         && let Some(address) = config.listen
@@ -41,18 +42,17 @@ pub(super) fn read_admin(section: &Section<'_>) -> RawAdmin {
 /// Reads `listen`, which is the address of the HTTP API, or a boolean for the default address.
 ///
 /// Returns `None` if the API is disabled.
-fn read_api_address(section: &Section<'_>, default: Option<SocketAddr>) -> Option<SocketAddr> {
+fn read_api_address(section: &Section<'_>) -> Option<SocketAddr> {
     let Some(value) = section.get("listen") else {
-        return default;
+        return Some(DEFAULT_API_ADDRESS);
     };
     if value.is_boolean() {
         return section.flag("listen").then_some(DEFAULT_API_ADDRESS);
     }
 
-    match value.parse("an address and port", &DEFAULT_API_ADDRESS.to_string()) {
-        Some(address) => Some(address.value),
-        None => default,
-    }
+    let address =
+        value.parse::<SocketAddr>("an address and port", &DEFAULT_API_ADDRESS.to_string());
+    Some(address.map_or(DEFAULT_API_ADDRESS, |address| address.value))
 }
 
 /// Reads `socket`, relative to the directory of the configuration file.

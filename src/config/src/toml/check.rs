@@ -19,6 +19,10 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFAULT_FALL: u8 = 3;
 /// The default number of consecutive successes that mark a server up.
 const DEFAULT_RISE: u8 = 2;
+/// The range of the keys that count probes: `fall`, `rise`, and those of `loss`.
+const PROBE_COUNTS: RangeInclusive<u8> = 1..=100;
+/// The HTTP status codes that are accepted by default.
+const DEFAULT_STATUS: RangeInclusive<u16> = 200..=299;
 
 /// A function that reads the table of one probe type, such as `http = { path = "/" }`.
 type ReadProbe = fn(&Section<'_>) -> Option<Probe>;
@@ -77,11 +81,17 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     }
 
     // BFD already tolerates lost packets through its multiplier.
-    let is_bfd = matches!(probe, Some(Probe::Bfd(_)));
-    let default_fall = if is_bfd { 1 } else { DEFAULT_FALL };
-    let default_rise = if is_bfd { 1 } else { DEFAULT_RISE };
-    let fall = section.integer("fall", 1..=100).unwrap_or(default_fall);
-    let rise = section.integer("rise", 1..=100).unwrap_or(default_rise);
+    let (default_fall, default_rise) = if matches!(probe, Some(Probe::Bfd(_))) {
+        (1, 1)
+    } else {
+        (DEFAULT_FALL, DEFAULT_RISE)
+    };
+    let fall = section
+        .integer("fall", PROBE_COUNTS)
+        .unwrap_or(default_fall);
+    let rise = section
+        .integer("rise", PROBE_COUNTS)
+        .unwrap_or(default_rise);
 
     let warmup = section.duration("warmup").unwrap_or(interval);
     let slow = section.get("slow").and_then(read_slow);
@@ -154,7 +164,7 @@ fn read_slow(value: Value<'_>) -> Option<SlowPolicy> {
 
 /// Reads `loss = { window = 10, max_failures = 3 }`.
 fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
-    let read_count = |key| section.required(key)?.integer(1..=100);
+    let read_count = |key| section.required(key)?.integer(PROBE_COUNTS);
     let window = read_count("window");
     let max_failures = read_count("max_failures");
 
@@ -194,7 +204,7 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
     let version = section
         .choice("version", &HTTP_VERSIONS)
         .unwrap_or(HttpVersion::Http11);
-    let status = read_status_ranges(section).unwrap_or_else(|| vec![200..=299]);
+    let status = read_status_ranges(section).unwrap_or_else(|| vec![DEFAULT_STATUS]);
     let digest = section
         .get("digest")
         .and_then(|value| syntax::parse_digest(&value.string()?, cx));

@@ -17,6 +17,7 @@ use hamesh_vrrp::{Auth, LegacyPeers, Password, Version, hmac};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 const MODES: [(&str, VipMode); 3] = [
@@ -61,6 +62,9 @@ const ANYCAST_WITHDRAWAL_DELAY: Duration = Duration::from_secs(1);
 /// The longest `withdrawal_delay`. It must end before a stopping director gives up its handover,
 /// which happens after 3 s.
 const MAX_WITHDRAWAL_DELAY: Duration = Duration::from_secs(2);
+/// The largest amount that `rack_weight` adds to a priority, or subtracts from it.
+const MAX_RACK_WEIGHT: i16 = 254;
+const MAX_DOWN_TIMER_ADVERTS: u8 = 100;
 
 /// Reads `[vip.NAME]`. `globals` provides the scripts and BFD sessions that it can track.
 pub fn read_instance(
@@ -93,7 +97,7 @@ pub fn read_instance(
     let priority = read_priority(section);
     let rack_weight = section
         .get("rack_weight")
-        .map(|racks| racks.read_map(|weight| weight.integer(-254..=254)))
+        .map(|racks| racks.read_map(|weight| weight.integer(-MAX_RACK_WEIGHT..=MAX_RACK_WEIGHT)))
         .unwrap_or_default();
     let source = read_source(section);
     let vmac_xmit_base = section.get("vmac_xmit_base").and_then(Value::boolean);
@@ -286,7 +290,7 @@ fn read_addresses(
         let message = format!("unsupported address option `{}`", word.value);
         let help = "for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\"";
         cx.report(Diagnostic::error(&word.span, message).help(help));
-        false
+        ControlFlow::Break(())
     };
 
     let mut addresses = Vec::new();
@@ -340,26 +344,32 @@ fn read_legacy_peers(section: &Section<'_>, family: Option<Family>) -> Option<Ve
     let is_unicast = family.is_some() && section.get("unicast").is_some();
     let multicast_family = if is_unicast { None } else { family };
 
-    let read_peer = |item: Value<'_>| {
-        let Spanned { value: peer, span } = item.parse::<IpAddr>("an address", "10.0.0.12")?;
-        let expected = match multicast_family {
-            Some(Family::V4) if !peer.is_ipv4() => "IPv4 address",
-            // RFC 9568 section 5.1.2.1.
-            Some(Family::V6) if !syntax::is_ipv6_link_local(peer) => "link-local IPv6 address",
-            Some(_) | None => return Some(peer),
-        };
+    let items = section.get("legacy_peers")?.list()?;
+    let peers = items
+        .into_iter()
+        .filter_map(|item| read_legacy_peer(item, multicast_family, section.cx));
+    Some(peers.collect())
+}
 
-        let error = Diagnostic::error(
-            &span,
-            format!("advertisements for this group cannot come from `{peer}`"),
-        );
-        section
-            .cx
-            .reject(error.help(format!("use the {expected} that the peer sends from")))
+/// Reads one address of `legacy_peers`. Without a `multicast_family`, any address is valid.
+fn read_legacy_peer(
+    item: Value<'_>,
+    multicast_family: Option<Family>,
+    cx: &ParseContext,
+) -> Option<IpAddr> {
+    let Spanned { value: peer, span } = item.parse::<IpAddr>("an address", "10.0.0.12")?;
+    let expected = match multicast_family {
+        Some(Family::V4) if !peer.is_ipv4() => "IPv4 address",
+        // RFC 9568 section 5.1.2.1.
+        Some(Family::V6) if !syntax::is_ipv6_link_local(peer) => "link-local IPv6 address",
+        Some(_) | None => return Some(peer),
     };
 
-    let peers = section.get("legacy_peers")?.list()?;
-    Some(peers.into_iter().filter_map(read_peer).collect())
+    let error = Diagnostic::error(
+        &span,
+        format!("advertisements for this group cannot come from `{peer}`"),
+    );
+    cx.reject(error.help(format!("use the {expected} that the peer sends from")))
 }
 
 fn read_unicast(section: &Section<'_>) -> Option<Spanned<Unicast>> {
@@ -521,7 +531,7 @@ fn read_timing(section: &Section<'_>) -> Timing {
     let default = Timing::default();
     Timing {
         down_timer_adverts: section
-            .integer("down_timer_adverts", 1..=100)
+            .integer("down_timer_adverts", 1..=MAX_DOWN_TIMER_ADVERTS)
             .unwrap_or(default.down_timer_adverts),
         startup_delay: section
             .duration_up_to("startup_delay", MAX_DELAY)

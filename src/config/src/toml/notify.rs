@@ -118,8 +118,8 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
         .required("to")
         .and_then(Value::list)
         .unwrap_or_default();
-    let default = MailConfig::new(recipients.into_iter().filter_map(read_word).collect());
-    if default.to.is_empty() {
+    let to: Vec<String> = recipients.into_iter().filter_map(read_word).collect();
+    if to.is_empty() {
         let error = Diagnostic::error(&section.span, "`notify.mail` needs a recipient");
         cx.report(error.help("for example to = [\"root@localhost\"]"));
     }
@@ -134,6 +134,7 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
         );
     }
 
+    let default = MailConfig::new(to);
     let server = section.get("server").and_then(read_word);
     let starttls = section.boolean("starttls").unwrap_or(default.starttls);
     let login = read_mail_login(section, starttls);

@@ -146,6 +146,7 @@ fn agent_script(agent: &str, option_lines: &str, action: &str, timeout: Duration
         ..ScriptCommand::new([agent])
     };
 
+    // The agent runs on demand, so only `command` and `timeout` are used.
     TrackScript {
         command,
         interval: timeout,

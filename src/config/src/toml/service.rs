@@ -21,6 +21,11 @@ use std::time::Duration;
 
 /// The maximum of quorums and connection thresholds.
 const MAX_COUNT: u32 = 1_000_000_000;
+const MAX_MIN_UP: usize = 65_535;
+/// The maximum of `observers` and `min_agreement`.
+const MAX_OBSERVERS: usize = 16;
+/// Weighted least connections.
+const DEFAULT_SCHEDULER: &str = "wlc";
 /// The largest UDP payload over IPv4, which limits the messages of IPVS connection sync.
 const MAX_SYNC_MESSAGE_LEN: u16 = 65_507;
 const PROTOCOLS: [(&str, Protocol); 3] = [
@@ -99,7 +104,7 @@ fn read_service_options(
             .unwrap_or(Protocol::Tcp),
         scheduler: section
             .choice("scheduler", &SCHEDULERS.map(|name| (name, name)))
-            .unwrap_or("wlc"),
+            .unwrap_or(DEFAULT_SCHEDULER),
         flags,
         one_packet: section.flag("one_packet"),
         persistence: read_persistence(section),
@@ -115,7 +120,7 @@ fn read_service_options(
         ha_suspend: section.flag("ha_suspend"),
         quorum: section.integer("quorum", 1..=MAX_COUNT).unwrap_or(1),
         hysteresis: section.integer("hysteresis", 0..=MAX_COUNT).unwrap_or(0),
-        min_up: section.integer("min_up", 0..=65_535).unwrap_or(0),
+        min_up: section.integer("min_up", 0..=MAX_MIN_UP).unwrap_or(0),
         ..ServiceConfig::default()
     }
 }
@@ -129,6 +134,19 @@ fn read_scheduler_flags(section: &Section<'_>) -> SchedulerFlags {
     }
 
     flags
+}
+
+/// Reads the persistence timeout, which IPVS stores in whole seconds.
+fn read_persistence(section: &Section<'_>) -> Option<Duration> {
+    let timeout = section.get("persistence")?.duration()?;
+    if timeout.value.subsec_nanos() != 0 || timeout.value.is_zero() {
+        section.cx.error(
+            &timeout.span,
+            "`persistence` must be whole seconds, at least 1s",
+        );
+    }
+
+    Some(timeout.value)
 }
 
 /// Reads `listen`, which is required unless the service matches a firewall mark.
@@ -256,8 +274,9 @@ fn read_tunnel(section: &Section<'_>) -> Option<Tunnel> {
             Some(Tunnel::Gue { port, checksum })
         }),
         (None, Some(gre)) => gre.read_table(|gre| {
+            let [none, full, _remote] = TUNNEL_CHECKSUMS;
             let checksum = gre
-                .choice("checksum", &TUNNEL_CHECKSUMS[..2])
+                .choice("checksum", &[none, full])
                 .unwrap_or(Checksum::None);
             Some(Tunnel::Gre { checksum })
         }),
@@ -270,27 +289,14 @@ fn read_tunnel(section: &Section<'_>) -> Option<Tunnel> {
     }
 }
 
-/// Reads the persistence timeout, which IPVS stores in whole seconds.
-fn read_persistence(section: &Section<'_>) -> Option<Duration> {
-    let timeout = section.get("persistence")?.duration()?;
-    if timeout.value.subsec_nanos() != 0 || timeout.value.is_zero() {
-        section.cx.error(
-            &timeout.span,
-            "`persistence` must be whole seconds, at least 1s",
-        );
-    }
-
-    Some(timeout.value)
-}
-
 /// Reads `[health]`.
 pub fn read_health(section: &Section<'_>) -> HealthConfig {
     let default = HealthConfig::default();
     let observers = section
-        .integer("observers", 1..=16)
+        .integer("observers", 1..=MAX_OBSERVERS)
         .unwrap_or(default.observers);
     let min_agreement = section
-        .integer("min_agreement", 1..=16)
+        .integer("min_agreement", 1..=MAX_OBSERVERS)
         .unwrap_or(default.min_agreement.min(observers));
     if min_agreement > observers {
         section.error(format!(
@@ -318,13 +324,13 @@ pub fn read_ipvs(section: &Section<'_>) -> IpvsConfig {
 /// Reads `ipvs.sync`, the settings of connection synchronisation between directors.
 fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
     let vip = section.string("vip");
-    let id = section.integer("id", 0..=255).unwrap_or(0);
+    let id = section.integer("id", 0..=u8::MAX).unwrap_or(0);
     let maxlen = section.integer("maxlen", 1..=MAX_SYNC_MESSAGE_LEN);
     let group = section
         .get("group")
         .and_then(|group| Some(group.parse("a multicast address", "224.0.0.81")?.value));
     let port = section.integer("port", 1..=u16::MAX);
-    let ttl = section.integer("ttl", 1..=255);
+    let ttl = section.integer("ttl", 1..=u8::MAX);
 
     let interface = section.required("interface")?.string()?;
     syntax::check_interface_name(&interface.value, &interface.span, section.cx);

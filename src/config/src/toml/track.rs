@@ -17,6 +17,9 @@ use std::time::Duration;
 const MAX_WEIGHT: i16 = 253;
 /// The largest absolute weight of a tracked file. With -254, the value 1 in the file causes FAULT.
 const MAX_FILE_WEIGHT: i16 = 254;
+/// The default weight of a tracked file, which adds the number in the file to the priority.
+const DEFAULT_FILE_WEIGHT: i16 = 1;
+const DEFAULT_SCRIPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads `[interface.NAME]`. `down_delay` is required, and is the default of `up_delay`.
 pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
@@ -33,7 +36,7 @@ pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
 
 /// Reads `[track_script.NAME]`.
 pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
-    let interval = read_script_duration(section, "interval").unwrap_or(Duration::from_secs(1));
+    let interval = read_script_duration(section, "interval").unwrap_or(DEFAULT_SCRIPT_INTERVAL);
     let timeout = read_script_duration(section, "timeout").unwrap_or(interval);
     let rise = section.integer("rise", 1..=u32::MAX).unwrap_or(1);
     let fall = section.integer("fall", 1..=u32::MAX).unwrap_or(1);
@@ -70,15 +73,11 @@ pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> 
 /// Reads one entry of a `track` list, which must name exactly one target.
 fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
     let file = section.path("file");
-    let default_weight = if file.is_some() { 1 } else { 0 };
-    let max_weight = if file.is_some() {
-        MAX_FILE_WEIGHT
+    let weight = if file.is_some() {
+        read_weight(section, MAX_FILE_WEIGHT).unwrap_or(DEFAULT_FILE_WEIGHT)
     } else {
-        MAX_WEIGHT
+        read_weight(section, MAX_WEIGHT).unwrap_or(0)
     };
-    let weight = section
-        .integer("weight", -max_weight..=max_weight)
-        .unwrap_or(default_weight);
     let reverse = section.flag("reverse");
 
     let check_table = section.get("check");
@@ -115,6 +114,10 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         weight,
         reverse,
     })
+}
+
+fn read_weight(section: &Section<'_>, max: i16) -> Option<i16> {
+    section.integer("weight", -max..=max)
 }
 
 /// Reads a health check with a network probe. It connects to this host by default.

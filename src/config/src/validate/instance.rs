@@ -12,6 +12,7 @@ use hamesh_vrrp::Version;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 /// The total advertisement rate above which validation warns.
 ///
@@ -19,6 +20,11 @@ use std::net::{IpAddr, SocketAddr};
 /// second take about a third of a CPU.
 const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
+/// The intervals that the 8 bits of a version 2 advertisement hold (RFC 3768 section 5.3.7).
+const V2_INTERVAL_SECONDS: RangeInclusive<u64> = 1..=255;
+/// The intervals that the 12 bits of a version 3 advertisement hold (RFC 9568 section 5.2.7).
+const V3_INTERVAL_CENTISECONDS: RangeInclusive<u128> = 1..=4095;
+const NANOS_PER_CENTISECOND: u128 = 10_000_000;
 const RENAME_MACVLAN_HELP: &str =
     "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
 
@@ -80,30 +86,156 @@ pub fn find_instance(
 pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &ParseContext) {
     if !(1..=MAX_GROUP_NAME_LEN).contains(&name.len()) || !name.chars().all(is_group_name_char) {
         let error = Diagnostic::error(span, format!("invalid group name `{name}`"));
-        cx.report(error.help("use up to 64 letters, digits, `-`, `_` and `.`"));
+        let help = format!("use up to {MAX_GROUP_NAME_LEN} letters, digits, `-`, `_` and `.`");
+        cx.report(error.help(help));
     }
 }
 
-/// Warns if all instances together send more than [`MAX_ADVERTS_PER_SECOND`].
-///
-/// An overloaded lease thread delays advertisements, and eventually lease renewals.
-fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
-    let advertising = instances
-        .iter()
-        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
-    let intervals = advertising.map(|instance| &instance.interval);
-    let rate: u128 = intervals
-        .clone()
-        .map(|interval| NANOS_PER_SECOND / interval.value.as_nanos().max(1))
-        .sum();
+/// Rejects a VRID that an `earlier` instance uses on the same interface and in the same family.
+fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
+    let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
+    else {
+        return;
+    };
 
-    if rate > MAX_ADVERTS_PER_SECOND
-        && let Some(shortest) = intervals.min_by_key(|interval| interval.value)
+    for other in earlier {
+        if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
+            && other_vrid.value == vrid.value
+            && other_interface.value == *name
+            && other.family() == instance.family()
+        {
+            let error = Diagnostic::error(
+                &vrid.span,
+                format!("VRID {} is used twice on `{name}`", vrid.value),
+            );
+            let label = format!("first used by `{}`", other.name.value);
+            cx.report(error.related(&other_vrid.span, label));
+            return;
+        }
+    }
+}
+
+/// Checks that the advertisement interval fits the packet format of the VRRP version.
+fn check_interval(instance: &RawInstance, cx: &ParseContext) {
+    let Spanned {
+        value: interval,
+        span,
+    } = &instance.interval;
+    let is_valid = match instance.version {
+        Version::V2 => {
+            interval.subsec_nanos() == 0 && V2_INTERVAL_SECONDS.contains(&interval.as_secs())
+        }
+        Version::V3 => {
+            let nanos = interval.as_nanos();
+            nanos.is_multiple_of(NANOS_PER_CENTISECOND)
+                && V3_INTERVAL_CENTISECONDS.contains(&(nanos / NANOS_PER_CENTISECOND))
+        }
+    };
+
+    if !is_valid {
+        let help = match instance.version {
+            Version::V2 => "VRRP version 2 takes whole seconds from 1s to 255s",
+            Version::V3 => "VRRP version 3 takes 10ms to 40.95s in steps of 10ms",
+        };
+        cx.report(
+            Diagnostic::error(span, format!("invalid advertisement interval {interval:?}"))
+                .help(help),
+        );
+    }
+}
+
+/// Checks that the addresses are of one family (RFC 9568 section 1.2), and that the VRRP version
+/// supports it. Warns if an IPv6 link-local address is not listed first.
+fn check_family(instance: &RawInstance, cx: &ParseContext) {
+    let family = instance.family();
+    if family == Family::V6 && instance.version == Version::V2 {
+        let span = instance
+            .addresses
+            .first()
+            .map_or(&instance.name.span, |first| &first.span);
+        cx.report(
+            Diagnostic::error(span, "VRRP version 2 does not support IPv6").help("use version 3"),
+        );
+    }
+
+    let [first, others @ ..] = &instance.addresses[..] else {
+        return;
+    };
+
+    for other in others {
+        if Family::of(other.value.addr()) == family {
+            continue;
+        }
+
+        let error = family_mismatch(other.value.addr(), &other.span)
+            .related(&first.span, "sets the family");
+        cx.report(error.help("use a separate group for each family; both may have the same vrid"));
+    }
+
+    if family == Family::V6
+        && !is_ipv6_link_local(first.value.addr())
+        && let Some(link_local) = others
+            .iter()
+            .find(|other| is_ipv6_link_local(other.value.addr()))
     {
-        let message = format!("{rate} advertisements per second may overload a director");
-        let help =
-            format!("use longer intervals or fewer groups to stay below {MAX_ADVERTS_PER_SECOND}");
-        cx.report(Diagnostic::warning(&shortest.span, message).help(help));
+        let message = format!(
+            "the link-local address `{}` is not the group's first address",
+            link_local.value.addr()
+        );
+        let help = "list it first on every router (RFC 9568 section 5.2.9)";
+        cx.report(Diagnostic::warning(&link_local.span, message).help(help));
+    }
+}
+
+fn family_mismatch(ip: IpAddr, span: &Span) -> Diagnostic {
+    Diagnostic::error(
+        span,
+        format!("`{ip}` has a different address family than the group"),
+    )
+}
+
+/// Checks the unicast peers and the source address.
+fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
+    let peers = instance.unicast.iter().flat_map(|unicast| {
+        unicast
+            .value
+            .peers
+            .iter()
+            .map(|peer| (peer.address, &unicast.span))
+    });
+    let source = instance
+        .source
+        .iter()
+        .map(|source| (source.value, &source.span));
+
+    for (ip, span) in peers.chain(source) {
+        if Family::of(ip) != instance.family() {
+            cx.report(family_mismatch(ip, span));
+        } else if instance.find_address(ip).is_some() {
+            let error = Diagnostic::error(span, format!("`{ip}` is a VIP of this group"));
+            cx.report(error.help("use the routers' own addresses"));
+        }
+    }
+}
+
+/// Checks a custom multicast group for advertisements.
+fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
+    let Some(Spanned { value: group, span }) = &instance.multicast else {
+        return;
+    };
+
+    if Family::of(*group) != instance.family() {
+        cx.report(family_mismatch(*group, span));
+    } else if !is_advert_group(*group) {
+        let error = Diagnostic::error(
+            span,
+            format!("`{group}` is not a link-local multicast group"),
+        );
+        cx.report(error.help("for example 224.0.0.77 or ff02::77"));
+    }
+
+    if instance.unicast.is_some() {
+        cx.warn(span, "the multicast group has no effect with unicast peers");
     }
 }
 
@@ -154,28 +286,90 @@ fn check_host_route(instance: &RawInstance, address: &Spanned<IpNet>, cx: &Parse
     }
 }
 
-/// Rejects a VRID that an `earlier` instance uses on the same interface and in the same family.
-fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
-    let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
+/// Checks that each VIP is unique, and that the VIPs fit into one advertisement.
+fn check_addresses(
+    instance: &RawInstance,
+    earlier: &[RawInstance],
+    listen: &[Spanned<SocketAddr>],
+    cx: &ParseContext,
+) {
+    for (index, address) in instance.all_addresses().enumerate() {
+        let ip = address.value.addr();
+        let span = &address.span;
+        check_no_track(instance, ip, span, cx);
+
+        if let Some(first) = instance
+            .all_addresses()
+            .take(index)
+            .find(|other| other.value.addr() == ip)
+        {
+            let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
+            let help =
+                "remove the duplicate on every router, because routers compare their address lists";
+            cx.report(error.related(&first.span, "first listed here").help(help));
+            continue;
+        }
+
+        check_other_groups(earlier, ip, span, cx);
+        check_mesh_address(listen, ip, span, cx);
+    }
+
+    if instance.mode == VipMode::Vrrp
+        && let Some(excess) = instance.addresses.get(MAX_ADDRESSES)
+    {
+        cx.error(
+            &excess.span,
+            format!("an advertisement holds at most {MAX_ADDRESSES} addresses"),
+        );
+    }
+}
+
+/// Warns about `no_track` on an address that has no separate `dev`.
+fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let untracked = instance
+        .address_options
+        .get(&ip)
+        .is_some_and(|options| options.untracked);
+
+    if untracked && instance.secondary_interface(ip).is_none() {
+        let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
+        let help = "it only ignores failures of a separate `dev`; deleted VIPs are always restored";
+        cx.report(warning.help(help));
+    }
+}
+
+/// Rejects `ip` if an `earlier` instance has it too.
+fn check_other_groups(earlier: &[RawInstance], ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let Some((other, first)) = earlier
+        .iter()
+        .find_map(|other| Some((other, other.find_address(ip)?)))
     else {
         return;
     };
 
-    for other in earlier {
-        if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
-            && other_vrid.value == vrid.value
-            && other_interface.value == *name
-            && other.family() == instance.family()
-        {
-            let error = Diagnostic::error(
-                &vrid.span,
-                format!("VRID {} is used twice on `{name}`", vrid.value),
-            );
-            let label = format!("first used by `{}`", other.name.value);
-            cx.report(error.related(&other_vrid.span, label));
-            return;
-        }
-    }
+    let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
+    let label = format!("first used by `{}`", other.name.value);
+    let help = if is_ipv6_link_local(ip) {
+        "only one lease can cover an address: use a different one on each LAN, \
+         such as fe80::1:1 and fe80::1:2"
+    } else {
+        "only one lease can cover an address: remove it from one group"
+    };
+    cx.report(error.related(&first.span, label).help(help));
+}
+
+/// Rejects a VIP that is also one of this node's mesh addresses.
+///
+/// The closed gate would block the mesh, so the node could never get the lease that opens the gate.
+fn check_mesh_address(listen: &[Spanned<SocketAddr>], ip: IpAddr, span: &Span, cx: &ParseContext) {
+    let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) else {
+        return;
+    };
+
+    let message = format!("`{ip}` is both a VIP and this node's mesh address");
+    let help = "set `node.listen` to an address that does not fail over";
+    let error = Diagnostic::error(span, message).related(&listen.span, "the mesh address");
+    cx.report(error.help(help));
 }
 
 /// A macvlan that hamesh will create. The family and VRID determine its MAC address.
@@ -290,209 +484,25 @@ fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a S
     None
 }
 
-/// Checks that the advertisement interval fits the packet format of the VRRP version.
-fn check_interval(instance: &RawInstance, cx: &ParseContext) {
-    let Spanned {
-        value: interval,
-        span,
-    } = &instance.interval;
-    let is_valid = match instance.version {
-        Version::V2 => interval.subsec_nanos() == 0 && (1..=255).contains(&interval.as_secs()),
-        Version::V3 => {
-            let is_whole_centiseconds = interval.as_nanos().is_multiple_of(NANOS_PER_SECOND / 100);
-            is_whole_centiseconds && (10..=40_950).contains(&interval.as_millis())
-        }
-    };
-
-    if !is_valid {
-        let help = match instance.version {
-            Version::V2 => "VRRP version 2 takes whole seconds from 1s to 255s",
-            Version::V3 => "VRRP version 3 takes 10ms to 40.95s in steps of 10ms",
-        };
-        cx.report(
-            Diagnostic::error(span, format!("invalid advertisement interval {interval:?}"))
-                .help(help),
-        );
-    }
-}
-
-/// Checks that the addresses are of one family (RFC 9568 section 1.2), and that the VRRP version
-/// supports it. Warns if an IPv6 link-local address is not listed first.
-fn check_family(instance: &RawInstance, cx: &ParseContext) {
-    let family = instance.family();
-    if family == Family::V6 && instance.version == Version::V2 {
-        let span = instance
-            .addresses
-            .first()
-            .map_or(&instance.name.span, |first| &first.span);
-        cx.report(
-            Diagnostic::error(span, "VRRP version 2 does not support IPv6").help("use version 3"),
-        );
-    }
-
-    let [first, others @ ..] = &instance.addresses[..] else {
-        return;
-    };
-
-    for other in others {
-        if Family::of(other.value.addr()) == family {
-            continue;
-        }
-
-        let error = family_mismatch(other.value.addr(), &other.span)
-            .related(&first.span, "sets the family");
-        cx.report(error.help("use a separate group for each family; both may have the same vrid"));
-    }
-
-    if family == Family::V6
-        && !is_ipv6_link_local(first.value.addr())
-        && let Some(link_local) = others
-            .iter()
-            .find(|other| is_ipv6_link_local(other.value.addr()))
-    {
-        let message = format!(
-            "the link-local address `{}` is not the group's first address",
-            link_local.value.addr()
-        );
-        let help = "list it first on every router (RFC 9568 section 5.2.9)";
-        cx.report(Diagnostic::warning(&link_local.span, message).help(help));
-    }
-}
-
-fn family_mismatch(ip: IpAddr, span: &Span) -> Diagnostic {
-    Diagnostic::error(
-        span,
-        format!("`{ip}` has a different address family than the group"),
-    )
-}
-
-/// Checks the unicast peers and the source address.
-fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
-    let peers = instance.unicast.iter().flat_map(|unicast| {
-        unicast
-            .value
-            .peers
-            .iter()
-            .map(|peer| (peer.address, &unicast.span))
-    });
-    let source = instance
-        .source
-        .iter()
-        .map(|source| (source.value, &source.span));
-
-    for (ip, span) in peers.chain(source) {
-        if Family::of(ip) != instance.family() {
-            cx.report(family_mismatch(ip, span));
-        } else if instance.find_address(ip).is_some() {
-            let error = Diagnostic::error(span, format!("`{ip}` is a VIP of this group"));
-            cx.report(error.help("use the routers' own addresses"));
-        }
-    }
-}
-
-/// Checks a custom multicast group for advertisements.
-fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
-    let Some(Spanned { value: group, span }) = &instance.multicast else {
-        return;
-    };
-
-    if Family::of(*group) != instance.family() {
-        cx.report(family_mismatch(*group, span));
-    } else if !is_advert_group(*group) {
-        let error = Diagnostic::error(
-            span,
-            format!("`{group}` is not a link-local multicast group"),
-        );
-        cx.report(error.help("for example 224.0.0.77 or ff02::77"));
-    }
-
-    if instance.unicast.is_some() {
-        cx.warn(span, "the multicast group has no effect with unicast peers");
-    }
-}
-
-/// Checks that each VIP is unique, and that the VIPs fit into one advertisement.
-fn check_addresses(
-    instance: &RawInstance,
-    earlier: &[RawInstance],
-    listen: &[Spanned<SocketAddr>],
-    cx: &ParseContext,
-) {
-    for (index, address) in instance.all_addresses().enumerate() {
-        let ip = address.value.addr();
-        let span = &address.span;
-        check_no_track(instance, ip, span, cx);
-
-        if let Some(first) = instance
-            .all_addresses()
-            .take(index)
-            .find(|other| other.value.addr() == ip)
-        {
-            let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
-            let help =
-                "remove the duplicate on every router, because routers compare their address lists";
-            cx.report(error.related(&first.span, "first listed here").help(help));
-            continue;
-        }
-
-        check_other_groups(earlier, ip, span, cx);
-        check_mesh_address(listen, ip, span, cx);
-    }
-
-    if instance.mode == VipMode::Vrrp
-        && let Some(excess) = instance.addresses.get(MAX_ADDRESSES)
-    {
-        cx.error(
-            &excess.span,
-            format!("an advertisement holds at most {MAX_ADDRESSES} addresses"),
-        );
-    }
-}
-
-/// Warns about `no_track` on an address that has no separate `dev`.
-fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseContext) {
-    let untracked = instance
-        .address_options
-        .get(&ip)
-        .is_some_and(|options| options.untracked);
-
-    if untracked && instance.secondary_interface(ip).is_none() {
-        let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
-        let help = "it only ignores failures of a separate `dev`; deleted VIPs are always restored";
-        cx.report(warning.help(help));
-    }
-}
-
-/// Rejects `ip` if an `earlier` instance has it too.
-fn check_other_groups(earlier: &[RawInstance], ip: IpAddr, span: &Span, cx: &ParseContext) {
-    let Some((other, first)) = earlier
-        .iter()
-        .find_map(|other| Some((other, other.find_address(ip)?)))
-    else {
-        return;
-    };
-
-    let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
-    let label = format!("first used by `{}`", other.name.value);
-    let help = if is_ipv6_link_local(ip) {
-        "only one lease can cover an address: use a different one on each LAN, \
-         such as fe80::1:1 and fe80::1:2"
-    } else {
-        "only one lease can cover an address: remove it from one group"
-    };
-    cx.report(error.related(&first.span, label).help(help));
-}
-
-/// Rejects a VIP that is also one of this node's mesh addresses.
+/// Warns if all instances together send more than [`MAX_ADVERTS_PER_SECOND`].
 ///
-/// The closed gate would block the mesh, so the node could never get the lease that opens the gate.
-fn check_mesh_address(listen: &[Spanned<SocketAddr>], ip: IpAddr, span: &Span, cx: &ParseContext) {
-    let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) else {
-        return;
-    };
+/// An overloaded lease thread delays advertisements, and eventually lease renewals.
+fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
+    let advertising = instances
+        .iter()
+        .filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
+    let intervals = advertising.map(|instance| &instance.interval);
+    let rate: u128 = intervals
+        .clone()
+        .map(|interval| NANOS_PER_SECOND / interval.value.as_nanos().max(1))
+        .sum();
 
-    let message = format!("`{ip}` is both a VIP and this node's mesh address");
-    let help = "set `node.listen` to an address that does not fail over";
-    let error = Diagnostic::error(span, message).related(&listen.span, "the mesh address");
-    cx.report(error.help(help));
+    if rate > MAX_ADVERTS_PER_SECOND
+        && let Some(shortest) = intervals.min_by_key(|interval| interval.value)
+    {
+        let message = format!("{rate} advertisements per second may overload a director");
+        let help =
+            format!("use longer intervals or fewer groups to stay below {MAX_ADVERTS_PER_SECOND}");
+        cx.report(Diagnostic::warning(&shortest.span, message).help(help));
+    }
 }

@@ -10,6 +10,9 @@ use hamesh_state::command::Family;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+/// The port of a service that matches all ports.
+const ALL_PORTS: u16 = 0;
+
 /// Checks all services, and returns them by name. `mesh` holds this node's mesh addresses.
 pub fn validate(
     services: Vec<RawService>,
@@ -94,8 +97,9 @@ fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &Parse
         return;
     }
 
-    // Port 0 matches all ports, and lease traffic uses the port after that of the mesh.
-    let ports = [0, mesh.value.port(), mesh.value.port().wrapping_add(1)];
+    let mesh_port = mesh.value.port();
+    let lease_port = mesh_port.wrapping_add(1);
+    let ports = [ALL_PORTS, mesh_port, lease_port];
     let overlaps = |listen: &&Spanned<SocketAddr>| {
         listen.value.ip() == mesh.value.ip() && ports.contains(&listen.value.port())
     };
@@ -119,13 +123,13 @@ fn check_duplicates(services: &[RawService], cx: &ParseContext) {
     let mut first_uses = BTreeMap::new();
 
     for (index, service) in services.iter().enumerate() {
-        let mut reported = false;
+        let mut shares_key = false;
         for Spanned { value: key, span } in service.keys() {
             let (first_index, first_span) = first_uses
                 .entry(key)
                 .or_insert_with(|| (index, span.clone()));
             if *first_index != index {
-                reported = true;
+                shares_key = true;
                 let error =
                     Diagnostic::error(&span, format!("`{key}` is already used by another service"));
                 cx.report(
@@ -138,7 +142,7 @@ fn check_duplicates(services: &[RawService], cx: &ParseContext) {
 
         let Spanned { value: name, span } = &service.name;
         let duplicate = names.insert(name, span);
-        if !reported && let Some(other) = duplicate {
+        if !shares_key && let Some(other) = duplicate {
             let error = Diagnostic::error(span, format!("duplicate service `{name}`"));
             cx.report(error.related(other, "also defined here"));
         }
@@ -189,7 +193,7 @@ fn check_options(service: &RawService, cx: &ParseContext) {
         && let Some(listen) = service
             .listen
             .iter()
-            .find(|listen| listen.value.port() == 0)
+            .find(|listen| listen.value.port() == ALL_PORTS)
     {
         cx.error(
             &listen.span,

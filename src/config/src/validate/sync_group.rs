@@ -142,11 +142,10 @@ fn clear_weights_for_owner(group: &mut RawSyncGroup, instances: &[RawInstance], 
 /// Merges the group's `track` list and `priority_changes` flag into the settings of `member`.
 fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseContext) {
     // The entries that keepalived keeps for a member of a sync group.
-    let is_owner = false;
     let unweighted: Vec<_> = member
         .track
         .iter()
-        .filter_map(|track| track.clone().unweighted(is_owner))
+        .filter_map(|track| track.clone().unweighted())
         .collect();
 
     if !group.keep_instance_weights && member.track != unweighted {

@@ -3,7 +3,7 @@
 //! Neither language is really parsed. The script is split into tokens, and the string literals are
 //! grouped by statement. Strings that are only printed or logged are left out.
 
-use regex::{Captures, Regex};
+use regex::{Captures, Match, Regex};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -31,16 +31,24 @@ const COMMAND_FUNCTIONS: [&str; 8] = [
 ///
 /// Only a string sets a capture group, which holds the text between its quotes.
 static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
-    let documentation = r#"(?s:""".*?"""|'''.*?'''|\n=[a-z].*?\n=cut)|#.*"#;
-    let string = concat!(
-        r#""((?:\\.|[^"\\\n])*)"|'((?:\\.|[^'\\\n])*)'|"#,
-        r"`([^`\n]*)`|q[qx]?\(([^)\n]*)\)|q[qx]?\{([^}\n]*)\}",
-    );
+    let comments = [
+        r#"(?s:""".*?""")"#,       // Python docstring
+        r"(?s:'''.*?''')",         // Python docstring in single quotes
+        r"(?s:\n=[a-z].*?\n=cut)", // Perl POD
+        r"#.*",                    // `#` comment
+    ];
+    let strings = [
+        r#""((?:\\.|[^"\\\n])*)""#, // Double quotes
+        r"'((?:\\.|[^'\\\n])*)'",   // Single quotes
+        r"`([^`\n]*)`",             // Backticks
+        r"q[qx]?\(([^)\n]*)\)",     // Perl's q(), qq() and qx()
+        r"q[qx]?\{([^}\n]*)\}",     // Perl's q{}, qq{} and qx{}
+    ];
+    let word = r"[A-Za-z0-9_]+";
+    let punctuation = r"[()\[\]=;\n]";
 
-    Regex::new(&format!(
-        r"{documentation}|{string}|[A-Za-z0-9_]+|[()\[\]=;\n]"
-    ))
-    .expect("the pattern is valid")
+    let alternatives = [comments.as_slice(), &strings, &[word, punctuation]].concat();
+    Regex::new(&alternatives.join("|")).expect("the pattern is valid")
 });
 
 /// A string literal, or a variable that was assigned one.
@@ -104,7 +112,7 @@ impl<'a> Parser<'a> {
         let token = captures.get_match();
         let statement = &mut self.statement;
 
-        if let Some(contents) = captures.iter().skip(1).flatten().next() {
+        if let Some(contents) = string_contents(captures) {
             if !statement.is_message {
                 statement.literals.push(Literal {
                     text: contents.as_str().to_owned(),
@@ -122,6 +130,9 @@ impl<'a> Parser<'a> {
             // A statement continues on the next line while a bracket is open.
             "\n" if statement.depth > 0 => {}
             "\n" | ";" => self.end_statement(),
+            // Comments, docstrings and a nested `=` also arrive here. They keep their punctuation,
+            // so they match no identifier. They do replace `last_word`, which only hides an
+            // assignment that has a comment between the name and the `=`.
             word => self.push_word(word, token.range()),
         }
     }
@@ -167,6 +178,11 @@ impl<'a> Parser<'a> {
         }
         self.strings.statements.push(literals);
     }
+}
+
+/// Returns the text between the quotes, if the match of [`TOKEN`] is a string.
+fn string_contents<'a>(captures: &Captures<'a>) -> Option<Match<'a>> {
+    captures.iter().skip(1).flatten().next()
 }
 
 fn is_message_function(name: &str) -> bool {

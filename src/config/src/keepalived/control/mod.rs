@@ -27,7 +27,7 @@ use crate::redact::enclosing_lines;
 use crate::schema::{Track, TrackTarget};
 use crate::source::SourceFile;
 use operation::Operation;
-use scan::{Call, Position, Scanner};
+use scan::{Call, Findings, Position, Scanner};
 use std::sync::Arc;
 
 /// Contains 1 while the node must not hold VIPs, and 0 otherwise.
@@ -49,18 +49,19 @@ impl<'a> ScannedLine<'a> {
     /// Scans `argv`, the command that `line` configures.
     fn scan(line: &'a Statement, argv: &[String], scanner: &mut Scanner<'_>) -> Self {
         let command_line = Arc::new(SourceFile {
+            // The command line is not a file. `/` has no parent directory, so
+            // `SourceFile::resolve` leaves the script names in it unchanged.
             path: "/".into(),
-            text: join(argv),
+            text: quote_command_line(argv),
         });
 
-        let mut calls = scanner.scan(&command_line);
+        let Findings { mut calls, files } = scanner.scan(&command_line);
         if runs_at_shutdown(line) {
             // The VIPs are being released anyway.
             calls.retain(|call| call.operation != Operation::Stop);
         }
 
-        let scripts = std::mem::take(&mut scanner.files);
-        let uses_fault_file = scripts
+        let uses_fault_file = files
             .iter()
             .chain([&command_line])
             .any(|file| file.text.contains(FAULT_FILE));
@@ -109,10 +110,10 @@ pub(super) fn report(
         lines.push(ScannedLine::scan(line, argv, &mut scanner));
     }
 
-    let untracking = untracking_instance(config);
+    let uncovered_instance = find_instance_without_fault_file(config);
     let advisor = Advisor {
-        uses_fault_file: lines.iter().any(ScannedLine::needs_fault_file),
-        is_fault_file_tracked: untracking.is_none(),
+        needs_fault_file: lines.iter().any(ScannedLine::needs_fault_file),
+        is_fault_file_tracked: uncovered_instance.is_none(),
     };
     for scanned in &lines {
         for call in &scanned.calls {
@@ -122,7 +123,7 @@ pub(super) fn report(
         }
     }
 
-    if let Some(name) = untracking
+    if let Some(name) = uncovered_instance
         && let Some(scanned) = lines.iter().find(|scanned| scanned.uses_fault_file)
     {
         let message = format!(
@@ -157,7 +158,7 @@ fn runs_at_shutdown(line: &Statement) -> bool {
 
 /// Returns the name of an instance that tracks [`FAULT_FILE`] neither itself nor through
 /// its sync group.
-fn untracking_instance(config: &RawConfig) -> Option<&str> {
+fn find_instance_without_fault_file(config: &RawConfig) -> Option<&str> {
     let required = Track {
         target: TrackTarget::File(FAULT_FILE.into()),
         weight: 0,
@@ -171,11 +172,11 @@ fn untracking_instance(config: &RawConfig) -> Option<&str> {
         groups.any(|group| group.instances.iter().any(|member| member.value == name))
     };
 
-    let untracking = config
+    let without_own_track = config
         .instances
         .iter()
         .filter(|instance| !instance.track.contains(&required));
-    untracking
+    without_own_track
         .map(|instance| instance.name.value.as_str())
         .find(|name| !is_covered_by_group(name))
 }
@@ -196,10 +197,39 @@ and this one inside each `vrrp_instance`:
     )
 }
 
+/// A shell command that replaces a [`Call`].
+struct Replacement {
+    /// Contains no quotes, so that it can be inserted into a quoted string.
+    command: String,
+    uses_fault_file: bool,
+    /// Whether the command contains a redirection, and so cannot run without a shell.
+    needs_shell: bool,
+}
+
+impl Replacement {
+    /// A program and its arguments.
+    fn program(command: &str) -> Self {
+        Self {
+            command: command.to_owned(),
+            uses_fault_file: false,
+            needs_shell: false,
+        }
+    }
+
+    /// Shell code that reads or writes [`FAULT_FILE`].
+    fn with_fault_file(command: String) -> Self {
+        Self {
+            command,
+            uses_fault_file: true,
+            needs_shell: true,
+        }
+    }
+}
+
 /// Builds the warnings and their replacements.
 struct Advisor {
     /// Some script stops or starts keepalived, or already uses [`FAULT_FILE`] instead.
-    uses_fault_file: bool,
+    needs_fault_file: bool,
     /// Whether [`FAULT_FILE`] already puts every instance into FAULT.
     is_fault_file_tracked: bool,
 }
@@ -231,13 +261,14 @@ impl Advisor {
 
     /// Explains how to replace `call`, and what else the replacement needs.
     fn help(&self, call: &Call, scanned: &ScannedLine<'_>) -> String {
-        let Some(command) = self.replacement(call.operation) else {
+        let Some(replacement) = self.replacement(call.operation) else {
             return "record the state in a notify script, or read it from `hamesh status --json`"
                 .to_owned();
         };
 
-        let mut help = self.describe_edit(call, scanned, &command);
-        if command.contains(FAULT_FILE) {
+        let mut help = self.describe_edit(call, scanned, &replacement.command);
+        let keeps_sudo = mentions_sudo(&help);
+        if replacement.uses_fault_file {
             if !self.is_fault_file_tracked {
                 help += &format!("\nThen {}", tracking_instructions());
             }
@@ -245,7 +276,7 @@ impl Advisor {
                 "\nThis works under keepalived too. \
                  `echo 0 > {FAULT_FILE}` returns the node to service."
             );
-            if help.contains("sudo ") {
+            if keeps_sudo {
                 help += "\nThe sudo rules must permit the new command.";
             }
         }
@@ -280,25 +311,27 @@ impl Advisor {
 
     /// Returns a shell command that has the effect of `operation` under both daemons,
     /// if one exists.
-    ///
-    /// The command contains no quotes, so that it can be inserted into a quoted string.
-    fn replacement(&self, operation: Operation) -> Option<String> {
+    fn replacement(&self, operation: Operation) -> Option<Replacement> {
         Some(match operation {
-            Operation::Stop | Operation::Computed => format!("echo 1 > {FAULT_FILE}"),
-            Operation::Start => format!("echo 0 > {FAULT_FILE}"),
+            Operation::Stop | Operation::Computed => {
+                Replacement::with_fault_file(format!("echo 1 > {FAULT_FILE}"))
+            }
+            Operation::Start => Replacement::with_fault_file(format!("echo 0 > {FAULT_FILE}")),
             // The pause lets another node take over. It runs in the background to outlast the
             // script's timeout.
-            Operation::Restart => {
-                format!("(echo 1 > {FAULT_FILE}; (sleep 5; echo 0 > {FAULT_FILE}) &)")
+            Operation::Restart => Replacement::with_fault_file(format!(
+                "(echo 1 > {FAULT_FILE}; (sleep 5; echo 0 > {FAULT_FILE}) &)"
+            )),
+            Operation::Reload => {
+                Replacement::program("systemctl try-reload-or-restart keepalived hamesh")
             }
-            Operation::Reload => "systemctl try-reload-or-restart keepalived hamesh".to_owned(),
             // keepalived creates the file with mode 0600, and a script that cannot read it must not
             // report a failure.
-            Operation::Test if self.uses_fault_file => {
-                format!("test x$(cat {FAULT_FILE} 2>/dev/null) != x1")
+            Operation::Test if self.needs_fault_file => {
+                Replacement::with_fault_file(format!("test x$(cat {FAULT_FILE} 2>/dev/null) != x1"))
             }
             // The daemon that runs the script is running.
-            Operation::Test => "true".to_owned(),
+            Operation::Test => Replacement::program("true"),
             Operation::Dump => return None,
         })
     }
@@ -333,12 +366,15 @@ impl Advisor {
     ///
     /// `preceding` is the text before the call on its line, which determines the usable quotes.
     fn replacement_code(&self, call: &Call, preceding: &str) -> Option<String> {
-        let command = self.replacement(call.operation)?;
+        let Replacement {
+            command,
+            needs_shell,
+            ..
+        } = self.replacement(call.operation)?;
 
         match call.position {
             Position::Embedded => None,
-            // A redirection needs a shell.
-            Position::Program if command.contains('>') => {
+            Position::Program if needs_shell => {
                 let is_in_single_quotes = !preceding.matches('\'').count().is_multiple_of(2);
                 let quote = if is_in_single_quotes { '"' } else { '\'' };
                 Some(format!("/bin/sh -c {quote}{command}{quote}"))
@@ -347,6 +383,12 @@ impl Advisor {
             Position::ArgumentList => Some(format!(r#""/bin/sh", "-c", "{command}""#)),
         }
     }
+}
+
+/// Whether a result of [`Advisor::describe_edit`] contains `sudo`. No [`Replacement`] does, so it
+/// can only come from the part of the operator's line that is kept.
+fn mentions_sudo(edit: &str) -> bool {
+    edit.contains("sudo ")
 }
 
 fn warning_message(operation: Operation) -> &'static str {
@@ -372,22 +414,27 @@ fn warning_message(operation: Operation) -> &'static str {
 }
 
 /// Quotes `argv` in a way that both keepalived and a shell split into the same words.
-fn join(argv: &[String]) -> String {
-    let quote = |argument: &String| {
-        let is_plain = |c: char| c.is_alphanumeric() || "/.,:=@%+-_".contains(c);
-        match argument.replace('\\', r"\\") {
-            text if !text.is_empty() && text.chars().all(is_plain) => text,
-            text if text.contains('\'') => format!("\"{}\"", text.replace('"', "\\\"")),
-            text => format!("'{text}'"),
-        }
-    };
+fn quote_command_line(argv: &[String]) -> String {
+    let words: Vec<_> = argv.iter().map(|word| quote_word(word)).collect();
+    words.join(" ")
+}
 
-    argv.iter().map(quote).collect::<Vec<_>>().join(" ")
+fn quote_word(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "/.,:=@%+-_".contains(c);
+    let text = word.replace('\\', r"\\");
+
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text
+    } else if text.contains('\'') {
+        format!("\"{}\"", text.replace('"', "\\\""))
+    } else {
+        format!("'{text}'")
+    }
 }
 
 /// Returns `line` with `command` as its first argument.
 fn configuration_line(line: &Statement, command: &str) -> String {
-    let user: String = line
+    let other_arguments: String = line
         .arguments
         .iter()
         .skip(1)
@@ -395,5 +442,5 @@ fn configuration_line(line: &Statement, command: &str) -> String {
         .collect();
     let escaped = command.replace('\\', r"\\").replace('"', "\\\"");
 
-    format!("{} \"{escaped}\"{user}", line.keyword())
+    format!("{} \"{escaped}\"{other_arguments}", line.keyword())
 }

@@ -56,14 +56,14 @@ pub(super) enum Operation {
 
 /// A command that acts on keepalived.
 #[derive(Clone, Copy)]
-pub(super) struct Match {
+pub(super) struct Classification {
     pub operation: Operation,
     /// False if the command has a further effect or meaning, which a replacement of the whole
     /// command would lose.
     pub is_replaceable: bool,
 }
 
-impl Match {
+impl Classification {
     /// A command that can be replaced as a whole.
     pub fn replaceable(operation: Operation) -> Self {
         Self {
@@ -84,7 +84,11 @@ impl Match {
 /// Returns the effect of a command on keepalived, or `None` if it has none.
 ///
 /// `has_pids` is true if the arguments or the input contain keepalived's process IDs.
-pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Option<Match> {
+pub(super) fn classify(
+    program: &str,
+    arguments: &[&str],
+    has_pids: bool,
+) -> Option<Classification> {
     let operands = operands(arguments);
 
     // A command that names hamesh has already been adapted.
@@ -101,13 +105,13 @@ pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Opt
         }
         // An init script, such as /etc/init.d/keepalived.
         "keepalived" if is_service_manager(program) => {
-            parse_verb(operands.first()?, arguments).map(Match::replaceable)
+            parse_verb(operands.first()?, arguments).map(Classification::replaceable)
         }
         "keepalived" if program == "keepalived" || program.ends_with("bin/keepalived") => {
-            starts_daemon(arguments).then_some(Match::replaceable(Operation::Start))
+            starts_daemon(arguments).then_some(Classification::replaceable(Operation::Start))
         }
-        "kill" if has_pids => Some(Match::replaceable(parse_signal(arguments))),
-        "killall" | "pkill" | "killproc" if has_pid_file || names_daemon => Some(Match {
+        "kill" if has_pids => Some(Classification::replaceable(parse_signal(arguments))),
+        "killall" | "pkill" | "killproc" if has_pid_file || names_daemon => Some(Classification {
             operation: parse_signal(arguments),
             is_replaceable: operands.len() <= 1,
         }),
@@ -117,15 +121,15 @@ pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Opt
             } else {
                 parse_signal(arguments)
             };
-            Some(Match::replaceable(operation))
+            Some(Classification::replaceable(operation))
         }
-        "pidof" | "pgrep" | "ps" if names_daemon => Some(Match {
+        "pidof" | "pgrep" | "ps" if names_daemon => Some(Classification {
             operation: Operation::Test,
             is_replaceable: operands.len() == 1,
         }),
-        "ps" if has_pids => Some(Match::replaceable(Operation::Test)),
+        "ps" if has_pids => Some(Classification::replaceable(Operation::Test)),
         "cat" | "head" | "pgrep" | "test" | "[" | "[[" if has_pid_file => {
-            Some(Match::irreplaceable(Operation::Test))
+            Some(Classification::irreplaceable(Operation::Test))
         }
         _ => None,
     }
@@ -147,7 +151,11 @@ fn starts_daemon(arguments: &[&str]) -> bool {
 }
 
 /// Classifies a command of `manager`, one of the [`SERVICE_MANAGERS`].
-fn classify_service_command(manager: &str, operands: &[&str], arguments: &[&str]) -> Option<Match> {
+fn classify_service_command(
+    manager: &str,
+    operands: &[&str],
+    arguments: &[&str],
+) -> Option<Classification> {
     let is_container = manager.starts_with("docker") || manager == "podman";
     let is_target =
         |operand: &&str| is_daemon(operand) || (is_container && operand.contains("keepalived"));
@@ -169,9 +177,10 @@ fn classify_service_command(manager: &str, operands: &[&str], arguments: &[&str]
             .any(|operand| matches!(*operand, "exec" | "run"));
     let is_local = !runs_inside && !arguments.contains(&"-H");
 
-    Some(Match {
+    let has_only_verb_and_target = operands.len() == 2;
+    Some(Classification {
         operation,
-        is_replaceable: operands.len() == 2 && is_local,
+        is_replaceable: has_only_verb_and_target && is_local,
     })
 }
 
@@ -272,13 +281,13 @@ fn is_signal_name(word: &str) -> bool {
 
 /// Returns the effect of a service manager's `verb`, or `None` if the word is not a known verb.
 fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
-    let now = arguments.contains(&"--now");
+    let has_now_option = arguments.contains(&"--now");
     Some(match verb {
         "stop" | "force-stop" | "down" | "rm" => Operation::Stop,
-        "disable" | "mask" if now => Operation::Stop,
+        "disable" | "mask" if has_now_option => Operation::Stop,
         "kill" => parse_signal(arguments),
         "start" | "up" => Operation::Start,
-        "enable" if now => Operation::Start,
+        "enable" if has_now_option => Operation::Start,
         "restart" | "try-restart" | "condrestart" => Operation::Restart,
         "reload" | "force-reload" | "reload-or-restart" | "try-reload-or-restart" => {
             Operation::Reload

@@ -66,7 +66,14 @@ struct ScriptKey {
     daemon_arguments: Vec<usize>,
 }
 
-/// Collects the [`Call`]s of command lines. A script that several of them run is scanned once.
+/// The result of scanning one command line.
+pub(super) struct Findings {
+    pub calls: Vec<Call>,
+    /// The script files that were read.
+    pub files: Vec<Arc<SourceFile>>,
+}
+
+/// Collects the [`Call`]s of command lines. A script is scanned once per [`ScriptKey`].
 pub(super) struct Scanner<'a> {
     cx: &'a ParseContext,
     /// The scripts that were scanned, each with the variables that it defines for a caller
@@ -76,8 +83,8 @@ pub(super) struct Scanner<'a> {
     variables: Variables,
     /// The calls that were found through the current command line.
     calls: Vec<Call>,
-    /// The script files that were read.
-    pub files: Vec<Arc<SourceFile>>,
+    /// The script files that were read for the current command line.
+    files: Vec<Arc<SourceFile>>,
 }
 
 impl<'a> Scanner<'a> {
@@ -93,7 +100,7 @@ impl<'a> Scanner<'a> {
 
     /// Returns the calls in `command_line`, a program with quoted arguments, and in the scripts
     /// that it runs. Scripts that were scanned before are skipped.
-    pub fn scan(&mut self, command_line: &Arc<SourceFile>) -> Vec<Call> {
+    pub fn scan(&mut self, command_line: &Arc<SourceFile>) -> Findings {
         self.variables = Variables::default();
         let scope = Scope {
             file: command_line,
@@ -103,7 +110,10 @@ impl<'a> Scanner<'a> {
         };
 
         self.scan_shell(0..command_line.text.len(), scope);
-        std::mem::take(&mut self.calls)
+        Findings {
+            calls: std::mem::take(&mut self.calls),
+            files: std::mem::take(&mut self.files),
+        }
     }
 
     /// Scans the shell code in `range` of the current file.
@@ -181,14 +191,7 @@ impl<'a> Scanner<'a> {
 
     /// Scans the argument of `sh -c` where it stands, so that the offsets refer to the file.
     fn scan_inline(&mut self, word: &Word, position: Position, scope: Scope<'_>) {
-        let text = &scope.file.text[word.range.clone()];
-        let is_quoted = text.len() > 1
-            && ['"', '\'']
-                .iter()
-                .any(|quote| text.starts_with(*quote) && text.ends_with(*quote));
-        let margin = usize::from(is_quoted);
-        let range = word.range.start + margin..word.range.end - margin;
-
+        let range = unquoted_range(word, &scope.file.text);
         let scope = Scope {
             position,
             depth: scope.depth + 1,
@@ -283,7 +286,8 @@ impl<'a> Scanner<'a> {
     }
 
     fn find_executable(&self, name: &str) -> Option<PathBuf> {
-        self.cx.files.find_program(name, None, false).ok()
+        let protect_root = false;
+        self.cx.files.find_program(name, None, protect_root).ok()
     }
 
     /// Scans a Python or Perl script. Each string is scanned as a command. If that finds nothing in
@@ -344,6 +348,7 @@ impl<'a> Scanner<'a> {
             return;
         };
 
+        // `%s` is a placeholder of a format string, and not part of the command.
         let words: Vec<_> = statement
             .iter()
             .map(|literal| literal.text.replace("%s", ""))
@@ -369,8 +374,9 @@ impl<'a> Scanner<'a> {
                 continue;
             }
 
-            let is_whole = is_list && call.position == Position::Shell && call.range.start == 0;
-            call.position = if is_whole {
+            let is_whole_list =
+                is_list && call.position == Position::Shell && call.range.start == 0;
+            call.position = if is_whole_list {
                 Position::ArgumentList
             } else {
                 Position::Embedded
@@ -500,6 +506,14 @@ fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
     let word = words.next()?;
     let is_evaluated = matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh"));
     (is_evaluated && word.text.contains(' ')).then_some(word)
+}
+
+/// The byte offsets of `word` in `script`, without a pair of quotes that encloses it.
+fn unquoted_range(word: &Word, script: &str) -> Range<usize> {
+    match script[word.range.clone()].as_bytes() {
+        [b'"', .., b'"'] | [b'\'', .., b'\''] => word.range.start + 1..word.range.end - 1,
+        _ => word.range.clone(),
+    }
 }
 
 /// Whether `argument` is a shell's `-c`, possibly at the end of a group such as `-ec`.

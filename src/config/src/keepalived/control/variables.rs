@@ -3,7 +3,9 @@
 //! A value also records whether it contains keepalived's process IDs. That identifies `kill $pid`
 //! as a command on keepalived after `pid=$(pidof keepalived)`.
 
-use super::operation::{Match, Operation, classify, file_name, is_pid_file, selects_daemon};
+use super::operation::{
+    Classification, Operation, classify, file_name, is_pid_file, selects_daemon,
+};
 use super::shell::{Command, Pipeline, Word};
 use regex::{Captures, Regex};
 use std::collections::BTreeMap;
@@ -60,8 +62,14 @@ impl Wrapper {
 
 /// `$NAME`, `${NAME}`, `${NAME:-DEFAULT}`, and `{NAME}` in a Python f-string.
 static VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"\$([A-Za-z0-9_]+)|\$?\{([A-Za-z0-9_]+)(?::?[-=]([^}]*))?\}")
-        .expect("the pattern is valid")
+    let name = "[A-Za-z0-9_]+";
+    let bare = format!(r"\$(?P<bare>{name})");
+    // `:-`, `:=`, `-` or `=`, and then the default value.
+    let default = r":?[-=](?P<default>[^}]*)";
+    // An f-string has no `$` before the brace.
+    let braced = format!(r"\$?\{{(?P<braced>{name})(?:{default})?\}}");
+
+    Regex::new(&format!("{bare}|{braced}")).expect("the pattern is valid")
 });
 
 /// An argument after the expansion of known variables.
@@ -80,6 +88,11 @@ impl Value {
             has_pids: false,
         }
     }
+
+    /// Whether the text contains no unknown variable and no command substitution.
+    fn is_fully_expanded(&self) -> bool {
+        !self.text.contains(['$', '`'])
+    }
 }
 
 /// One element of a command after the expansion of known variables.
@@ -95,15 +108,6 @@ pub(super) struct Invocation<'a> {
     pub argv: Vec<Argument<'a>>,
     /// The names of the [`WRAPPERS`] that run the program, outermost first.
     pub wrappers: Vec<&'static str>,
-}
-
-/// The part of a pipeline that acts on keepalived.
-#[derive(Clone, Copy)]
-pub(super) struct PipelineMatch {
-    /// The index of the first command that involves keepalived.
-    pub start: usize,
-    /// The effect of the pipeline from that command onwards.
-    pub effect: Match,
 }
 
 impl Invocation<'_> {
@@ -135,11 +139,21 @@ impl Invocation<'_> {
                 skipped += if takes_value { 2 } else { 1 };
             }
 
+            // `arguments` excludes the wrapper itself, which is removed too.
             let length = self.argv.len().min(1 + skipped + wrapper.operands);
             self.argv.drain(..length);
             self.wrappers.push(wrapper.name);
         }
     }
+}
+
+/// The part of a pipeline that acts on keepalived.
+#[derive(Clone, Copy)]
+pub(super) struct PipelineMatch {
+    /// The index of the first command that involves keepalived.
+    pub start: usize,
+    /// The effect of the pipeline from that command onwards.
+    pub effect: Classification,
 }
 
 /// The latest value that the text assigns to each variable, regardless of control flow.
@@ -227,7 +241,7 @@ impl Variables {
             let value = self.expand(word);
 
             // As in a shell, a variable such as `$STOP_COMMAND` can hold several arguments.
-            let is_known_variable = word.text.starts_with('$') && !value.text.contains(['$', '`']);
+            let is_known_variable = word.text.starts_with('$') && value.is_fully_expanded();
             if is_known_variable && !value.has_pids {
                 for field in value.text.split_whitespace() {
                     let value = Value::plain(field.to_owned());
@@ -262,7 +276,7 @@ impl Variables {
             .any(|pipeline| self.yields_pids(pipeline));
 
         let text = VARIABLE.replace_all(&word.text, |captures: &Captures<'_>| {
-            let name = captures.get(1).or(captures.get(2));
+            let name = captures.name("bare").or(captures.name("braced"));
             if let Some(name) = name
                 && let Some(value) = self.0.get(name.as_str())
                 && value.text.len() <= MAX_VALUE_LEN
@@ -271,7 +285,7 @@ impl Variables {
                 return value.text.clone();
             }
 
-            match captures.get(3) {
+            match captures.name("default") {
                 Some(default) => default.as_str().to_owned(),
                 None => captures[0].to_owned(),
             }
@@ -325,13 +339,13 @@ impl Variables {
                     earlier.effect.is_replaceable = false;
                 }
             } else if reads_pid_file {
-                let effect = Match::irreplaceable(Operation::Test);
+                let effect = Classification::irreplaceable(Operation::Test);
                 found = Some(PipelineMatch {
                     start: index,
                     effect,
                 });
             } else if lists_processes && selects_daemon(program, &arguments) {
-                let effect = Match::replaceable(Operation::Test);
+                let effect = Classification::replaceable(Operation::Test);
                 found = Some(PipelineMatch { start: 0, effect });
             }
         }

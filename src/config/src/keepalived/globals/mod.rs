@@ -19,10 +19,9 @@ use std::net::IpAddr;
 
 /// The keywords that this module handles itself, for spelling suggestions.
 const KEYWORDS: KeywordSet = KeywordSet(
-    "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 \
-     vmac_prefix vmac_addr_prefix
-     default_interface dynamic_interfaces vrrp_check_unicast_src vrrp_version v3_checksum_as_v2
-     vrrp_skip_check_adv_addr enable_script_security script_user",
+    "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 vmac_prefix
+     vmac_addr_prefix default_interface dynamic_interfaces vrrp_check_unicast_src vrrp_version
+     v3_checksum_as_v2 vrrp_skip_check_adv_addr enable_script_security script_user",
 );
 
 /// The merged contents of all `global_defs` blocks. Fields are named after their keywords.

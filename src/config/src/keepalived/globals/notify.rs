@@ -67,7 +67,10 @@ impl NotifyOptions {
     pub fn instance_defaults(&self) -> InstanceNotify {
         InstanceNotify {
             priority_changes: self.priority_changes,
-            mail: self.mail.alert(self.mail.smtp_alert_vrrp).unwrap_or(false),
+            mail: self
+                .mail
+                .alert_setting(self.mail.smtp_alert_vrrp)
+                .unwrap_or(false),
             ..InstanceNotify::default()
         }
     }
@@ -75,14 +78,14 @@ impl NotifyOptions {
     /// The default of `smtp_alert` in a `virtual_server`.
     pub fn virtual_server_alert(&self) -> bool {
         self.mail
-            .alert(self.mail.smtp_alert_checker)
+            .alert_setting(self.mail.smtp_alert_checker)
             .unwrap_or(false)
     }
 
     /// The default of `smtp_alert` in a `real_server`.
     pub fn real_server_alert(&self) -> bool {
         self.mail
-            .alert(self.mail.smtp_alert_checker)
+            .alert_setting(self.mail.smtp_alert_checker)
             .unwrap_or(true)
     }
 
@@ -148,7 +151,7 @@ impl MailOptions {
 
     /// Whether mail is sent for a subsystem whose own `smtp_alert_*` setting is `subsystem`.
     /// Returns `None` if mail can be delivered, but no setting enables or disables it.
-    fn alert(&self, subsystem: Option<bool>) -> Option<bool> {
+    fn alert_setting(&self, subsystem: Option<bool>) -> Option<bool> {
         if self.recipients.is_none() || self.smtp_server.is_none() {
             return Some(false);
         }
@@ -258,6 +261,7 @@ impl LifecycleOptions {
 /// Parses `HOST [PORT]`.
 fn parse_smtp_server(line: &Statement, cx: &ParseContext) -> Option<String> {
     let Some(host) = line.arguments.first() else {
+        // This reports the missing argument.
         return value::string(line, cx);
     };
 

@@ -88,6 +88,9 @@ enum Substitution {
     Consumed,
 }
 
+/// The input has exceeded [`MAX_GENERATED_LINES`], which has been reported.
+struct TooManyLines;
+
 /// An iterator over the expanded lines of a file and its includes.
 pub(super) struct Preprocessor<'a> {
     /// The ID that `@id` conditions are compared with.
@@ -143,7 +146,7 @@ impl<'a> Preprocessor<'a> {
                 let line = Line { text, file, depth };
                 // Included lines count, because a file can be included many times.
                 if depth > 0 {
-                    self.count_line(&line.span(&line.text))?;
+                    self.count_line(&line.span(&line.text)).ok()?;
                 }
                 Some(line)
             }
@@ -152,7 +155,7 @@ impl<'a> Preprocessor<'a> {
                 rest,
             } => {
                 self.definitions.extend(repetition.next()?);
-                self.count_line(&rest.span(&rest.text))?;
+                self.count_line(&rest.span(&rest.text)).ok()?;
 
                 self.inputs.push(Input::Repeat {
                     repetition,
@@ -163,8 +166,8 @@ impl<'a> Preprocessor<'a> {
         }
     }
 
-    /// Counts a generated line. Above the limit, discards all input and returns `None`.
-    fn count_line(&mut self, span: &Span) -> Option<()> {
+    /// Counts a generated line. Above the limit, discards all input.
+    fn count_line(&mut self, span: &Span) -> Result<(), TooManyLines> {
         self.generated_lines += 1;
         if self.generated_lines > MAX_GENERATED_LINES {
             self.cx.error(
@@ -172,10 +175,10 @@ impl<'a> Preprocessor<'a> {
                 format!("the configuration expands to more than {MAX_GENERATED_LINES} lines"),
             );
             self.inputs.clear();
-            return None;
+            return Err(TooManyLines);
         }
 
-        Some(())
+        Ok(())
     }
 
     /// Applies the conditions, definitions, repetitions and parameters in a line.
@@ -215,14 +218,17 @@ impl<'a> Preprocessor<'a> {
             None => word == self.config_id,
         }
     }
+}
 
+/// Parameters and repetitions.
+impl Preprocessor<'_> {
     /// Replaces each reference to a defined parameter with its value.
     fn substitute(&mut self, line: &mut Line) -> Substitution {
         let mut offset = 0;
         let mut replaced = 0;
         while let Some(Reference { range, name }) = find_reference(&line.text, offset) {
             let span = line.span(&line.text[range.clone()]);
-            let Some(value) = self.value(&name, &line.file, &span) else {
+            let Some(value) = self.parameter_value(&name, &line.file, &span) else {
                 offset = range.end;
                 continue;
             };
@@ -269,7 +275,7 @@ impl<'a> Preprocessor<'a> {
             if text.is_empty() {
                 continue;
             }
-            if self.count_line(span).is_none() {
+            if self.count_line(span).is_err() {
                 break;
             }
 
@@ -282,7 +288,7 @@ impl<'a> Preprocessor<'a> {
     }
 
     /// Returns the current value of a user-defined or built-in parameter.
-    fn value(&mut self, name: &str, file: &SourceFile, span: &Span) -> Option<String> {
+    fn parameter_value(&mut self, name: &str, file: &SourceFile, span: &Span) -> Option<String> {
         let mut words = name.split_whitespace();
         let head = words.next()?;
         let argument = words.next();
@@ -364,24 +370,12 @@ impl<'a> Preprocessor<'a> {
 
         repetition
     }
+}
 
-    /// Whether `path` is in the chain of includes that leads to the current line.
-    fn is_open(&self, path: &Path) -> bool {
-        let files = self.cx.files.as_ref();
-        // A file at offset 0 has only been queued by a pattern with several matches.
-        self.inputs.iter().any(|input| {
-            let Input::File {
-                file, offset: 1.., ..
-            } = input
-            else {
-                return false;
-            };
-            files.canonical(&file.path) == files.canonical(path)
-        })
-    }
-
+/// Includes.
+impl Preprocessor<'_> {
     /// Handles `include`, its variants and `include_check`. Returns false for any other line.
-    fn handle_directive(&mut self, line: &Line) -> bool {
+    fn handle_include(&mut self, line: &Line) -> bool {
         let text: String = line.text.iter().map(|ch| ch.c).collect();
         let (keyword, argument) = text.split_once(is_space).unwrap_or((&text, ""));
         if keyword == "include_check" {
@@ -428,7 +422,7 @@ impl<'a> Preprocessor<'a> {
     /// Pushes included files as new input, so that the first of them is read next.
     fn push_files(&mut self, files: Vec<Arc<SourceFile>>, depth: usize, span: &Span) {
         for file in files.into_iter().rev() {
-            if self.is_open(&file.path) {
+            if self.is_being_read(&file.path) {
                 self.cx.error(
                     span,
                     format!("{} is included recursively", file.path.display()),
@@ -453,6 +447,21 @@ impl<'a> Preprocessor<'a> {
             });
         }
     }
+
+    /// Whether `path` is in the chain of includes that leads to the current line.
+    fn is_being_read(&self, path: &Path) -> bool {
+        let files = self.cx.files.as_ref();
+        // A file at offset 0 has only been queued by a pattern with several matches.
+        self.inputs.iter().any(|input| {
+            let Input::File {
+                file, offset: 1.., ..
+            } = input
+            else {
+                return false;
+            };
+            files.canonical(&file.path) == files.canonical(path)
+        })
+    }
 }
 
 impl Iterator for Preprocessor<'_> {
@@ -467,8 +476,8 @@ impl Iterator for Preprocessor<'_> {
             let Some(line) = self.expand(line) else {
                 continue;
             };
-            let is_directive = self.handle_directive(&line);
-            if !is_directive {
+            let is_include = self.handle_include(&line);
+            if !is_include {
                 return Some(line);
             }
         }
@@ -500,11 +509,11 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
         }
 
         continues = strip_continuation(&mut more);
-        let end = more.first().map_or(0, |ch| ch.from);
+        let line_start = more.first().map_or(0, |ch| ch.from);
         text.push(SourceChar {
             c: '\n',
-            from: end,
-            to: end,
+            from: line_start,
+            to: line_start,
         });
         text.extend(more);
     }
@@ -589,6 +598,21 @@ fn starts_with(text: &[SourceChar], prefix: &str) -> bool {
     text.len() >= prefix.len() && text.iter().zip(prefix.chars()).all(|(ch, c)| ch.c == c)
 }
 
+/// Returns the index of the parenthesis that closes the first opening one.
+fn find_closing_parenthesis(text: &[SourceChar]) -> Option<usize> {
+    let mut depth = 0;
+    for (offset, ch) in text.iter().enumerate() {
+        match ch.c {
+            '(' => depth += 1,
+            ')' if depth == 1 => return Some(offset),
+            ')' => depth -= 1,
+            _ => {}
+        }
+    }
+
+    None
+}
+
 /// Parses `$NAME=VALUE` into name and value. A multi-line value starts on the next line.
 fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
     let equals = text.iter().position(|ch| ch.c == '=')?;
@@ -641,19 +665,4 @@ fn parse_reference(text: &[SourceChar], offset: usize) -> Option<Reference> {
 
     let range = offset..end + usize::from(braced);
     Some(Reference { range, name })
-}
-
-/// Returns the index of the parenthesis that closes the first opening one.
-fn find_closing_parenthesis(text: &[SourceChar]) -> Option<usize> {
-    let mut depth = 0;
-    for (offset, ch) in text.iter().enumerate() {
-        match ch.c {
-            '(' => depth += 1,
-            ')' if depth == 1 => return Some(offset),
-            ')' => depth -= 1,
-            _ => {}
-        }
-    }
-
-    None
 }

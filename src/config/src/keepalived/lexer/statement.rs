@@ -100,13 +100,13 @@ fn track_braces(token: &Token, open_braces: &mut Vec<Span>, cx: &ParseContext) {
                 );
             }
         }
-        Token::Words(..) => {}
+        Token::Words { .. } => {}
     }
 }
 
 /// The progress of one of keepalived's processes through the file.
 #[derive(Clone, Copy)]
-struct Reader {
+struct ProcessCursor {
     process: Process,
     /// The index in the file of the next token that the process reads.
     position: usize,
@@ -130,8 +130,8 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     /// The process that is furthest behind reads next. Statements are therefore found in file
     /// order, and only the tokens of about one block are in memory.
     fn parse_file(mut self) -> Vec<Statement> {
-        let mut readers =
-            [Process::Parent, Process::Vrrp, Process::Checker].map(|process| Reader {
+        let mut cursors =
+            [Process::Parent, Process::Vrrp, Process::Checker].map(|process| ProcessCursor {
                 process,
                 position: 0,
             });
@@ -140,17 +140,17 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         let mut parsed_end = 0;
 
         loop {
-            readers.sort_by_key(|reader| reader.position);
-            let Reader {
+            cursors.sort_by_key(|cursor| cursor.position);
+            let ProcessCursor {
                 process,
                 position: start,
-            } = readers[0];
+            } = cursors[0];
             self.restart_at(start);
             let Some(token) = self.next_token() else {
                 return statements;
             };
 
-            if let Token::Words(head, arguments) = token.clone() {
+            if let Token::Words { head, arguments } = token.clone() {
                 let statement = match top_level_block(&head.value) {
                     Some((owner, block)) if owner == process => {
                         Some(self.parse_statement(head, arguments, Some(block)))
@@ -172,7 +172,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                 }
             }
 
-            readers[0].position = self.position;
+            cursors[0].position = self.position;
         }
     }
 
@@ -215,7 +215,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
             match self.next_token() {
                 Some(Token::Open(_)) => depth += 1,
                 Some(Token::Close(_)) => depth -= 1,
-                Some(Token::Words(..)) => {}
+                Some(Token::Words { .. }) => {}
                 None => return,
             }
         }
@@ -257,7 +257,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         let mut statements = Vec::new();
         loop {
             match self.next_token().cloned() {
-                Some(Token::Words(head, arguments)) => {
+                Some(Token::Words { head, arguments }) => {
                     let nested = match block {
                         Block::Statements => nested_block(keyword, &head.value),
                         Block::List => None,

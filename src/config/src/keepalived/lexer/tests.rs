@@ -38,7 +38,7 @@ fn parse_in(directory: &Path, text: &str) -> (String, Vec<String>) {
 
 fn render(file: &Arc<SourceFile>, cx: &ParseContext) -> String {
     let render_token = |token| match token {
-        Token::Words(head, arguments) => {
+        Token::Words { head, arguments } => {
             arguments
                 .iter()
                 .fold(head.value, |text, word| format!("{text}|{}", word.value))

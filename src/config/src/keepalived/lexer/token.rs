@@ -48,7 +48,10 @@ enum Quoting {
 #[derive(Clone)]
 pub(super) enum Token {
     /// The first word and the others, up to a brace or the end of the line.
-    Words(Word, Vec<Word>),
+    Words {
+        head: Word,
+        arguments: Vec<Word>,
+    },
     Open(Span),
     Close(Span),
 }
@@ -57,7 +60,7 @@ pub(super) enum Token {
 pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
     let mut tokens = Vec::new();
     let mut index = 0;
-    while let Some(c) = line.text.get(index).map(|ch| ch.c) {
+    while let Some(c) = char_at(line, index) {
         if is_space(c) {
             index += 1;
         } else if matches!(c, '{' | '}') {
@@ -68,7 +71,7 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
                 Token::Close(span)
             });
             index += 1;
-        } else if let Some(Token::Words(head, arguments)) = tokens.last_mut() {
+        } else if let Some(Token::Words { head, arguments }) = tokens.last_mut() {
             let quoting = if SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str()) {
                 Quoting::Shell
             } else {
@@ -77,7 +80,10 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
             arguments.extend(scan_word(line, &mut index, quoting, cx));
         } else {
             let head = scan_word(line, &mut index, Quoting::Plain, cx);
-            tokens.extend(head.map(|head| Token::Words(head, Vec::new())));
+            tokens.extend(head.map(|head| Token::Words {
+                head,
+                arguments: Vec::new(),
+            }));
         }
     }
 
@@ -88,44 +94,81 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
 ///
 /// Returns `None`, after a warning, if a quote is not closed.
 fn scan_word(line: &Line, index: &mut usize, quoting: Quoting, cx: &ParseContext) -> Option<Word> {
-    let is_shell = quoting == Quoting::Shell;
-    let text = &line.text;
     let start = *index;
-    let mut word = String::new();
-    let mut open_quote = None;
+    let value = match quoting {
+        Quoting::Plain => scan_plain_word(line, index),
+        Quoting::Shell => scan_shell_word(line, index),
+    };
 
-    while let Some(c) = text.get(*index).map(|ch| ch.c) {
-        match open_quote {
-            None | Some('"' | '\'') if is_shell && c == '\\' => {
-                let escape = decode_escape(|offset| Some(text.get(*index + 1 + offset)?.c));
-                word.extend(escape.decoded);
-                *index += escape.length;
-            }
-            None if c == '"' && !is_shell && *index > start => break,
-            None if c == '"' || (c == '\'' && is_shell) => open_quote = Some(c),
-            None if is_space(c) || matches!(c, '{' | '}') => break,
-            Some(quote) if c == quote => {
-                open_quote = None;
-                if !is_shell {
-                    *index += 1;
-                    break;
-                }
-            }
-            None | Some(_) => word.push(c),
-        }
-        *index += 1;
-    }
-
-    let span = line.span(&text[start..text.len().min(*index)]);
-    if open_quote.is_some() {
+    let span = line.span(&line.text[start..line.text.len().min(*index)]);
+    let Some(value) = value else {
         cx.warn(
             &span,
             "unclosed quote; the rest of the line is ignored, as in keepalived",
         );
         return None;
+    };
+
+    Some(Word { value, span })
+}
+
+/// [`scan_word`] for [`Quoting::Plain`].
+fn scan_plain_word(line: &Line, index: &mut usize) -> Option<String> {
+    let mut word = String::new();
+
+    if char_at(line, *index) == Some('"') {
+        *index += 1;
+        loop {
+            let c = char_at(line, *index)?;
+            *index += 1;
+            if c == '"' {
+                return Some(word);
+            }
+            word.push(c);
+        }
     }
 
-    Some(Word { value: word, span })
+    while let Some(c) = char_at(line, *index) {
+        if c == '"' || ends_word(c) {
+            break;
+        }
+        word.push(c);
+        *index += 1;
+    }
+
+    Some(word)
+}
+
+/// [`scan_word`] for [`Quoting::Shell`].
+fn scan_shell_word(line: &Line, index: &mut usize) -> Option<String> {
+    let mut word = String::new();
+    let mut open_quote = None;
+
+    while let Some(c) = char_at(line, *index) {
+        match (open_quote, c) {
+            (_, '\\') => {
+                let escape = decode_escape(|offset| char_at(line, *index + 1 + offset));
+                word.extend(escape.decoded);
+                *index += escape.length;
+            }
+            (None, '"' | '\'') => open_quote = Some(c),
+            (None, _) if ends_word(c) => break,
+            (Some(quote), _) if c == quote => open_quote = None,
+            _ => word.push(c),
+        }
+        *index += 1;
+    }
+
+    open_quote.is_none().then_some(word)
+}
+
+fn char_at(line: &Line, index: usize) -> Option<char> {
+    line.text.get(index).map(|ch| ch.c)
+}
+
+/// Whether `c` ends a word outside quotes.
+fn ends_word(c: char) -> bool {
+    is_space(c) || matches!(c, '{' | '}')
 }
 
 /// A decoded backslash escape.

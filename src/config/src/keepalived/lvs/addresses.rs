@@ -132,8 +132,13 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
     for line in block.children() {
         if line.keyword() == "fwmark" {
             marks.extend(parse_mark_line(line, cx));
-        } else {
-            listen.extend(parse_range_line(line, cx)?);
+            continue;
+        }
+
+        match parse_range_line(line, cx) {
+            Ok(addresses) => listen.extend(addresses),
+            Err(RangeError::Invalid) => {}
+            Err(RangeError::TooLarge) => return None,
         }
     }
 
@@ -161,31 +166,39 @@ fn parse_mark_line(line: &Statement, cx: &ParseContext) -> Option<Spanned<Mark>>
     }
 }
 
-/// Parses `RANGE [PORT]`. An invalid line has no addresses. Returns `None` if the range is too
-/// large, which invalidates the whole group.
-fn parse_range_line(line: &Statement, cx: &ParseContext) -> Option<Vec<Spanned<SocketAddr>>> {
+/// Why a range of a `virtual_server_group` has no addresses. The cause has been reported.
+enum RangeError {
+    /// The range or its port is malformed. Only this line is skipped.
+    Invalid,
+    /// The range exceeds [`MAX_RANGE_SIZE`], which invalidates the whole group.
+    TooLarge,
+}
+
+/// Parses `RANGE [PORT]`.
+fn parse_range_line(
+    line: &Statement,
+    cx: &ParseContext,
+) -> Result<Vec<Spanned<SocketAddr>>, RangeError> {
     let range = line.keyword();
     let Some(ips) = expand_range(range) else {
         let error = Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
         cx.report(error.help("use the form 10.0.0.3-10 or 10.0.0.8/29"));
-        return Some(Vec::new());
+        return Err(RangeError::Invalid);
     };
     if ips.len() > MAX_RANGE_SIZE {
         let message = format!("`{range}` has more than {MAX_RANGE_SIZE} addresses");
         let help = "match the range with a `fwmark`";
-        return cx.refuse(Diagnostic::error(line.span(), message).help(help));
+        let error = Diagnostic::error(line.span(), message).help(help);
+        return cx.refuse(error).ok_or(RangeError::TooLarge);
     }
 
     let port = match line.arguments.first() {
-        Some(word) => value::port(word, cx),
-        None => Some(0),
-    };
-    let Some(port) = port else {
-        return Some(Vec::new());
+        Some(word) => value::port(word, cx).ok_or(RangeError::Invalid)?,
+        None => 0,
     };
 
     let with_port = |ip| line.spanned(SocketAddr::new(ip, port));
-    Some(ips.into_iter().map(with_port).collect())
+    Ok(ips.into_iter().map(with_port).collect())
 }
 
 /// Lists the addresses of `10.0.0.3`, `10.0.0.3-10`, `10.0.0.3-10.0.1.5` or `10.0.0.8/29`. As in

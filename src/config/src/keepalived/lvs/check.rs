@@ -52,6 +52,7 @@ pub(super) fn parse(
         "BFD_CHECK" => parse_bfd(block, options, definitions.trackers, cx),
         "FILE_CHECK" => parse_file(block, options, definitions.trackers, cx),
         "SMTP_CHECK" => return parse_smtp(block, options, cx),
+        // `HTTP_GET` and `SSL_GET`.
         _ => return http_check::parse(block, options, &definitions.tls_files, cx),
     };
 
@@ -172,6 +173,7 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
 /// The last byte of a group may have a single digit, so `123 4` becomes `120304`.
 fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
     let Some(first) = line.arguments.first() else {
+        // This reports the missing argument.
         return value::optional_argument(line, cx);
     };
 
@@ -179,17 +181,21 @@ fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
         .arguments
         .iter()
         .flat_map(|word| word.value.split_whitespace());
-    let pad = |group: &str| match group.char_indices().next_back() {
+
+    Some(Word {
+        value: groups.map(pad_last_byte).collect(),
+        span: first.span.clone(),
+    })
+}
+
+/// Inserts a zero before the last digit of `group` if its length is odd.
+fn pad_last_byte(group: &str) -> String {
+    match group.char_indices().next_back() {
         Some((last, digit)) if !group.len().is_multiple_of(2) => {
             format!("{}0{digit}", &group[..last])
         }
         Some(_) | None => group.to_owned(),
-    };
-
-    Some(Word {
-        value: groups.map(pad).collect(),
-        span: first.span.clone(),
-    })
+    }
 }
 
 /// Parses `MISC_CHECK`, which runs a script. Returns `None` if keepalived ignores the script.
@@ -265,14 +271,12 @@ fn parse_bfd(
     trackers: &Trackers,
     cx: &ParseContext,
 ) -> Option<Check> {
-    const KEYWORDS: KeywordSet = KeywordSet("name alpha");
-
     let mut name = None;
     for line in block.children() {
         match line.keyword() {
             "name" => name = value::argument(line, cx),
             "alpha" => {} // parsed by `real_server`
-            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+            _ => report_unexpected(&line.head, &[KeywordSet("name alpha")], cx),
         }
     }
 

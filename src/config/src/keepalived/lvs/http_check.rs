@@ -119,8 +119,7 @@ fn parse_url(
 ) -> Option<HttpProbe> {
     const KEYWORDS: KeywordSet = KeywordSet(
         "path status_code virtualhost digest regex regex_no_match regex_options \
-         regex_stack regex_min_offset
-         regex_max_offset",
+         regex_stack regex_min_offset regex_max_offset",
     );
 
     let mut path = None;
@@ -201,11 +200,10 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
         None => path.value.strip_prefix('/').unwrap_or(&path.value),
     };
 
-    let encode = |byte: u8| match byte {
-        b'!'..=b'~' if !b"\"<>`".contains(&byte) => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    let converted = format!("/{}", relative.bytes().map(encode).collect::<String>());
+    let converted = format!(
+        "/{}",
+        relative.bytes().map(encode_path_byte).collect::<String>()
+    );
 
     cx.warn(
         &path.span,
@@ -215,6 +213,15 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
         ),
     );
     path.map(|_| converted)
+}
+
+/// Percent-encodes `byte` if a path cannot contain it.
+fn encode_path_byte(byte: u8) -> String {
+    if byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+        char::from(byte).to_string()
+    } else {
+        format!("%{byte:02X}")
+    }
 }
 
 fn parse_status(word: &Word, cx: &ParseContext) -> Option<RangeInclusive<u16>> {
@@ -246,9 +253,8 @@ impl RegexOptions {
         /// These options only tune PCRE2, or select behaviour that the `regex` crate always has.
         const IGNORED: KeywordSet = KeywordSet(
             "never_ucp never_utf no_auto_possess no_dotstar_anchor no_start_optimize \
-             alt_circumflex alt_verbnames
-             auto_callout dollar_endonly match_unset_backref never_backslash_c \
-             no_auto_capture use_offset_limit",
+             alt_circumflex alt_verbnames auto_callout dollar_endonly match_unset_backref \
+             never_backslash_c no_auto_capture use_offset_limit",
         );
 
         match option.value.as_str() {

@@ -21,6 +21,7 @@ const DEFAULT_PERSISTENCE: Duration = Duration::from_secs(360);
 const DEFAULT_SCHEDULER: &str = "wlc";
 /// The largest `persistence_timeout`, 31 days.
 const MAX_PERSISTENCE_SECS: u64 = 2_678_400;
+const DEFAULT_QUORUM: u32 = 1;
 const MAX_QUORUM: u32 = 1_000_000_000;
 const PROTOCOLS: [(&str, Protocol); 3] = [
     ("TCP", Protocol::Tcp),
@@ -75,7 +76,7 @@ pub(super) fn parse(
     let quorum = options
         .quorum
         .as_ref()
-        .map_or(1, |quorum| limit_quorum(quorum, &servers, cx));
+        .map_or(DEFAULT_QUORUM, |quorum| limit_quorum(quorum, &servers, cx));
     let hysteresis = options
         .hysteresis
         .as_ref()
@@ -275,7 +276,7 @@ impl ServiceOptions {
         self.config.granularity = self
             .granularity
             .as_ref()
-            .and_then(|word| granularity(word, family, cx));
+            .and_then(|word| parse_service_granularity(word, family, cx));
 
         // A granularity implies persistence, and IPVS requires persistence for port 0.
         let has_port_zero = addresses
@@ -304,7 +305,11 @@ fn parse_persistence(line: &Statement, cx: &ParseContext) -> Option<Duration> {
 }
 
 /// Parses a netmask for an IPv4 service, or a prefix length for an IPv6 service.
-fn granularity(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option<Granularity> {
+fn parse_service_granularity(
+    word: &Word,
+    family: Option<Family>,
+    cx: &ParseContext,
+) -> Option<Granularity> {
     match (parse_granularity(word, cx)?, family) {
         (Granularity::Netmask(_), Some(Family::V6))
         | (Granularity::Prefix(_), Some(Family::V4)) => cx.fail(
@@ -327,20 +332,23 @@ fn admit_server(
     cx: &ParseContext,
 ) -> bool {
     let ip = server.ip();
-    let problem = if ip.is_unspecified() || ip.is_multicast() {
-        "is not a valid server address"
-    } else if matches!(method, Forwarding::Tunnel(_)) {
-        return true;
-    } else {
-        let service_family = *family.get_or_insert(Family::of(ip));
-        if service_family == Family::of(ip) {
-            return true;
-        }
-        "has a different address family than the service and needs a tunnel"
-    };
+    let warn = |problem: &str| cx.warn(span, format!("`{ip}` {problem}; the server is ignored"));
 
-    cx.warn(span, format!("`{ip}` {problem}; the server is ignored"));
-    false
+    if ip.is_unspecified() || ip.is_multicast() {
+        warn("is not a valid server address");
+        return false;
+    }
+    if matches!(method, Forwarding::Tunnel(_)) {
+        return true;
+    }
+
+    let service_family = *family.get_or_insert(Family::of(ip));
+    if service_family != Family::of(ip) {
+        warn("has a different address family than the service and needs a tunnel");
+        return false;
+    }
+
+    true
 }
 
 /// Limits the quorum to the total weight of the servers, so that it can be reached.

@@ -13,6 +13,7 @@ use hamesh_vrrp::advert::MAX_ADDRESSES;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::ControlFlow;
 
 /// The number of IPv6 addresses that keepalived advertises with an MTU of 1500.
 const MAX_IPV6_ADDRESSES: usize = 89;
@@ -168,13 +169,20 @@ impl VirtualAddresses {
         }
 
         let is_vmac = |word: &Word| word.value == "use_vmac";
+        let on_unknown = |word: &Word| {
+            if is_vmac(word) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        };
         let (address, mut options) =
-            cx.recover("it is ignored", || parse_address(words, is_vmac, cx))?;
+            cx.recover("it is ignored", || parse_address(words, on_unknown, cx))?;
 
-        if let Some(first) = self.options.get(&ip) {
+        if let Some(earlier) = self.options.get(&ip) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
-            if let (Some(first), Some(second)) = (&first.device, &options.device)
-                && first != second
+            if let (Some(earlier_device), Some(device)) = (&earlier.device, &options.device)
+                && earlier_device != device
             {
                 return cx.refuse(error.help("hamesh cannot add one address to two interfaces"));
             }
@@ -185,7 +193,7 @@ impl VirtualAddresses {
         }
 
         // keepalived deprecates only /128 addresses, so others may be chosen as source addresses.
-        if ip.is_ipv6() && address.value.prefix_len() < 128 {
+        if ip.is_ipv6() && address.value.prefix_len() < address.value.max_prefix_len() {
             options.attributes.preferred.get_or_insert(true);
         }
 
@@ -228,14 +236,14 @@ impl VirtualAddresses {
         for (address, options) in &mut self.options {
             let interface = options.device.as_deref().unwrap_or(primary);
             let requested = self.use_vmac.contains(address);
-            let matches_instance = interface == primary && Family::of(*address) == family;
-            let separate = if matches_instance {
+            let fits_instance_vmac = interface == primary && Family::of(*address) == family;
+            let needs_own_vmac = if fits_instance_vmac {
                 requested && !vmac.use_vmac
             } else {
                 requested || vmac.use_vmac_addr
             };
 
-            if separate {
+            if needs_own_vmac {
                 options.parent = Some(interface.to_owned());
                 options.device = None;
             }

@@ -104,26 +104,13 @@ pub(super) fn parse(
 
 /// Whether a second line with `keyword` replaces the first.
 fn overrides_previous(keyword: &str) -> bool {
-    let is_in = |sets: &[KeywordSet]| sets.iter().any(|set| set.contains(keyword));
-    keyword != "version"
-        && is_in(ALL_KEYWORDS)
-        && !is_in(&[CUMULATIVE_KEYWORDS, track::KEYWORDS, notify::KEYWORDS])
-}
+    let is_known = ALL_KEYWORDS.iter().any(|set| set.contains(keyword));
+    let is_cumulative = CUMULATIVE_KEYWORDS.contains(keyword)
+        || track::KEYWORDS.contains(keyword)
+        || notify::KEYWORDS.contains(keyword);
 
-/// Reports that `block` has no valid line with `keyword`. `seen` has the position of each keyword
-/// in the block, whether or not its line was valid.
-fn refuse_missing(
-    keyword: &str,
-    block: &Statement,
-    seen: &BTreeMap<&str, &Span>,
-    cx: &ParseContext,
-) {
-    let mut error = value::missing(keyword, block);
-    if let Some(span) = seen.get(keyword) {
-        error = error.related(span, "this line is invalid");
-    }
-
-    cx.refuse::<()>(error);
+    // For `version`, the first valid line wins.
+    is_known && !is_cumulative && keyword != "version"
 }
 
 /// The value of `state`.
@@ -176,6 +163,8 @@ struct InstanceOptions {
 }
 
 impl InstanceOptions {
+    // Collecting the lines.
+
     fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
         match line.keyword() {
             "state" => self.parse_state(line, cx),
@@ -294,10 +283,11 @@ impl InstanceOptions {
         }
     }
 
+    // Resolving the settings.
+
     /// Applies the defaults, and resolves contradictory settings as keepalived does.
     fn build(mut self, name: Word, globals: &Globals, cx: &ParseContext) -> RawInstance {
         let family = self.family.get();
-        let ipv4 = family == Family::V4;
         let priority = self.priority_or_default();
         let is_owner = priority == OWNER_PRIORITY;
         let mut version = self.version_or_default(globals);
@@ -305,14 +295,14 @@ impl InstanceOptions {
         self.imply_vmac_xmit_base(&name, cx);
         let strict = self.strict_mode.unwrap_or(globals.strict);
         if strict {
-            self.enforce_strict(&name, &mut version, family, is_owner, cx);
+            self.enforce_strict(&name, &mut version, is_owner, cx);
         }
 
         let ignores_adverts =
             self.ignores_adverts(is_owner, strict || globals.owner_ignore_adverts, cx);
         let auth = self.take_auth(version, cx);
         // With AH, keepalived discards `state MASTER`, to learn its peers' sequence numbers first.
-        if matches!(auth, Auth::Ah(_)) && ipv4 && !is_owner {
+        if matches!(auth, Auth::Ah(_)) && family == Family::V4 && !is_owner {
             self.state = Some(InitialState::Backup);
         }
         self.resolve_preemption(is_owner, cx);
@@ -433,7 +423,6 @@ impl InstanceOptions {
         &mut self,
         name: &Word,
         version: &mut Version,
-        family: Family,
         is_owner: bool,
         cx: &ParseContext,
     ) {
@@ -445,7 +434,7 @@ impl InstanceOptions {
         };
         let warn = |effect| cx.warn(&name.span, message(effect));
 
-        if family == Family::V6 && *version == Version::V2 {
+        if self.family.get() == Family::V6 && *version == Version::V2 {
             warn("version 3 is used for IPv6");
             *version = Version::V3;
         }
@@ -536,23 +525,24 @@ impl InstanceOptions {
 
     /// Discards `nopreempt` and `preempt_delay` if other settings override them.
     fn resolve_preemption(&mut self, is_owner: bool, cx: &ParseContext) {
-        let master = self.state == Some(InitialState::Master);
-        if master || is_owner {
-            let reason = if master {
-                "with `state MASTER`"
-            } else {
-                "with priority 255"
-            };
-            if let Some(span) = self.nopreempt.take() {
-                cx.warn(
-                    &span,
-                    format!("`nopreempt` has no effect {reason}, as in keepalived"),
-                );
+        let reason = if self.state == Some(InitialState::Master) {
+            "with `state MASTER`"
+        } else if is_owner {
+            "with priority 255"
+        } else {
+            if self.nopreempt.is_some() {
+                self.timing.ignore_preempt_delay("with `nopreempt`", cx);
             }
-            self.timing.ignore_preempt_delay(reason, cx);
-        } else if self.nopreempt.is_some() {
-            self.timing.ignore_preempt_delay("with `nopreempt`", cx);
+            return;
+        };
+
+        if let Some(span) = self.nopreempt.take() {
+            cx.warn(
+                &span,
+                format!("`nopreempt` has no effect {reason}, as in keepalived"),
+            );
         }
+        self.timing.ignore_preempt_delay(reason, cx);
     }
 
     /// Removes what keepalived ignores in the `track_*` lists: the weights of an address owner, and
@@ -562,7 +552,7 @@ impl InstanceOptions {
             let unweighted: Vec<_> = self
                 .track
                 .iter()
-                .filter_map(|track| track.clone().unweighted(is_owner))
+                .filter_map(|track| track.clone().unweighted_for_owner())
                 .collect();
             if unweighted != self.track {
                 cx.warn(
@@ -586,6 +576,22 @@ impl InstanceOptions {
             );
         }
     }
+}
+
+/// Reports that `block` has no valid line with `keyword`. `seen` has the position of each keyword
+/// in the block, whether or not its line was valid.
+fn refuse_missing(
+    keyword: &str,
+    block: &Statement,
+    seen: &BTreeMap<&str, &Span>,
+    cx: &ParseContext,
+) {
+    let mut error = value::missing(keyword, block);
+    if let Some(span) = seen.get(keyword) {
+        error = error.related(span, "this line is invalid");
+    }
+
+    cx.refuse::<()>(error);
 }
 
 /// Rounds to the nearest interval that an advertisement of `version` can encode.

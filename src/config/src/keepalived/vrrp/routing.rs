@@ -58,7 +58,7 @@ impl RuleParser {
 ///
 /// Such an option is an error if it affects which packets take the route, or how they are sent.
 /// Otherwise it is removed with a warning.
-fn route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
+fn supported_route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
     for (option, help) in UNSUPPORTED_ROUTE_OPTIONS {
         let Some(index) = words.iter().position(|word| word.value == option) else {
             continue;
@@ -94,7 +94,8 @@ pub(super) fn parse_virtual(
 ) {
     for line in block.children() {
         match block.keyword() {
-            "virtual_routes" => routing.routes.extend(route(line.words(), cx)),
+            "virtual_routes" => routing.routes.extend(supported_route(line.words(), cx)),
+            // Only `virtual_rules` remains.
             _ => routing.rules.extend(rules.parse(&line.words(), cx)),
         }
     }
@@ -133,13 +134,14 @@ pub(super) fn parse_static(
                 Some(interface)
             }
             "static_routes" => {
-                let Some(route) = route(words, cx) else {
+                let Some(route) = supported_route(words, cx) else {
                     continue;
                 };
                 let interface = route.device.clone();
                 statics.routing.routes.push(route);
                 interface
             }
+            // Only `static_rules` remains.
             _ => {
                 let Some(rule) = rules.parse(&words, cx) else {
                     continue;

@@ -25,7 +25,8 @@ pub(super) fn parse_list(
     cx: &ParseContext,
 ) {
     for line in list.children() {
-        let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else {
+        let Some((target, inherited)) = resolve_target(list.keyword(), &line.head, trackers, cx)
+        else {
             continue;
         };
         let weight = parse_weight(&line.arguments, inherited, cx);
@@ -66,7 +67,7 @@ fn parse_weight(arguments: &[Word], inherited: Weight, cx: &ParseContext) -> Opt
 }
 
 /// Returns the object that `name` refers to in the block `list`, and its default weight.
-fn resolve(
+fn resolve_target(
     list: &str,
     name: &Word,
     trackers: &Trackers,
@@ -98,11 +99,13 @@ fn resolve(
 
             (TrackTarget::Bfd(name.value.clone()), session.weight)
         }
+        // Only `track_file` remains.
         _ => {
             let file = value::lookup("track_file", name, &trackers.files, cx)?;
             if file.weight.value.abs() > MAX_PRIORITY_WEIGHT {
                 let message = format!(
-                    "the `weight` of `track_file {}` must be between -254 and 254",
+                    "the `weight` of `track_file {}` must be between -{MAX_PRIORITY_WEIGHT} and \
+                     {MAX_PRIORITY_WEIGHT}",
                     name.value
                 );
                 return cx.fail(&name.span, message);
