@@ -121,9 +121,13 @@ pub enum FenceOp {
     /// Drop packets for these addresses even while their group is open. This implements Accept_Mode
     /// (RFC 9568 section 6.1).
     SetNoAccept(Vec<IpAddr>),
-    /// Pass packets for these addresses even while their group is closed, if they come from these
-    /// MAC addresses. The other directors can then use this host as a real server.
-    SetLocalnode(Vec<IpAddr>, Vec<Mac>),
+    /// Let the other directors use this host as a real server.
+    SetLocalnode {
+        /// Packets for these addresses pass even while their group is closed.
+        addresses: Vec<IpAddr>,
+        /// The MAC addresses from which those packets must come.
+        directors: Vec<Mac>,
+    },
 }
 
 /// A group's entry in the gate.
@@ -162,7 +166,8 @@ pub enum Operation {
     RemoveAddresses(AddressSet),
     /// Extend the lifetime of these addresses in the background, for as long as the lease is valid.
     RefreshAddresses(Vec<Placement>, Duration),
-    /// Add any of these addresses and routes that are missing, unless the lease has expired.
+    /// Add any of these addresses and routes that are missing, with this lifetime, unless the lease
+    /// has expired.
     RestoreAddresses(AddressSet, Duration),
     /// Replace the local routes that make this host a real server for other directors.
     SetLocalRoutes(Vec<IpAddr>),
@@ -191,6 +196,14 @@ impl HostError {
     pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self(cause.into().into())
     }
+}
+
+/// The progress of a change to the host that can take several [`Operation`]s.
+pub(super) enum HostProgress {
+    /// The change has neither succeeded nor failed yet.
+    Pending,
+    Complete,
+    Failed(HostError),
 }
 
 /// Why a reload was rejected. The running configuration stays in effect.

@@ -126,6 +126,37 @@ impl Activations {
         }
     }
 
+    fn set_stage(&mut self, group: &str, token: FencingToken, stage: Stage) {
+        self.groups.insert(
+            group.to_owned(),
+            Activation {
+                token,
+                stage,
+                gate_open: self.is_open(group),
+            },
+        );
+        self.may_open = true;
+    }
+
+    /// Enables or disables the IPVS services of `instance`, after a reload has added its first
+    /// service or removed its last.
+    pub(super) fn update_services(
+        &self,
+        cx: &mut Context,
+        instance: &Instance,
+        has_services: bool,
+    ) {
+        let services = vec![ServiceGroup::Instance(instance.name().clone())];
+        if !has_services {
+            cx.emit(Action::DisableServices(services));
+        } else if self.contains(instance.group()) {
+            cx.start(Operation::EnableServices(services));
+        }
+    }
+}
+
+/// The claim of a group.
+impl Activations {
     /// Claim, step 1: programs the IPVS services, so that the first client does not get a
     /// connection reset.
     pub(super) fn claim(
@@ -302,7 +333,10 @@ impl Activations {
             self.release(cx, instances, group, token);
         }
     }
+}
 
+/// The release of a group.
+impl Activations {
     /// As [`Self::release_all`], for one group.
     pub(super) fn release(
         &mut self,
@@ -378,7 +412,10 @@ impl Activations {
             ReleaseOutcome::Released
         }
     }
+}
 
+/// The gate as a whole.
+impl Activations {
     /// Extends the gate's deadline, which all groups share.
     pub(super) fn arm(cx: &mut Context, deadline: LeaseInstant) {
         // The lease is valid even if arming fails.
@@ -421,35 +458,10 @@ impl Activations {
         cx.emit(Action::LeaseChanged(LeaseEvent::ReleasedAll));
         cx.fence(FenceOp::CloseAll);
     }
+}
 
-    /// Enables or disables the IPVS services of `instance`, after a reload has added its first
-    /// service or removed its last.
-    pub(super) fn update_services(
-        &self,
-        cx: &mut Context,
-        instance: &Instance,
-        has_services: bool,
-    ) {
-        let services = vec![ServiceGroup::Instance(instance.name().clone())];
-        if !has_services {
-            cx.emit(Action::DisableServices(services));
-        } else if self.contains(instance.group()) {
-            cx.start(Operation::EnableServices(services));
-        }
-    }
-
-    fn set_stage(&mut self, group: &str, token: FencingToken, stage: Stage) {
-        self.groups.insert(
-            group.to_owned(),
-            Activation {
-                token,
-                stage,
-                gate_open: self.is_open(group),
-            },
-        );
-        self.may_open = true;
-    }
-
+/// Queries.
+impl Activations {
     /// The groups that are not idle.
     pub(super) fn groups(&self) -> Vec<GroupName> {
         self.groups.keys().cloned().collect()

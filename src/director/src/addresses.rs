@@ -4,7 +4,7 @@
 //! after a crash. Removal happens behind the closed gate. A handover therefore does not wait for
 //! it, and a failed removal is simply retried.
 
-use super::action::{AddressSet, HostError, Operation, OperationId, Placement};
+use super::action::{AddressSet, HostError, HostProgress, Operation, OperationId, Placement};
 use super::context::{Context, earliest};
 use super::instance::Instance;
 use hamesh_fencing::clock::LeaseInstant;
@@ -16,6 +16,8 @@ use std::time::Duration;
 /// The shortest time between two refreshes of the addresses. This is safe with any lease duration,
 /// because the kernel layer adds one second to each lifetime.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of refreshes per address lifetime, as far as [`MIN_REFRESH_INTERVAL`] allows.
+const REFRESHES_PER_LIFETIME: u32 = 2;
 /// The time that each installed address contributes to the lifetime, behind a persistent gate.
 ///
 /// Addresses normally live for one lease, because any process can flush the gate of a killed
@@ -89,16 +91,6 @@ impl Removal {
     }
 }
 
-/// The overall outcome of the removals. Routes that remain do not count as a failure.
-pub(super) enum RemovalProgress {
-    /// A removal has neither succeeded nor failed yet.
-    Pending,
-    /// No address remains.
-    Complete,
-    /// An address remains because of this error.
-    Failed(HostError),
-}
-
 impl Addresses {
     pub(super) fn new(lease_duration: Duration, persistent_gate: bool) -> Self {
         Self {
@@ -145,7 +137,8 @@ impl Addresses {
             all.routing.extend(set.routing);
         }
 
-        cx.start(Operation::AddAddresses(all, self.assign_lifetime(cx)))
+        let lifetime = self.assign_lifetime(cx);
+        cx.start(Operation::AddAddresses(all, lifetime))
     }
 
     /// Queues the removal of an instance's addresses and routes, if they are installed.
@@ -174,7 +167,8 @@ impl Addresses {
         }
 
         subtract(&mut old, &new);
-        cx.start(Operation::AddAddresses(new, self.assign_lifetime(cx)));
+        let lifetime = self.assign_lifetime(cx);
+        cx.start(Operation::AddAddresses(new, lifetime));
         self.queue_removal(instance.name(), old);
     }
 
@@ -244,7 +238,8 @@ impl Addresses {
             return;
         }
 
-        let lifetime = self.assign_lifetime(cx);
+        let base_lifetime = self.base_lifetime();
+        let lifetime = base_lifetime + self.lease_extension;
         let placements = self
             .installed
             .values()
@@ -253,8 +248,9 @@ impl Addresses {
         self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
 
         // If this refresh fails, the addresses keep their earlier lifetimes, which may be shorter.
-        self.refresh_after = cx.now() + refresh_interval(self.shortest_lifetime);
-        self.shortest_lifetime = self.base_lifetime();
+        let shortest = self.shortest_lifetime.min(base_lifetime);
+        self.refresh_after = cx.now() + refresh_interval(shortest);
+        self.shortest_lifetime = base_lifetime;
     }
 
     /// Schedules a check that the addresses on `interface`, and all routes, still exist.
@@ -306,7 +302,7 @@ impl Addresses {
     /// Starts the pending check for deleted addresses, and the removals that are due.
     pub(super) fn poll(&mut self, cx: &mut Context) {
         if !self.unverified.is_empty() && self.restore.is_none() {
-            self.restore(cx);
+            self.start_restore(cx);
         }
 
         self.start_removals(cx);
@@ -342,7 +338,7 @@ impl Addresses {
 
     /// Starts an operation that adds missing addresses on the unverified interfaces, and
     /// any missing routes.
-    fn restore(&mut self, cx: &mut Context) {
+    fn start_restore(&mut self, cx: &mut Context) {
         let unverified = std::mem::take(&mut self.unverified);
 
         // One entry per interface, because each entry costs an address dump.
@@ -386,10 +382,11 @@ impl Addresses {
         }
     }
 
-    pub(super) fn removal_progress(&self) -> RemovalProgress {
+    /// The progress of all removals. Routes that remain do not count as a failure.
+    pub(super) fn removal_progress(&self) -> HostProgress {
         // A removal that succeeds leaves the list, so one without an error has no result yet.
         if self.removals.iter().any(|removal| removal.error.is_none()) {
-            return RemovalProgress::Pending;
+            return HostProgress::Pending;
         }
 
         let error = self
@@ -398,8 +395,8 @@ impl Addresses {
             .find(|removal| !removal.set.placements.is_empty())
             .and_then(|removal| removal.error.clone());
         match error {
-            Some(error) => RemovalProgress::Failed(error),
-            None => RemovalProgress::Complete,
+            Some(error) => HostProgress::Failed(error),
+            None => HostProgress::Complete,
         }
     }
 
@@ -415,7 +412,7 @@ impl Addresses {
 
 /// The time after which addresses with this `lifetime` are refreshed.
 fn refresh_interval(lifetime: Duration) -> Duration {
-    (lifetime / 2).max(MIN_REFRESH_INTERVAL)
+    (lifetime / REFRESHES_PER_LIFETIME).max(MIN_REFRESH_INTERVAL)
 }
 
 /// Returns the part of `old` that must be removed before `new` can be added.
@@ -428,7 +425,7 @@ fn find_conflicting(old: &AddressSet, new: &AddressSet) -> AddressSet {
         if !old_vip.address.is_ipv6() {
             return false;
         }
-        let Some(new_vip) = find(new, interface, old_vip) else {
+        let Some(new_vip) = find_vip(new, interface, old_vip) else {
             return false;
         };
 
@@ -453,7 +450,7 @@ fn count_addresses(set: &AddressSet) -> usize {
 }
 
 /// Looks up the entry of `set` that has the address of `vip` on `interface`.
-fn find<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a Vip> {
+fn find_vip<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a Vip> {
     let placement = set
         .placements
         .iter()
@@ -475,7 +472,9 @@ fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> boo
 
 /// Removes the addresses, routes and rules of `other` from `set`.
 fn subtract(set: &mut AddressSet, other: &AddressSet) {
-    retain_addresses(set, |interface, vip| find(other, interface, vip).is_none());
+    retain_addresses(set, |interface, vip| {
+        find_vip(other, interface, vip).is_none()
+    });
 
     for routing in &mut set.routing {
         for removed in &other.routing {

@@ -35,7 +35,7 @@ impl AdvertChannel {
         config: &InstanceConfig,
         saved_lists: Option<AddressLists>,
     ) -> Self {
-        let codec = config.advert_format();
+        let codec = config.advert_codec();
         let mut address_lists = saved_lists.unwrap_or_else(|| AddressLists::new(&codec.addresses));
         address_lists.set_local(cx.now(), &codec.addresses);
 
@@ -59,7 +59,7 @@ impl AdvertChannel {
             (hmac, settings) => *hmac = settings.map(HmacAuthenticator::new),
         }
 
-        self.codec = config.advert_format();
+        self.codec = config.advert_codec();
         self.address_lists
             .set_local(cx.now(), &self.codec.addresses);
     }

@@ -27,6 +27,109 @@ pub(super) struct Attachment {
     ports: Vec<Port>,
 }
 
+impl Attachment {
+    /// Computes the attachment from the current `links`. `last_link` is the previous state of the
+    /// primary interface, and is used while that interface is missing.
+    pub(super) fn new(
+        config: &InstanceConfig,
+        guard_mode: bool,
+        links: &Links,
+        last_link: &Link,
+    ) -> Self {
+        let primary = links.usable(&config.interface);
+        let link = primary.cloned().unwrap_or_else(|| Link {
+            up: false,
+            ..last_link.clone()
+        });
+
+        // In guard mode keepalived creates the virtual MAC device.
+        let vmac = if guard_mode {
+            None
+        } else {
+            config.virtual_mac.as_ref()
+        };
+        // The VIPs go on the virtual MAC device, which is useless without its parent.
+        let device = match vmac {
+            Some(name) if primary.is_some() => links.usable(name),
+            Some(_) | None => primary,
+        };
+
+        let primary_address = if config.uses_vrrp() {
+            advert_source(config, &link)
+        } else {
+            None
+        };
+        let status = interface_status(config, &link, device, primary_address);
+
+        let mut ports = Vec::new();
+        if let Some(device) = device {
+            ports.push(Port {
+                mac: config.virtual_mac().map(|(_, mac)| mac).or(link.mac),
+                forwards_ipv6: link.forwards_ipv6,
+                ..Port::new(config, &config.interface, device, vmac.is_some())
+            });
+        }
+
+        for name in config.secondary_interfaces() {
+            if let Some(device) = links.usable(name) {
+                let is_vmac = macvlan_parent(config, name).is_some();
+                ports.push(Port::new(config, name, device, is_vmac));
+            }
+        }
+        ports.retain(|port| !port.placement.vips.is_empty());
+
+        let assigned = primary_address.filter(|address| link.own_addresses.contains(address));
+        let probe_address = assigned
+            .or(link.primary_address(config.family))
+            .or(primary_address);
+
+        Self {
+            link,
+            status,
+            primary_address,
+            probe_address,
+            unavailable: unavailable_interfaces(config, links),
+            ports,
+        }
+    }
+
+    /// Whether all interfaces that the instance tracks can be used.
+    pub(super) fn is_up(&self) -> bool {
+        self.status == InterfaceStatus::Up && self.unavailable.is_empty()
+    }
+
+    pub(super) fn placements(&self) -> Vec<Placement> {
+        self.ports
+            .iter()
+            .map(|port| port.placement.clone())
+            .collect()
+    }
+
+    /// Whether the MAC addresses have changed, so that hosts may have cached an outdated one.
+    pub(super) fn mac_differs_from(&self, previous: &Self) -> bool {
+        !self.macs().eq(previous.macs())
+    }
+
+    fn macs(&self) -> impl Iterator<Item = Option<Mac>> {
+        self.ports.iter().map(|port| port.mac)
+    }
+
+    /// Builds one burst of announcements for each interface and address family.
+    pub(super) fn announcements(&self, config: &InstanceConfig, rounds: u8) -> Vec<Announcement> {
+        if rounds == 0 {
+            return Vec::new();
+        }
+
+        let mut bursts = Vec::new();
+        for port in &self.ports {
+            for family in Family::ALL {
+                bursts.extend(port.announcement(config, family, rounds));
+            }
+        }
+        bursts
+    }
+}
+
 /// An interface that carries some of the VIPs.
 #[derive(Clone, PartialEq, Eq)]
 struct Port {
@@ -100,112 +203,6 @@ impl Port {
     }
 }
 
-impl Attachment {
-    /// Computes the attachment from the current `links`. `last_link` is the previous state of the
-    /// primary interface, and is used while that interface is missing.
-    pub(super) fn new(
-        config: &InstanceConfig,
-        guard_mode: bool,
-        links: &Links,
-        last_link: &Link,
-    ) -> Self {
-        let primary = links.usable(&config.interface);
-        let link = primary.cloned().unwrap_or_else(|| Link {
-            up: false,
-            ..last_link.clone()
-        });
-
-        // In guard mode keepalived creates the virtual MAC device.
-        let vmac = if guard_mode {
-            None
-        } else {
-            config.virtual_mac.as_ref()
-        };
-        // The VIPs go on the virtual MAC device, which is useless without its parent.
-        let device = match vmac {
-            Some(name) if primary.is_some() => links.usable(name),
-            Some(_) | None => primary,
-        };
-
-        let primary_address = if config.uses_vrrp() {
-            primary_address(config, &link)
-        } else {
-            None
-        };
-        let status = interface_status(config, &link, device, primary_address);
-
-        let mut ports = Vec::new();
-        if let Some(device) = device {
-            ports.push(Port {
-                mac: config.virtual_mac().map(|(_, mac)| mac).or(link.mac),
-                forwards_ipv6: link.forwards_ipv6,
-                ..Port::new(config, &config.interface, device, vmac.is_some())
-            });
-        }
-
-        for name in config.secondary_interfaces() {
-            if let Some(device) = links.usable(name) {
-                let is_vmac = macvlan_parent(config, name).is_some();
-                ports.push(Port::new(config, name, device, is_vmac));
-            }
-        }
-        ports.retain(|port| !port.placement.vips.is_empty());
-
-        let assigned = primary_address.filter(|address| link.own_addresses.contains(address));
-        let probe_address = assigned
-            .or(link.primary_address(config.family))
-            .or(primary_address);
-
-        Self {
-            link,
-            status,
-            primary_address,
-            probe_address,
-            unavailable: unavailable_interfaces(config, links),
-            ports,
-        }
-    }
-
-    /// Whether all interfaces that the instance tracks can be used.
-    pub(super) fn is_up(&self) -> bool {
-        self.status == InterfaceStatus::Up && self.unavailable.is_empty()
-    }
-
-    pub(super) fn placements(&self) -> Vec<Placement> {
-        self.ports
-            .iter()
-            .map(|port| port.placement.clone())
-            .collect()
-    }
-
-    /// Whether the MAC addresses have changed, so that hosts may have cached an outdated one.
-    pub(super) fn mac_differs_from(&self, previous: &Self) -> bool {
-        let macs = |attachment: &Self| {
-            attachment
-                .ports
-                .iter()
-                .map(|port| port.mac)
-                .collect::<Vec<_>>()
-        };
-        macs(self) != macs(previous)
-    }
-
-    /// Builds one burst of announcements for each interface and address family.
-    pub(super) fn announcements(&self, config: &InstanceConfig, rounds: u8) -> Vec<Announcement> {
-        if rounds == 0 {
-            return Vec::new();
-        }
-
-        let mut bursts = Vec::new();
-        for port in &self.ports {
-            for family in [Family::V4, Family::V6] {
-                bursts.extend(port.announcement(config, family, rounds));
-            }
-        }
-        bursts
-    }
-}
-
 /// Rates the `primary` interface together with the `device` that carries its VIPs.
 ///
 /// `source` is the source address of advertisements, which only VRRP needs.
@@ -253,7 +250,7 @@ fn macvlan_parent<'a>(config: &'a InstanceConfig, name: &str) -> Option<&'a str>
 
 /// Chooses the source address of advertisements: the configured `source`, or else this node's entry
 /// in the unicast peer list, or else the interface's first address.
-fn primary_address(config: &InstanceConfig, link: &Link) -> Option<IpAddr> {
+fn advert_source(config: &InstanceConfig, link: &Link) -> Option<IpAddr> {
     if let Some(source) = config.source {
         let is_usable = !config.track_src_ip || link.own_addresses.contains(&source);
         return is_usable.then_some(source);

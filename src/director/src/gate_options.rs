@@ -92,10 +92,13 @@ impl GateOptions {
         };
 
         // An adopted gate keeps its list of directors until gossip provides one.
-        if !peers.links().groups.is_empty() && self.localnode.as_ref() != Some(&localnode) {
+        if !peers.links().instances.is_empty() && self.localnode.as_ref() != Some(&localnode) {
             let addresses = localnode.addresses.clone();
             let directors = localnode.directors.iter().copied().collect();
-            cx.fence(FenceOp::SetLocalnode(addresses, directors));
+            cx.fence(FenceOp::SetLocalnode {
+                addresses,
+                directors,
+            });
             self.localnode = Some(localnode);
         }
     }

@@ -72,19 +72,6 @@ impl IncomingRoutes {
         }
         self.state_changed = false;
 
-        self.announce_new(cx, instances, addresses, activations, state, session);
-    }
-
-    /// Adds the addresses of the instances for which `session` has become the successor.
-    fn announce_new(
-        &mut self,
-        cx: &mut Context,
-        instances: &mut Instances,
-        addresses: &mut Addresses,
-        activations: &Activations,
-        state: &State,
-        session: Option<SessionId>,
-    ) {
         for (group, entry) in &state.groups {
             let Some(grant) = &entry.successor else {
                 continue;
@@ -115,21 +102,22 @@ impl IncomingRoutes {
         state: &State,
         session: Option<SessionId>,
     ) {
-        let is_claimed = |name: &str| {
-            instances
-                .get(name)
-                .is_some_and(|instance| activations.contains(instance.group()))
-        };
-        let ended = self.tokens.extract_if(.., |name, token| {
-            is_claimed(name) || !is_pending(instances, name, *token, state, session)
-        });
-
-        for (name, _) in ended {
+        self.tokens.retain(|name, token| {
             // A claim takes over the addresses.
-            if !is_claimed(&name) {
-                addresses.remove(&name);
+            let is_claimed = instances
+                .get(name)
+                .is_some_and(|instance| activations.contains(instance.group()));
+            if is_claimed {
+                return false;
             }
-        }
+
+            if is_pending(instances, name, *token, state, session) {
+                return true;
+            }
+
+            addresses.remove(name);
+            false
+        });
     }
 }
 

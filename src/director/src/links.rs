@@ -6,7 +6,8 @@
 //! over.
 
 use super::action::{
-    Action, FenceOp, HostError, LinkSpec, LinkWatchSet, Operation, OperationId, VmacSpec,
+    Action, FenceOp, HostError, HostProgress, LinkSpec, LinkWatchSet, Operation, OperationId,
+    VmacSpec,
 };
 use super::context::{Context, earliest};
 use hamesh_config::{Config, InstanceConfig, TrackTarget};
@@ -69,27 +70,6 @@ enum Stage {
     Open,
     /// The obsolete virtual MAC device is being deleted.
     Deleting(OperationId),
-}
-
-/// The progress of a change to several interfaces.
-pub(super) enum LinkProgress {
-    Pending,
-    Finished(Result<(), HostError>),
-}
-
-impl LinkProgress {
-    /// Returns success if `unfinished` is empty. Otherwise returns the error of its first entry,
-    /// or `Pending` if that entry has not failed.
-    fn of<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Self {
-        let Some(first) = unfinished.next() else {
-            return Self::Finished(Ok(()));
-        };
-
-        match &first.error {
-            Some(error) => Self::Finished(Err(error.clone())),
-            None => Self::Pending,
-        }
-    }
 }
 
 impl Entry {
@@ -341,24 +321,33 @@ impl Links {
 
         if let Err(error) = result {
             entry.fail(cx.now(), &name, error);
-        } else if entry.stage == Stage::Creating(id) {
-            // The retry covers a device that is deleted again before the link monitor reports it.
-            entry.stage = Stage::Created;
-            entry.retry_at = Some(cx.now() + RETRY_INTERVAL);
-        } else if entry.stage == Stage::Deleting(id) {
-            self.entries.remove(&name);
-        } else {
-            tracing::info!(interface = name, "sockets opened");
-            entry.stage = Stage::Open;
-            entry.usable = true;
-            entry.error = None;
-            return Some(name);
+            return None;
         }
-        None
+
+        match entry.stage {
+            Stage::Creating(_) => {
+                entry.stage = Stage::Created;
+                // Covers a device that is deleted again before the link monitor reports it.
+                entry.retry_at = Some(cx.now() + RETRY_INTERVAL);
+                None
+            }
+            Stage::Opening(_) => {
+                tracing::info!(interface = name, "sockets opened");
+                entry.stage = Stage::Open;
+                entry.usable = true;
+                entry.error = None;
+                Some(name)
+            }
+            Stage::Deleting(_) => {
+                self.entries.remove(&name);
+                None
+            }
+            Stage::Idle | Stage::Created | Stage::AttachingGate | Stage::Open => None,
+        }
     }
 
     /// The progress of opening the existing interfaces of `config`.
-    pub(super) fn open_progress(&self, config: &Config) -> LinkProgress {
+    pub(super) fn open_progress(&self, config: &Config) -> HostProgress {
         let is_unfinished = |entry: &&Entry| {
             !entry.reported || (entry.link.is_some() && entry.stage != Stage::Open)
         };
@@ -369,12 +358,25 @@ impl Links {
             .flat_map(InstanceConfig::required_interfaces)
             .filter_map(|name| self.entries.get(name))
             .filter(is_unfinished);
-        LinkProgress::of(unfinished)
+        progress_of(unfinished)
     }
 
     /// The progress of deleting the obsolete virtual MAC devices.
-    pub(super) fn delete_progress(&self) -> LinkProgress {
-        LinkProgress::of(self.entries.values().filter(|entry| entry.obsolete))
+    pub(super) fn delete_progress(&self) -> HostProgress {
+        progress_of(self.entries.values().filter(|entry| entry.obsolete))
+    }
+}
+
+/// The progress of a change that still has these `unfinished` entries. Only the first one can make
+/// it fail.
+fn progress_of<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> HostProgress {
+    let Some(first) = unfinished.next() else {
+        return HostProgress::Complete;
+    };
+
+    match &first.error {
+        Some(error) => HostProgress::Failed(error.clone()),
+        None => HostProgress::Pending,
     }
 }
 

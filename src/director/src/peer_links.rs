@@ -48,13 +48,13 @@ impl PeerLinkState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerLinks {
     /// Indexed by instance name and director.
-    pub groups: BTreeMap<InstanceName, BTreeMap<NodeId, PeerLinkState>>,
+    pub instances: BTreeMap<InstanceName, BTreeMap<NodeId, PeerLinkState>>,
 }
 
 impl PeerLinks {
     /// Sets the link state that `node` reports for `instance`.
     pub fn insert(&mut self, instance: &str, node: NodeId, state: PeerLinkState) {
-        let states = self.groups.entry(instance.to_owned()).or_default();
+        let states = self.instances.entry(instance.to_owned()).or_default();
         states.insert(node, state);
     }
 
@@ -62,7 +62,7 @@ impl PeerLinks {
     /// several LANs, in which case the worst one counts.
     pub fn lan_reports(&self) -> BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>> {
         let mut reports: BTreeMap<_, BTreeMap<_, LanReachability>> = BTreeMap::new();
-        for (instance, states) in &self.groups {
+        for (instance, states) in &self.instances {
             for (node, state) in states {
                 let report = if state.up {
                     state.reachability
@@ -81,7 +81,7 @@ impl PeerLinks {
 
     /// The instances that any director runs under the lease of `group`.
     pub fn instances_of(&self, group: &str) -> impl Iterator<Item = &InstanceName> {
-        self.groups
+        self.instances
             .keys()
             .filter(move |instance| self.group_of(instance) == group)
     }
@@ -95,7 +95,7 @@ impl PeerLinks {
 
     /// The link state that `node` reports for `instance`.
     pub fn get(&self, instance: &str, node: NodeId) -> Option<&PeerLinkState> {
-        self.groups.get(instance)?.get(&node)
+        self.instances.get(instance)?.get(&node)
     }
 
     /// Whether a director sends the advertisements of `instance` from `source`.
@@ -115,7 +115,7 @@ impl PeerLinks {
         &self,
         instance: &str,
     ) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
-        self.groups
+        self.instances
             .get(instance)
             .into_iter()
             .flatten()
@@ -127,8 +127,8 @@ impl PeerLinks {
     /// Gossip forgets a node that fails or restarts, but that node's advertisements must still be
     /// recognised as a member's.
     pub(super) fn with_addresses_from(mut self, previous: &Self) -> Self {
-        for (instance, states) in &previous.groups {
-            let current = self.groups.entry(instance.clone()).or_default();
+        for (instance, states) in &previous.instances {
+            let current = self.instances.entry(instance.clone()).or_default();
             for (node, old) in states {
                 let down = || PeerLinkState {
                     up: false,
@@ -173,7 +173,7 @@ mod tests {
 
     fn links<const N: usize>(states: [(&str, PeerLinkState); N]) -> PeerLinks {
         PeerLinks {
-            groups: states
+            instances: states
                 .map(|(name, state)| (name.to_owned(), [(LB1, state)].into()))
                 .into(),
         }

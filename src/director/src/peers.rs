@@ -39,7 +39,11 @@ pub(super) struct Peers {
     lans: BTreeMap<LanId, Lan>,
     /// All configured VIPs. They can move between hosts, so probes never use them.
     vips: BTreeSet<IpAddr>,
-    /// The instances whose LAN this director is not on, as last saved.
+    /// For each instance whose LAN this director is not on, maps the lowest VIP to a director that
+    /// is on that LAN, as last saved.
+    ///
+    /// A verdict concerns the VIPs' subnet, so the key is an address and not the instance's name.
+    /// The lowest VIP does not depend on the order in the configuration.
     off_lan: OffLanVerdicts,
     /// The link states that this director has last published.
     published: BTreeMap<InstanceName, PeerLinkState>,
@@ -59,11 +63,11 @@ struct Lan {
     mac: Option<Mac>,
     /// True if all peers replied in the last round of probes. While that lasts, further replies
     /// cannot change a link state, and so do not mark it as stale.
-    healthy: bool,
+    all_replied: bool,
 }
 
 impl Lan {
-    /// Sends a round of probes to all targets except `vips`, and updates [`Self::healthy`].
+    /// Sends a round of probes to all targets except `vips`, and updates [`Self::all_replied`].
     fn start_round(&mut self, cx: &mut Context, interface: &str, vips: &BTreeSet<IpAddr>) {
         for target in self.monitor.poll(cx.now()) {
             if !vips.contains(&target.address)
@@ -79,7 +83,7 @@ impl Lan {
             }
         }
 
-        self.healthy = self.monitor.reaches_all_peers();
+        self.all_replied = self.monitor.reaches_all_peers();
     }
 }
 
@@ -133,7 +137,7 @@ impl Peers {
 
     /// Replaces the link states of all directors with the latest ones from gossip.
     pub(super) fn update(&mut self, cx: &mut Context, links: PeerLinks, state: &State) {
-        for name in links.groups.keys() {
+        for name in links.instances.keys() {
             // Hosts near a director that was cut off may have outdated neighbour entries.
             if self.has_reconnected_peer(name, &links) {
                 cx.push_router_event(name, router::Event::Announce);
@@ -161,7 +165,7 @@ impl Peers {
 
     /// Drops the link states of nodes that were removed from the cluster.
     pub(super) fn forget_removed_nodes(&mut self, state: &State) {
-        for peers in self.links.groups.values_mut() {
+        for peers in self.links.instances.values_mut() {
             peers.retain(|node, _| !state.was_removed(*node));
         }
         self.invalidate();
@@ -197,7 +201,7 @@ impl Peers {
         let is_probe_reply = packet.reply_to.is_some() && packet.reply_to == lan.source;
         lan.monitor
             .receive(packet.address, packet.mac, is_probe_reply);
-        if is_probe_reply && !lan.healthy {
+        if is_probe_reply && !lan.all_replied {
             self.stale = true;
         }
     }
@@ -227,16 +231,19 @@ impl Peers {
         // The monitors may have new peers to probe.
         self.send_probes(cx);
     }
+}
 
+/// The probes on each LAN.
+impl Peers {
     /// Starts a round of probes on each LAN on which one is due.
     fn send_probes(&mut self, cx: &mut Context) {
         for (id, lan) in &mut self.lans {
             if let Some(deadline) = lan.monitor.next_deadline()
                 && cx.now().reached(deadline)
             {
-                let was_healthy = lan.healthy;
+                let all_replied_before = lan.all_replied;
                 lan.start_round(cx, &id.interface, &self.vips);
-                if !was_healthy || !lan.healthy {
+                if !all_replied_before || !lan.all_replied {
                     self.stale = true;
                 }
             }
@@ -268,7 +275,7 @@ impl Peers {
             let lan = Lan {
                 source: settings.source,
                 mac: settings.mac,
-                healthy: monitor.reaches_all_peers(),
+                all_replied: monitor.reaches_all_peers(),
                 monitor,
             };
             self.lans.insert(id, lan);
@@ -300,7 +307,10 @@ impl Peers {
             settings.peers.entry(holder).or_default();
         }
     }
+}
 
+/// This director's link states.
+impl Peers {
     /// Publishes the link states that have changed, and retracts those of removed instances.
     fn publish(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
         let removed = self
@@ -354,6 +364,55 @@ impl Peers {
         }
     }
 
+    /// Rates which hosts this director reaches on the instance's LAN, for its link state.
+    fn reachability(
+        &self,
+        now: LeaseInstant,
+        instance: &Instance,
+        state: &State,
+    ) -> LanReachability {
+        if !instance.config().uses_vrrp() {
+            return LanReachability::Routed;
+        }
+        let Some(lan) = self.lans.get(&lan_id(instance)) else {
+            return LanReachability::Unknown;
+        };
+        let Some(holder) = self.remote_holder(instance, state) else {
+            return lan.monitor.own_report();
+        };
+
+        let standbys: Vec<_> = self
+            .others(instance)
+            .filter(|(node, peer)| peer.up && *node != holder.node)
+            .map(|(node, peer)| peer_port(node, peer))
+            .collect();
+        let last_advert = instance.last_member_advert();
+
+        lan.monitor.standby_report(StandbyView {
+            holder,
+            standbys: &standbys,
+            advert_age: last_advert.map(|received| now.since(received)),
+            advert_interval: instance.config().interval,
+        })
+    }
+
+    /// The holder of the instance's group, unless it is this node.
+    fn remote_holder(&self, instance: &Instance, state: &State) -> Option<PeerPort> {
+        let node = state.holder_node(instance.group())?;
+        if node == self.node {
+            return None;
+        }
+
+        let peer = self.links.get(instance.name(), node);
+        Some(PeerPort {
+            node,
+            mac: peer.and_then(|peer| peer.mac),
+        })
+    }
+}
+
+/// The decisions that follow from the other directors' link states.
+impl Peers {
     /// Makes each instance with rejected addresses yield while another director has fewer of them.
     ///
     /// Among directors with equally many, priorities and trackers decide as usual.
@@ -495,52 +554,6 @@ impl Peers {
         }
 
         found
-    }
-
-    /// Rates which hosts this director reaches on the instance's LAN, for its link state.
-    fn reachability(
-        &self,
-        now: LeaseInstant,
-        instance: &Instance,
-        state: &State,
-    ) -> LanReachability {
-        if !instance.config().uses_vrrp() {
-            return LanReachability::Routed;
-        }
-        let Some(lan) = self.lans.get(&lan_id(instance)) else {
-            return LanReachability::Unknown;
-        };
-        let Some(holder) = self.remote_holder(instance, state) else {
-            return lan.monitor.own_report();
-        };
-
-        let standbys: Vec<_> = self
-            .others(instance)
-            .filter(|(node, peer)| peer.up && *node != holder.node)
-            .map(|(node, peer)| peer_port(node, peer))
-            .collect();
-        let last_advert = instance.last_member_advert();
-
-        lan.monitor.standby_report(StandbyView {
-            holder,
-            standbys: &standbys,
-            advert_age: last_advert.map(|received| now.since(received)),
-            advert_interval: instance.config().interval,
-        })
-    }
-
-    /// The holder of the instance's group, unless it is this node.
-    fn remote_holder(&self, instance: &Instance, state: &State) -> Option<PeerPort> {
-        let node = state.holder_node(instance.group())?;
-        if node == self.node {
-            return None;
-        }
-
-        let peer = self.links.get(instance.name(), node);
-        Some(PeerPort {
-            node,
-            mac: peer.and_then(|peer| peer.mac),
-        })
     }
 }
 

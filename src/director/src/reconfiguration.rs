@@ -6,14 +6,16 @@
 //!    has been released.
 //! 3. Once the old addresses and devices are gone, restrict the gate to the new configuration.
 
-use super::action::{Action, FenceOp, Hold, HostError, Operation, OperationId, ReloadError};
+use super::action::{
+    Action, FenceOp, Hold, HostError, HostProgress, Operation, OperationId, ReloadError,
+};
 use super::activation::Activations;
-use super::addresses::{Addresses, RemovalProgress};
+use super::addresses::Addresses;
 use super::context::{Context, earliest};
 use super::groups::{local_instances, localnode_addresses, merge_definitions};
 use super::instance::Instance;
 use super::instances::Instances;
-use super::links::{LinkProgress, Links};
+use super::links::Links;
 use super::status::DirectorProblem;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -31,7 +33,7 @@ use std::time::Duration;
 /// The time limit of step 1, including the wait for the previous reload to finish.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed update of the `localnode` routes is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const LOCAL_ROUTES_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How a reload affects an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,7 +157,7 @@ enum Stage {
     /// Step 1, for this new configuration.
     Preparing(Arc<Config>),
     /// Step 2. The gate still guards this old configuration.
-    Draining(Arc<Config>),
+    CleaningUp(Arc<Config>),
 }
 
 impl Reconfiguration {
@@ -195,7 +197,7 @@ impl Reconfiguration {
         }
 
         // Step 3.
-        if matches!(self.stage, Stage::Draining(_)) && self.is_drained(parts) {
+        if matches!(self.stage, Stage::CleaningUp(_)) && self.is_cleaned_up(parts) {
             self.set_stage(parts, Stage::Idle);
             let current = parts.instances.config().clone();
             parts.cx.fence(FenceOp::Configure(vec![current]));
@@ -207,22 +209,7 @@ impl Reconfiguration {
         }
     }
 
-    /// The instances that wait for their new configuration and may now receive it.
-    fn released_instances(&self, parts: &Parts<'_>) -> Vec<InstanceName> {
-        let busy_groups = LazyCell::new(|| {
-            parts
-                .cx
-                .busy_routers()
-                .filter_map(|name| Some(parts.instances.get(name)?.group()))
-                .collect()
-        });
-
-        let waiting = parts.instances.retiring().union(&self.amending);
-        waiting
-            .filter(|name| is_released(parts, &busy_groups, name))
-            .cloned()
-            .collect()
-    }
+    // Step 1: preparing the sockets and the gate.
 
     /// Step 1 for the oldest request: waits for its sockets, then extends the gate.
     fn prepare(&mut self, parts: &mut Parts<'_>) -> Result<(), ReloadError> {
@@ -233,17 +220,18 @@ impl Reconfiguration {
         let config = request.config.clone();
         let timed_out = parts.cx.now().reached(request.deadline);
         match self.stage {
-            Stage::Draining(_) if timed_out => return Err(ReloadError::CleanupPending),
-            Stage::Draining(_) => return Ok(()),
+            Stage::CleaningUp(_) if timed_out => return Err(ReloadError::CleanupPending),
+            Stage::CleaningUp(_) => return Ok(()),
             Stage::Idle | Stage::Preparing(_) if timed_out => return Err(ReloadError::Timeout),
             Stage::Idle => self.set_stage(parts, Stage::Preparing(config.clone())),
             Stage::Preparing(_) => {}
         }
 
-        let LinkProgress::Finished(opened) = parts.links.open_progress(&config) else {
-            return Ok(());
-        };
-        opened.map_err(ReloadError::Host)?;
+        match parts.links.open_progress(&config) {
+            HostProgress::Pending => return Ok(()),
+            HostProgress::Failed(error) => return Err(ReloadError::Host(error)),
+            HostProgress::Complete => {}
+        }
 
         let current = parts.instances.config().clone();
         parts.cx.fence(FenceOp::Configure(vec![current, config]));
@@ -279,6 +267,8 @@ impl Reconfiguration {
         }
     }
 
+    // Step 2: changing the instances.
+
     /// Step 2: switches to `config`, changes the instances and reports success.
     fn apply(&mut self, parts: &mut Parts<'_>, config: &Arc<Config>) {
         let previous = parts.instances.set_config(config.clone());
@@ -286,7 +276,7 @@ impl Reconfiguration {
         if localnode_addresses(&previous) != localnode_addresses(config) {
             self.update_local_routes_at = Some(parts.cx.now());
         }
-        self.stage = Stage::Draining(previous);
+        self.stage = Stage::CleaningUp(previous);
 
         self.change_instances(parts, config);
         self.amend_open_groups(parts, config);
@@ -328,20 +318,21 @@ impl Reconfiguration {
         self.update_instances(parts, &immediate);
     }
 
-    /// Removes addresses from the amended groups that are active. That needs no new grant, so each
-    /// group is restricted to the addresses that are already open.
-    fn amend_open_groups(&mut self, parts: &mut Parts<'_>, config: &Config) {
-        let amended: BTreeSet<_> = self
-            .amending
-            .iter()
-            .map(|name| config.group_of(name).to_owned())
-            .collect();
-        for group in amended {
-            let hold = parts.activations.active_hold(parts.instances, &group);
-            if let Some(open) = hold.and_then(|hold| merge_definitions(hold.definitions)) {
-                self.amend(parts, &group, &open);
-            }
-        }
+    /// The instances that wait for their new configuration and may now receive it.
+    fn released_instances(&self, parts: &Parts<'_>) -> Vec<InstanceName> {
+        let busy_groups = LazyCell::new(|| {
+            parts
+                .cx
+                .busy_routers()
+                .filter_map(|name| Some(parts.instances.get(name)?.group()))
+                .collect()
+        });
+
+        let waiting = parts.instances.retiring().union(&self.amending);
+        waiting
+            .filter(|name| is_released(parts, &busy_groups, name))
+            .cloned()
+            .collect()
     }
 
     /// Gives the instances their full new configuration.
@@ -370,6 +361,24 @@ impl Reconfiguration {
         // the lease.
         for group in &old_groups {
             parts.instances.update_group(parts.cx, group);
+        }
+    }
+
+    // Step 2 for active groups that keep their lease.
+
+    /// Removes addresses from the amended groups that are active. That needs no new grant, so each
+    /// group is restricted to the addresses that are already open.
+    fn amend_open_groups(&mut self, parts: &mut Parts<'_>, config: &Config) {
+        let amended: BTreeSet<_> = self
+            .amending
+            .iter()
+            .map(|name| config.group_of(name).to_owned())
+            .collect();
+        for group in amended {
+            let hold = parts.activations.active_hold(parts.instances, &group);
+            if let Some(open) = hold.and_then(|hold| merge_definitions(hold.definitions)) {
+                self.amend(parts, &group, &open);
+            }
         }
     }
 
@@ -404,33 +413,37 @@ impl Reconfiguration {
         };
 
         if before == after.definitions {
-            self.on_amended(parts, &after, &Ok(()));
+            self.adopt_addresses(parts, &after);
         } else {
             parts.cx.fence(FenceOp::Amend { before, after });
         }
     }
 
-    /// Reconfigures the instances of a group to the addresses in `hold`, which the gate now has. If
-    /// the gate could not be changed, retires them instead.
+    /// Handles the result of changing the gate to `hold`. A failure retires the group's instances.
     pub(super) fn on_amended(
         &mut self,
         parts: &mut Parts<'_>,
         hold: &Hold,
         result: &Result<(), HostError>,
     ) {
-        let names = parts.instances.names_in_group(&hold.group);
         if let Err(error) = result {
             tracing::error!(
                 group = %hold.group,
                 %error,
                 "cannot change the gate's addresses; letting the lease expire"
             );
-            for name in &names {
+            for name in &parts.instances.names_in_group(&hold.group) {
                 parts.instances.retire(parts.cx, name);
             }
             return;
         }
 
+        self.adopt_addresses(parts, hold);
+    }
+
+    /// Reconfigures the instances of a group to the addresses in `hold`, which the gate now has.
+    fn adopt_addresses(&mut self, parts: &mut Parts<'_>, hold: &Hold) {
+        let names = parts.instances.names_in_group(&hold.group);
         let mut changed = Vec::new();
         for (name, open) in names.into_iter().zip(&hold.definitions) {
             let Some(running) = parts.instances.get(&name).map(Instance::config) else {
@@ -466,6 +479,8 @@ impl Reconfiguration {
         parts.instances.campaign(parts.cx, &hold.group);
     }
 
+    // Step 3: waiting for the cleanup.
+
     /// Handles the result of updating the `localnode` routes. Other operations are ignored.
     pub(super) fn on_completed(
         &mut self,
@@ -480,25 +495,21 @@ impl Reconfiguration {
         self.local_routes_update = None;
         if let Err(error) = result {
             tracing::error!(%error, "cannot update the routes for `localnode`; retrying");
-            self.update_local_routes_at = Some(cx.now() + RETRY_INTERVAL);
+            self.update_local_routes_at = Some(cx.now() + LOCAL_ROUTES_RETRY_INTERVAL);
         }
     }
 
     /// Whether step 3 may run: nothing is left on the host that would answer for the old
     /// configuration without the gate.
-    fn is_drained(&self, parts: &Parts<'_>) -> bool {
+    fn is_cleaned_up(&self, parts: &Parts<'_>) -> bool {
         parts.instances.retiring().is_empty()
-            && matches!(
-                parts.addresses.removal_progress(),
-                RemovalProgress::Complete
-            )
-            && matches!(
-                parts.links.delete_progress(),
-                LinkProgress::Finished(Ok(()))
-            )
+            && matches!(parts.addresses.removal_progress(), HostProgress::Complete)
+            && matches!(parts.links.delete_progress(), HostProgress::Complete)
             && self.local_routes_update.is_none()
             && self.update_local_routes_at.is_none()
     }
+
+    // All steps.
 
     fn set_stage(&mut self, parts: &mut Parts<'_>, stage: Stage) {
         self.stage = stage;
@@ -510,7 +521,7 @@ impl Reconfiguration {
         let current = parts.instances.config();
         let configs: &[&Config] = match &self.stage {
             Stage::Idle => &[current],
-            Stage::Preparing(other) | Stage::Draining(other) => &[other, current],
+            Stage::Preparing(other) | Stage::CleaningUp(other) => &[other, current],
         };
         parts.links.require(
             parts.cx,

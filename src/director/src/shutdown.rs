@@ -3,10 +3,10 @@
 //! The gate may only be removed once nothing is left that could answer for a VIP. If any step
 //! fails to remove an address or a device, the gate stays in place.
 
-use super::action::{Action, HostError, Operation, OperationId};
-use super::addresses::{Addresses, RemovalProgress};
+use super::action::{Action, HostError, HostProgress, Operation, OperationId};
+use super::addresses::Addresses;
 use super::context::Context;
-use super::links::{LinkProgress, Links};
+use super::links::Links;
 
 /// The stages of a stop, in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,19 +56,21 @@ impl Shutdown {
         // A router may still need its socket for a priority-0 advertisement.
         if *self == Self::RemovingAddresses && !cx.has_router_events() {
             match addresses.removal_progress() {
-                RemovalProgress::Pending => {}
-                RemovalProgress::Complete => {
+                HostProgress::Pending => {}
+                HostProgress::Complete => {
                     links.release_all(cx);
                     *self = Self::DeletingDevices;
                 }
-                RemovalProgress::Failed(error) => self.finish(cx, &Err(error)),
+                HostProgress::Failed(error) => self.finish(cx, &Err(error)),
             }
         }
 
-        if *self == Self::DeletingDevices
-            && let LinkProgress::Finished(result) = links.delete_progress()
-        {
-            self.finish(cx, &result);
+        if *self == Self::DeletingDevices {
+            match links.delete_progress() {
+                HostProgress::Pending => {}
+                HostProgress::Complete => self.finish(cx, &Ok(())),
+                HostProgress::Failed(error) => self.finish(cx, &Err(error)),
+            }
         }
     }
 

@@ -14,6 +14,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// The number of advertisement intervals without a packet after which a VIP counts as unserved.
+const UNSERVED_AFTER_INTERVALS: u32 = 2;
+
 /// The state of a director.
 #[derive(Clone, Debug, Default)]
 pub struct DirectorStatus {
@@ -43,7 +46,7 @@ impl DirectorStatus {
             let is_standby = matches!(vrrp.state.kind(), StateKind::Backup | StateKind::Claiming);
             let is_served = vrrp
                 .advertised_at
-                .is_some_and(|time| now.since(time) < interval * 2);
+                .is_some_and(|time| now.since(time) < interval * UNSERVED_AFTER_INTERVALS);
             is_standby && !is_served
         })
     }

@@ -722,7 +722,7 @@ fn failovers_after(
     before_grant: impl FnOnce(&mut Fixture, &dyn Fn(u8, u8) -> Event),
 ) -> FailoverDurations {
     let cluster = vip("a", 1, &[1]);
-    let codec = config(&cluster).instances["a"].advert_format();
+    let codec = config(&cluster).instances["a"].advert_codec();
     let advert = |host, priority| {
         let header = IpHeader {
             source: address(host),

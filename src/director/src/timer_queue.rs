@@ -39,7 +39,7 @@ pub(super) struct TimerQueue {
 #[derive(Debug, Default)]
 struct Timer {
     /// When the timer expires. This is later than `slot` if the timer was postponed.
-    deadline: Option<LeaseInstant>,
+    deadline: LeaseInstant,
     /// The slot in which the timer is queued. Its entries in any other slot are stale.
     slot: Option<Slot>,
 }
@@ -57,7 +57,7 @@ impl TimerQueue {
             Some(timer) => timer,
             None => self.timers.entry(name.to_owned()).or_default(),
         };
-        timer.deadline = Some(deadline);
+        timer.deadline = deadline;
 
         let slot = Slot::at(deadline);
         if timer.slot.is_none_or(|current| slot < current) {
@@ -91,9 +91,11 @@ impl TimerQueue {
                 }
 
                 timer.slot = None;
-                match timer.deadline {
-                    Some(deadline) if now.reached(deadline) => expired.push(name),
-                    postponed => self.set(&name, postponed),
+                let deadline = timer.deadline;
+                if now.reached(deadline) {
+                    expired.push(name);
+                } else {
+                    self.set(&name, Some(deadline));
                 }
             }
         }

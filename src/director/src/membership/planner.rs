@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// A follower is reachable if it has responded to the leader within this time.
 pub const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
+/// How often an unstable cluster is examined without an event: twice per [`REACHABLE_WINDOW`].
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A follower counts as caught up while it lacks at most this many log entries.
 const MAX_LAG: u64 = 100;
 /// A voter that is unavailable for this long is replaced, if another node is ready.
@@ -120,6 +122,29 @@ impl ClusterSnapshot {
         self.connected().into_iter().filter(is_staying).collect()
     }
 
+    fn other_members(&self) -> impl Iterator<Item = NodeId> {
+        self.view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != self.node)
+    }
+
+    /// The other members that have lost their log and are rejoining.
+    fn rejoining(&self) -> BTreeSet<NodeId> {
+        self.other_members()
+            .filter(|node| self.view.state.members[node].rejoining)
+            .collect()
+    }
+
+    /// Whether the follower `node` is reachable, and lacks at most [`MAX_LAG`] log entries.
+    fn is_caught_up(&self, node: NodeId) -> bool {
+        self.reachable
+            .get(&node)
+            .is_some_and(|matched| matched + MAX_LAG >= self.last_log_index)
+    }
+
     /// Whether the quorum depends on a node that is stopping.
     fn is_stop_blocked(&self) -> bool {
         self.view.effective.is_quorum(&self.connected())
@@ -138,9 +163,9 @@ impl ClusterSnapshot {
 
     /// Returns the next step towards the `target` voters.
     ///
-    /// A leader never demotes itself. If it is not in `target`, it first hands the leadership to a
-    /// node that is.
-    fn approach(&self, target: BTreeSet<NodeId>) -> Option<Action> {
+    /// A leader never removes its own vote. If it is not in `target`, it first hands the
+    /// leadership to a node that is.
+    fn step_towards(&self, target: BTreeSet<NodeId>) -> Option<Action> {
         let ClusterView {
             state, effective, ..
         } = &self.view;
@@ -163,29 +188,6 @@ impl ClusterSnapshot {
         }
 
         change_to(interim)
-    }
-
-    fn other_members(&self) -> impl Iterator<Item = NodeId> {
-        self.view
-            .state
-            .members
-            .keys()
-            .copied()
-            .filter(|node| *node != self.node)
-    }
-
-    /// Whether the follower `node` is reachable, and lacks at most [`MAX_LAG`] log entries.
-    fn is_caught_up(&self, node: NodeId) -> bool {
-        self.reachable
-            .get(&node)
-            .is_some_and(|matched| matched + MAX_LAG >= self.last_log_index)
-    }
-
-    /// The other members that have lost their log and are rejoining.
-    fn rejoining(&self) -> BTreeSet<NodeId> {
-        self.other_members()
-            .filter(|node| self.view.state.members[node].rejoining)
-            .collect()
     }
 
     /// The members that could be voters now.
@@ -350,6 +352,14 @@ impl Planner {
         Some(action)
     }
 
+    /// When to call [`Self::poll_action`] if nothing changes. A stable cluster has no deadline.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.pending
+            .as_ref()
+            .map(|pending| pending.due)
+            .or(self.recheck_at)
+    }
+
     /// Keeps the planner polling while the mere passing of time can change its decision.
     fn schedule_recheck(&mut self, now: LeaseInstant, cluster: &ClusterSnapshot, may_yield: bool) {
         // No event announces that an unresponsive follower has left the reachable window.
@@ -364,7 +374,7 @@ impl Planner {
         self.recheck_at = if is_stable {
             None
         } else {
-            Some(now + REACHABLE_WINDOW / 2)
+            Some(now + RECHECK_INTERVAL)
         };
     }
 
@@ -392,14 +402,6 @@ impl Planner {
         {
             self.demoted_at = None;
         }
-    }
-
-    /// When to call [`Self::poll_action`] if nothing changes. A stable cluster has no deadline.
-    pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.pending
-            .as_ref()
-            .map(|pending| pending.due)
-            .or(self.recheck_at)
     }
 
     /// Returns the most important change that the membership needs.
@@ -444,7 +446,7 @@ impl Planner {
         }
 
         if let Some(target) = self.choose_voters(now, cluster) {
-            return cluster.approach(target);
+            return cluster.step_towards(target);
         }
 
         if let Some(removed) = effective
@@ -534,7 +536,6 @@ pub(super) mod tests {
                 lengthened: false,
                 gate,
                 fenced: None,
-                fence_cause: None,
             };
             state
                 .members
@@ -744,13 +745,13 @@ pub(super) mod tests {
         };
         let target = voters::next(state, &nodes(&[1, 2, 3]), &nodes_away, NodeId(1)).unwrap();
         assert_eq!(
-            cluster.approach(target.clone()),
+            cluster.step_towards(target.clone()),
             Some(Action::ChangeVoters(nodes(&[1, 2])))
         );
 
         cluster.view.effective.voter_sets = vec![nodes(&[1, 2])];
         assert_eq!(
-            cluster.approach(target),
+            cluster.step_towards(target),
             Some(Action::TransferLeadership(NodeId(2)))
         );
     }

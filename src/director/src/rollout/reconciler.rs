@@ -157,7 +157,7 @@ impl Reconciler {
 
     /// Lets the director use its own file, because no director provides the text of `revision`.
     pub fn give_up_waiting(&mut self, revision: u64) {
-        self.known.number = self.known.number.max(revision);
+        self.raise_known_revision(revision);
     }
 
     /// The last pending revision that this process has tried or given up.
@@ -199,20 +199,22 @@ impl Reconciler {
         revision: &Revision,
         replies: Vec<RunningText>,
     ) -> Result<(), String> {
-        let is_installed = replies
+        let is_installed_on_director = replies
             .iter()
             .any(|reply| reply.installed >= revision.number);
         self.fetched = replies
             .into_iter()
             .find_map(|reply| reply.text.filter(|text| has_text(revision, text)));
-
-        if self.fetched.is_none() {
-            if !is_installed || revision.trial().is_some() {
-                return Err("no reachable director runs it".to_owned());
-            }
-            self.superseded = Some(revision.number);
+        if self.fetched.is_some() {
+            return Ok(());
         }
 
+        let is_superseded = is_installed_on_director && revision.trial().is_none();
+        if !is_superseded {
+            return Err("no reachable director runs it".to_owned());
+        }
+
+        self.superseded = Some(revision.number);
         Ok(())
     }
 
@@ -260,7 +262,7 @@ impl Reconciler {
         let number = match (contact, step) {
             (Contact::Starting, _) => node.progress.installed,
             (_, Some(Step::Restore(_))) | (Contact::Current, None) => {
-                node.revisions.current().map_or(0, |new| new.number)
+                node.revisions.current().map_or(0, |current| current.number)
             }
             (_, Some(Step::Try(_) | Step::Adopt(_)) | None) => return,
         };
@@ -269,6 +271,10 @@ impl Reconciler {
             number,
             ..KnownRevision::default()
         };
+    }
+
+    fn raise_known_revision(&mut self, number: u64) {
+        self.known.number = self.known.number.max(number);
     }
 
     /// Builds the job that installs a pending revision. Returns `None` if its text must be fetched.
@@ -298,7 +304,7 @@ impl Reconciler {
         } else {
             Some(self.take_text(node, revision)?)
         };
-        self.give_up_waiting(number);
+        self.raise_known_revision(number);
 
         let progress = Progress {
             installed: number,

@@ -31,6 +31,9 @@ pub enum Condition {
 
 impl Condition {
     /// Combines the reports about the pending `revision`.
+    ///
+    /// A failure outranks any impairment. A director's reason, the first by node name, outranks a
+    /// reason that concerns a VIP.
     pub fn assess(revision: u64, trial: &Trial, reports: &Reports) -> Self {
         let mut impairment = None;
         for (node, report) in reports {

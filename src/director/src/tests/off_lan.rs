@@ -25,7 +25,7 @@ fn gossip(address: [u8; 4], in_vip_subnet: Option<bool>) -> Event {
         rejected: None,
     };
     Event::Peers(PeerLinks {
-        groups: [("a".to_owned(), [(PEER, state)].into())].into(),
+        instances: [("a".to_owned(), [(PEER, state)].into())].into(),
     })
 }
 
