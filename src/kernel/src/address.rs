@@ -26,6 +26,7 @@ use std::time::Duration;
 
 /// The lifetime of a permanent address (`INFINITY_LIFE_TIME`).
 const INFINITE_LIFETIME: u32 = u32::MAX;
+const MAX_FINITE_LIFETIME: u32 = INFINITE_LIFETIME - 1;
 
 /// An address as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,9 +144,7 @@ impl Addresses {
         vips: &[Vip],
         ttl: Duration,
     ) -> Vec<(Vip, KernelError)> {
-        let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1)
-            .unwrap_or(INFINITE_LIFETIME - 1);
-
+        let seconds = lifetime_seconds(ttl);
         let requests = vips
             .iter()
             .map(|vip| self.put_one(interface, *vip, seconds));
@@ -194,6 +193,7 @@ impl Addresses {
     /// Removes those `vips` that belong to hamesh. A missing address or interface is not an error.
     pub async fn remove(&self, interface: &Interface, vips: &[Vip]) -> Result<(), KernelError> {
         let mut known = Vec::new();
+        // These are removed only if the kernel lists them with hamesh's mark.
         let mut unknown = Vec::new();
         for vip in vips {
             let is_own = lock(&self.own).remove(&AddressKey::new(interface, vip));
@@ -238,7 +238,7 @@ impl Addresses {
     /// Deletes `vips` whoever has added them, and returns those that the kernel did not find.
     async fn delete(&self, interface: &Interface, vips: &[Vip]) -> Result<Vec<Vip>, KernelError> {
         let send = async |vip: &Vip| {
-            let message = RouteNetlinkMessage::DelAddress(message(interface.index, *vip));
+            let message = RouteNetlinkMessage::DelAddress(base_message(interface.index, *vip));
             let operation = format!("remove {vip} from {}", interface.name);
             match request(&self.handle, message, 0, operation).await {
                 Ok(()) => Ok(None),
@@ -272,7 +272,7 @@ impl Addresses {
         addresses: &[IpAddr],
     ) -> Result<Vec<(u32, AssignedAddress)>, KernelError> {
         let addresses: BTreeSet<_> = addresses.iter().collect();
-        let assigned = self.all().await?;
+        let assigned = self.list_all().await?;
         Ok(assigned
             .filter(|(_, found)| addresses.contains(&found.vip.address))
             .collect())
@@ -282,14 +282,14 @@ impl Addresses {
     /// 5.18.
     pub async fn added_by_hamesh(&self) -> Result<Vec<IpAddr>, KernelError> {
         let marked = self
-            .all()
+            .list_all()
             .await?
             .filter(|(_, found)| found.origin == Origin::Vip);
         Ok(marked.map(|(_, found)| found.vip.address).collect())
     }
 
     /// Lists all addresses of the host, each with its interface index.
-    async fn all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
+    async fn list_all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
         let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
         let messages =
             replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))?;
@@ -379,7 +379,7 @@ fn is_rejection(error: &KernelError) -> bool {
 }
 
 /// Builds the message that identifies `vip` on the interface with this `index`.
-fn message(index: u32, vip: Vip) -> AddressMessage {
+fn base_message(index: u32, vip: Vip) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = address_family(Family::of(vip.address));
     message.header.prefix_len = vip.prefix_len;
@@ -396,8 +396,8 @@ fn message(index: u32, vip: Vip) -> AddressMessage {
     message
 }
 
-/// Builds the request that adds `vip`: [`message`] plus the address's options. A deletion omits the
-/// options, because it would fail if the label differed.
+/// Builds the request that adds `vip`: [`base_message`] plus the address's options. A deletion
+/// omits the options, because it would fail if the label differed.
 fn add_message(
     index: u32,
     vip: Vip,
@@ -412,7 +412,7 @@ fn add_message(
     } = vip.attributes;
     let flags = AddressFlags::Nodad | AddressFlags::from_bits_retain(flags);
 
-    let mut message = message(index, vip);
+    let mut message = base_message(index, vip);
     let attributes = &mut message.attributes;
     attributes.extend(lifetimes.map(AddressAttribute::CacheInfo));
     attributes.push(AddressAttribute::Flags(flags));
@@ -421,6 +421,12 @@ fn add_message(
     attributes.extend(broadcast.map(AddressAttribute::Broadcast));
 
     RouteNetlinkMessage::NewAddress(message)
+}
+
+/// Rounds `ttl` up to whole seconds, and adds one second.
+fn lifetime_seconds(ttl: Duration) -> u32 {
+    let rounded_up = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
+    u32::try_from(rounded_up + 1).unwrap_or(MAX_FINITE_LIFETIME)
 }
 
 fn lifetimes(valid_seconds: u32, preferred_seconds: u32) -> CacheInfo {
@@ -446,8 +452,8 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
     }
 
     // IFA_ADDRESS holds the peer if there is one. IPv6 omits IFA_LOCAL otherwise.
-    let own = local.or(address)?;
-    let peer = address.filter(|address| *address != own);
+    let local = local.or(address)?;
+    let peer = address.filter(|address| *address != local);
     let attributes = AddressAttributes {
         peer,
         ..AddressAttributes::default()
@@ -456,7 +462,7 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
 
     Some(AssignedAddress {
         vip: Vip {
-            address: own,
+            address: local,
             prefix_len: message.header.prefix_len,
             attributes,
         },

@@ -85,16 +85,9 @@ impl Links {
         parent: &Interface,
         mac: Mac,
     ) -> io::Result<LinkMessage> {
-        let needs_replacement = |link: &LinkMessage| {
-            if is_virtual_router(link, parent.index, mac) {
-                macvlan_mode(link) != Some(MacVlanMode::Bridge)
-            } else {
-                ownership::is_own_device(link)
-            }
-        };
         let mut existing = self.find(name).await?;
         if let Some(link) = &existing
-            && needs_replacement(link)
+            && needs_replacement(link, parent.index, mac)
         {
             self.delete(link).await?;
             existing = None;
@@ -207,9 +200,7 @@ impl Links {
             return Ok(false);
         };
 
-        let detached = LinkXdp::Attached(XdpAttached::None);
-        let is_xdp = |nla: &_| matches!(nla, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached));
-        if link.attributes.iter().any(is_xdp) {
+        if has_xdp_program(&link) {
             return Ok(true);
         }
 
@@ -273,7 +264,7 @@ impl Links {
         for found in &assigned {
             let is_vip = found.origin == Origin::Vip || vips.contains(&found.vip.address);
             if found.usable && !is_vip {
-                add_own_address(&mut link, found.vip);
+                add_fixed_address(&mut link, found.vip);
             }
         }
 
@@ -283,10 +274,10 @@ impl Links {
 
 /// Records one of the interface's fixed addresses. The first IPv4 address and the first IPv6
 /// link-local address become its primary ones.
-fn add_own_address(link: &mut Link, own: Vip) {
-    link.own_addresses.push(own.address);
-    link.networks.push(own.network());
-    match own.address {
+fn add_fixed_address(link: &mut Link, fixed: Vip) {
+    link.own_addresses.push(fixed.address);
+    link.networks.push(fixed.network());
+    match fixed.address {
         IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
         IpAddr::V6(ip) if ip.is_unicast_link_local() => {
             link.link_local_v6 = link.link_local_v6.or(Some(ip));
@@ -304,6 +295,23 @@ fn mac_address(link: &LinkMessage) -> Option<Mac> {
             None
         }
     })
+}
+
+/// Whether [`Links::ensure_macvlan`] must delete `link` before it creates its macvlan.
+fn needs_replacement(link: &LinkMessage, parent: u32, mac: Mac) -> bool {
+    if is_virtual_router(link, parent, mac) {
+        macvlan_mode(link) != Some(MacVlanMode::Bridge)
+    } else {
+        ownership::is_own_device(link)
+    }
+}
+
+/// Whether an XDP program is attached to `link`.
+fn has_xdp_program(link: &LinkMessage) -> bool {
+    let detached = LinkXdp::Attached(XdpAttached::None);
+    link.attributes
+        .iter()
+        .any(|nla| matches!(nla, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached)))
 }
 
 /// Whether `link` is a macvlan with the address `mac` on the interface with the index `parent`.

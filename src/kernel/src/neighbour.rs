@@ -4,6 +4,7 @@ use super::error::KernelError;
 use super::link::Links;
 use super::netlink::io_error;
 use futures_util::TryStreamExt;
+use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
@@ -27,7 +28,7 @@ pub struct Device {
     /// Its name.
     pub name: String,
     /// Its Ethernet address.
-    pub mac: Option<[u8; 6]>,
+    pub mac: Option<Mac>,
     /// Whether it resolves addresses with ARP and NDP.
     pub uses_arp: bool,
     /// The index of the device below a VLAN or macvlan.
@@ -46,7 +47,7 @@ pub struct NeighbourEntry {
     /// The index of the device or bridge port.
     pub device: u32,
     /// The host's Ethernet address.
-    pub mac: [u8; 6],
+    pub mac: Mac,
     /// The host's IP address. A bridge entry has none.
     pub address: Option<IpAddr>,
     /// Whether its state is REACHABLE.
@@ -178,7 +179,7 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     let mut age = 0;
     for attribute in &message.attributes {
         if let NeighbourAttribute::LinkLayerAddress(bytes) = attribute {
-            mac = <[u8; 6]>::try_from(&bytes[..]).ok();
+            mac = Mac::try_from(&bytes[..]).ok();
         } else if let NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) = attribute {
             address = Some(IpAddr::V4(*ip));
         } else if let NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) = attribute {

@@ -38,6 +38,8 @@ const TERMINATION_GRACE: Duration = Duration::from_secs(2);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of bytes that [`is_text_file`] examines.
 const TEXT_SAMPLE_BYTES: u64 = 128;
+/// The environment variables that a script does not inherit.
+const REMOVED_VARIABLES: [&str; 4] = ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"];
 
 /// The reason why a command did not start or did not succeed.
 #[derive(Debug, thiserror::Error)]
@@ -107,18 +109,6 @@ pub struct Completion {
     pub output: String,
 }
 
-/// How a command has ended.
-#[derive(Debug, Display, Serialize, Deserialize)]
-pub enum Outcome {
-    /// It has exited with this code.
-    #[display("exit status: {_0}")]
-    Exited(i32),
-    /// A signal or its time limit has ended it.
-    Aborted(String),
-    /// A local problem has kept it from starting.
-    NotStarted(String),
-}
-
 impl Completion {
     /// The result for a command that could not be started.
     pub fn not_started(cause: impl fmt::Display) -> Self {
@@ -136,6 +126,18 @@ impl Completion {
             Err(self.to_string())
         }
     }
+}
+
+/// How a command has ended.
+#[derive(Debug, Display, Serialize, Deserialize)]
+pub enum Outcome {
+    /// It has exited with this code.
+    #[display("exit status: {_0}")]
+    Exited(i32),
+    /// A signal or its time limit has ended it.
+    Aborted(String),
+    /// A local problem has kept it from starting.
+    NotStarted(String),
 }
 
 /// Runs a command until it exits or exceeds its time limit. Dropping the future kills it.
@@ -388,7 +390,7 @@ fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
 
-        for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
+        for variable in REMOVED_VARIABLES {
             command.env_remove(variable);
         }
 

@@ -16,13 +16,6 @@ use netlink_packet_route::rule::{
 };
 use std::io;
 
-fn encode_realms(Realms { from, to }: Realms) -> RouteRealm {
-    RouteRealm {
-        source: from,
-        destination: to,
-    }
-}
-
 /// Builds the message that adds or removes `route`. `operation` describes the request in errors.
 ///
 /// Fails with `ENODEV` if the route uses a missing interface.
@@ -166,6 +159,24 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
     metrics
 }
 
+fn encode_realms(Realms { from, to }: Realms) -> RouteRealm {
+    RouteRealm {
+        source: from,
+        destination: to,
+    }
+}
+
+/// Looks up the index of the interface `device`. Fails with `ENODEV` if it does not exist.
+async fn interface_index(links: &Links, device: &str, operation: &str) -> Result<u32, KernelError> {
+    let found = links
+        .find(device)
+        .await
+        .map_err(|error| KernelError::new(operation, error))?;
+    let found = found
+        .ok_or_else(|| KernelError::new(operation, io::Error::from_raw_os_error(libc::ENODEV)))?;
+    Ok(found.header.index)
+}
+
 /// Whether hamesh added `message` with the destination, type of service, table, metric and gateway
 /// of `route`.
 pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
@@ -216,28 +227,6 @@ pub(super) fn route_destination(message: &RouteMessage) -> String {
     }
 
     "default".to_owned()
-}
-
-/// Returns the priority of a dumped rule. The kernel omits the attribute if the priority is 0.
-pub(super) fn rule_priority(message: &RuleMessage) -> u32 {
-    for attribute in &message.attributes {
-        if let RuleAttribute::Priority(priority) = attribute {
-            return *priority;
-        }
-    }
-
-    0
-}
-
-/// Looks up the index of the interface `device`. Fails with `ENODEV` if it does not exist.
-async fn interface_index(links: &Links, device: &str, operation: &str) -> Result<u32, KernelError> {
-    let found = links
-        .find(device)
-        .await
-        .map_err(|error| KernelError::new(operation, error))?;
-    let found = found
-        .ok_or_else(|| KernelError::new(operation, io::Error::from_raw_os_error(libc::ENODEV)))?;
-    Ok(found.header.index)
 }
 
 /// Builds the message that adds or removes `rule`.
@@ -330,4 +319,15 @@ pub(super) fn rule_matches(rule: &Rule, message: &RuleMessage) -> bool {
             .attributes
             .iter()
             .all(|nla| message.attributes.contains(nla))
+}
+
+/// Returns the priority of a dumped rule. The kernel omits the attribute if the priority is 0.
+pub(super) fn rule_priority(message: &RuleMessage) -> u32 {
+    for attribute in &message.attributes {
+        if let RuleAttribute::Priority(priority) = attribute {
+            return *priority;
+        }
+    }
+
+    0
 }

@@ -161,11 +161,7 @@ impl Routes {
     pub async fn set_local(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
         for family in [Family::V4, Family::V6] {
             for route in self.list_own(family).await? {
-                let is_needed = addresses.iter().any(|ip| {
-                    route
-                        .attributes
-                        .contains(&RouteAttribute::Destination((*ip).into()))
-                });
+                let is_needed = addresses.iter().any(|ip| has_destination(&route, *ip));
                 if route.header.table == LOCAL_TABLE && !is_needed {
                     let operation = "remove a local route to a VIP".to_owned();
                     self.delete(RouteNetlinkMessage::DelRoute(route), operation)
@@ -190,24 +186,25 @@ impl Routes {
         let message =
             RouteNetlinkMessage::NewRoute(encode_route(route, &self.links, &operation).await?);
         let family = Family::of(route.to.addr());
-        let is_exclusive = family == Family::V6;
-        let mut flags = NLM_F_CREATE;
-        if is_exclusive {
-            flags |= NLM_F_EXCL;
+        let flags = match family {
+            Family::V4 => NLM_F_CREATE,
+            Family::V6 => NLM_F_CREATE | NLM_F_EXCL,
+        };
+
+        let conflict = match request(self.links.handle(), message, flags, operation).await {
+            Err(error) if error.errno() == Some(libc::EEXIST) => error,
+            result => return result,
+        };
+        // Without NLM_F_EXCL, only an identical route causes EEXIST.
+        if family == Family::V4 {
+            return Ok(());
         }
 
-        match request(self.links.handle(), message, flags, operation).await {
-            // Without NLM_F_EXCL, only an identical route causes EEXIST.
-            Err(error) if error.errno() == Some(libc::EEXIST) && !is_exclusive => Ok(()),
-            Err(error) if error.errno() == Some(libc::EEXIST) => {
-                let existing = self.list_own(family).await?;
-                if existing.iter().any(|message| route_matches(route, message)) {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            }
-            result => result,
+        let existing = self.list_own(family).await?;
+        if existing.iter().any(|message| route_matches(route, message)) {
+            Ok(())
+        } else {
+            Err(conflict)
         }
     }
 
@@ -258,4 +255,10 @@ impl Routes {
             .await
             .map_err(|error| KernelError::new("list routes", io_error(error)))
     }
+}
+
+fn has_destination(route: &RouteMessage, address: IpAddr) -> bool {
+    route
+        .attributes
+        .contains(&RouteAttribute::Destination(address.into()))
 }

@@ -12,6 +12,7 @@ use hamesh_model::ipvs::{
     ServerStats, Service, ServiceKey, ServiceStats, Settings, Table,
 };
 use hamesh_state::command::Family;
+use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU32;
 
 /// The number of changes per system call. This amortises the call, and still completes within
@@ -20,25 +21,32 @@ pub const BATCH_SIZE: usize = 256;
 /// `IPVS_GENL_VERSION`.
 const GENL_VERSION: u8 = 1;
 /// A service that is added and removed again for a side effect. Its firewall mark is unused.
-const PLACEHOLDER: ServiceKey = ServiceKey::Mark(NonZeroU32::MAX, Family::V4);
+const PLACEHOLDER_SERVICE: ServiceKey = ServiceKey::Mark(NonZeroU32::MAX, Family::V4);
+/// The server of [`PLACEHOLDER_SERVICE`], at a documentation address (RFC 5737).
+const PLACEHOLDER_SERVER: Endpoint = Endpoint {
+    ip: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    port: 0,
+};
 
 /// A client for the IPVS table of the network namespace in which it was opened.
 ///
 /// All methods block. They fail if the kernel rejects a request or its reply cannot be decoded.
 #[derive(Debug)]
-pub struct Ipvs(GenlSocket);
+pub struct Ipvs {
+    socket: GenlSocket,
+}
 
 impl Ipvs {
     /// Opens the netlink socket. Fails with `NotFound` if the kernel has no IPVS.
     pub fn open() -> Result<Self, KernelError> {
         GenlSocket::open("IPVS", GENL_VERSION)
-            .map(Self)
+            .map(|socket| Self { socket })
             .map_err(|error| KernelError::new("open IPVS", error))
     }
 
     /// Lists all services, without their servers.
     pub fn services(&mut self) -> Result<Vec<ServiceEntry>, KernelError> {
-        let services = self.0.dump(
+        let services = self.socket.dump(
             command::GET_SERVICE,
             Writer::default(),
             codec::decode_service,
@@ -51,8 +59,8 @@ impl Ipvs {
     pub fn servers(&mut self, key: &ServiceKey) -> Result<Vec<ServerEntry>, KernelError> {
         let decode = |bytes: &[u8]| codec::decode_server(bytes, key.family());
         let servers = self
-            .0
-            .dump(command::GET_DEST, codec::encode_server_query(key), decode);
+            .socket
+            .dump(command::GET_DEST, codec::encode_key(key), decode);
         servers.map_err(|error| {
             KernelError::new(format!("list the servers of IPVS service {key}"), error)
         })
@@ -107,7 +115,7 @@ impl Ipvs {
         let mut failures = Vec::new();
         for batch in changes.chunks(BATCH_SIZE) {
             let requests = batch.iter().map(codec::encode_change).collect();
-            match self.0.execute_batch(requests) {
+            match self.socket.execute_batch(requests) {
                 Ok(errors) => {
                     for Rejection { index, error } in errors {
                         failures.push(match batch.get(index) {
@@ -123,11 +131,18 @@ impl Ipvs {
         failures
     }
 
+    fn apply_one(&mut self, change: Change) -> Result<(), KernelError> {
+        self.apply(&[change]).pop().map_or(Ok(()), Err)
+    }
+
     /// Loads a scheduler's kernel module by adding and removing a service with an unused firewall
     /// mark.
     pub fn load_scheduler(&mut self, scheduler: &str) -> Result<(), KernelError> {
-        self.apply_one(Change::AddService(PLACEHOLDER, Settings::new(scheduler)))?;
-        self.apply_one(Change::RemoveService(PLACEHOLDER))
+        self.apply_one(Change::AddService(
+            PLACEHOLDER_SERVICE,
+            Settings::new(scheduler),
+        ))?;
+        self.apply_one(Change::RemoveService(PLACEHOLDER_SERVICE))
     }
 
     /// Makes the kernel expire the connections and UDP flows of all servers that have been removed,
@@ -142,30 +157,24 @@ impl Ipvs {
         scheduler: &str,
     ) -> Result<(), KernelError> {
         const SYSCTL: &str = "expire_nodest_conn";
-        // A documentation address (RFC 5737).
-        let server = Endpoint {
-            ip: [192, 0, 2, 1].into(),
-            port: 0,
-        };
 
-        self.apply_one(Change::AddService(PLACEHOLDER, Settings::new(scheduler)))?;
+        self.apply_one(Change::AddService(
+            PLACEHOLDER_SERVICE,
+            Settings::new(scheduler),
+        ))?;
         let added = self.apply_one(Change::AddServer(
-            PLACEHOLDER,
-            server,
+            PLACEHOLDER_SERVICE,
+            PLACEHOLDER_SERVER,
             RealServer::new(Forwarding::Direct, 0),
         ));
 
         // Errors are held back until the placeholder has been removed and the sysctl restored.
         let enabled = sysctl::replace_ipvs_flag(SYSCTL, true);
-        let removed = self.apply_one(Change::RemoveService(PLACEHOLDER));
+        let removed = self.apply_one(Change::RemoveService(PLACEHOLDER_SERVICE));
         let was_set = enabled?;
         sysctl::replace_ipvs_flag(SYSCTL, was_set)?;
 
         added.and(removed)
-    }
-
-    fn apply_one(&mut self, change: Change) -> Result<(), KernelError> {
-        self.apply(&[change]).pop().map_or(Ok(()), Err)
     }
 
     /// Removes all services, including those of other programs.
@@ -175,7 +184,7 @@ impl Ipvs {
 
     /// Reads the connection timeouts.
     pub fn timeouts(&mut self) -> Result<IpvsTimeouts, KernelError> {
-        let reply = self.0.query(command::GET_CONFIG, Writer::default());
+        let reply = self.socket.query(command::GET_CONFIG, Writer::default());
         let timeouts = reply.and_then(|reply| codec::decode_timeouts(&reply.attributes));
         timeouts.map_err(|error| KernelError::new("read IPVS timeouts", error))
     }
@@ -188,7 +197,7 @@ impl Ipvs {
 
     /// Lists the running sync daemons.
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, KernelError> {
-        let daemons = self.0.dump(
+        let daemons = self.socket.dump(
             command::GET_DAEMON,
             Writer::default(),
             codec::decode_sync_daemon,
@@ -229,7 +238,7 @@ impl Ipvs {
     ) -> Result<(), KernelError> {
         let failed = |error| KernelError::new(operation, error);
         let mut failures = self
-            .0
+            .socket
             .execute_batch(vec![Request {
                 command,
                 attributes,

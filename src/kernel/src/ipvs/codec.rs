@@ -108,20 +108,29 @@ mod flag {
     pub(super) const THIRD: u32 = 0x20;
 }
 
-/// `IP_VS_TUNNEL_ENCAP_FLAG_*`.
-const CHECKSUM: u16 = 1;
-const REMOTE_CHECKSUM: u16 = 2;
-
 /// The forwarding methods in `IP_VS_CONN_F_*`.
-const NAT: u32 = 0;
-const TUNNEL: u32 = 2;
-const DIRECT: u32 = 3;
-const FWD_MASK: u32 = 7;
+mod method {
+    pub(super) const NAT: u32 = 0;
+    pub(super) const TUNNEL: u32 = 2;
+    pub(super) const DIRECT: u32 = 3;
+    pub(super) const MASK: u32 = 7;
+}
 
 /// `IP_VS_CONN_F_TUNNEL_TYPE_*`.
-const IPIP: u8 = 0;
-const GUE: u8 = 1;
-const GRE: u8 = 2;
+mod tunnel_type {
+    pub(super) const IPIP: u8 = 0;
+    pub(super) const GUE: u8 = 1;
+    pub(super) const GRE: u8 = 2;
+}
+
+/// `IP_VS_TUNNEL_ENCAP_FLAG_*`.
+mod tunnel_flag {
+    pub(super) const CHECKSUM: u16 = 1;
+    pub(super) const REMOTE_CHECKSUM: u16 = 2;
+}
+
+const AF_INET: u16 = 2;
+const AF_INET6: u16 = 10;
 
 /// A service as the kernel lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,40 +158,39 @@ pub struct ServerEntry {
 
 /// Builds the request that applies `change`.
 pub(super) fn encode_change(change: &Change) -> Request {
-    let mut writer = Writer::default().nested(attribute::SERVICE, |inner| {
-        put_key(inner, change.key());
-        if let Change::AddService(key, settings) | Change::SetService(key, settings) = change {
-            put_settings(inner, key.family(), settings);
+    let (command, attributes) = match change {
+        Change::AddService(key, settings) => (command::NEW_SERVICE, encode_service(key, settings)),
+        Change::SetService(key, settings) => (command::SET_SERVICE, encode_service(key, settings)),
+        Change::RemoveService(key) => (command::DEL_SERVICE, encode_key(key)),
+        Change::AddServer(key, endpoint, server) => {
+            (command::NEW_DEST, encode_server(key, endpoint, server))
         }
-    });
-
-    if let Change::AddServer(_, endpoint, server) | Change::SetServer(_, endpoint, server) = change
-    {
-        writer = writer.nested(attribute::DEST, |inner| {
-            put_endpoint(inner, endpoint);
-            put_server(inner, server);
-        });
-    } else if let Change::RemoveServer(_, endpoint) = change {
-        writer = writer.nested(attribute::DEST, |inner| put_endpoint(inner, endpoint));
-    }
-
-    let command = match change {
-        Change::AddService(..) => command::NEW_SERVICE,
-        Change::SetService(..) => command::SET_SERVICE,
-        Change::RemoveService(_) => command::DEL_SERVICE,
-        Change::AddServer(..) => command::NEW_DEST,
-        Change::SetServer(..) => command::SET_DEST,
-        Change::RemoveServer(..) => command::DEL_DEST,
+        Change::SetServer(key, endpoint, server) => {
+            (command::SET_DEST, encode_server(key, endpoint, server))
+        }
+        Change::RemoveServer(key, endpoint) => {
+            let attributes =
+                encode_key(key).nested(attribute::DEST, |inner| put_endpoint(inner, endpoint));
+            (command::DEL_DEST, attributes)
+        }
     };
+
     Request {
         command,
-        attributes: writer,
+        attributes,
     }
 }
 
-/// The attributes of a request that lists the servers of the service `key`.
-pub(super) fn encode_server_query(key: &ServiceKey) -> Writer {
+/// The attributes of a request that only names the service `key`.
+pub(super) fn encode_key(key: &ServiceKey) -> Writer {
     Writer::default().nested(attribute::SERVICE, |inner| put_key(inner, key))
+}
+
+fn encode_service(key: &ServiceKey, settings: &Settings) -> Writer {
+    Writer::default().nested(attribute::SERVICE, |inner| {
+        put_key(inner, key);
+        put_settings(inner, key.family(), settings);
+    })
 }
 
 pub(super) fn decode_service(bytes: &[u8]) -> io::Result<ServiceEntry> {
@@ -197,6 +205,13 @@ pub(super) fn decode_service(bytes: &[u8]) -> io::Result<ServiceEntry> {
         key,
         settings,
         traffic,
+    })
+}
+
+fn encode_server(key: &ServiceKey, endpoint: &Endpoint, server: &RealServer) -> Writer {
+    encode_key(key).nested(attribute::DEST, |inner| {
+        put_endpoint(inner, endpoint);
+        put_server(inner, server);
     })
 }
 
@@ -451,45 +466,53 @@ fn put_endpoint(writer: &mut Writer, endpoint: &Endpoint) {
 }
 
 fn put_server(writer: &mut Writer, server: &RealServer) {
-    let (method, tunnel) = match server.forwarding {
-        Forwarding::Nat => (NAT, None),
-        Forwarding::Direct => (DIRECT, None),
-        Forwarding::Tunnel(tunnel) => (TUNNEL, Some(tunnel)),
-        Forwarding::Other(method) => (method.into(), None),
+    let method = match server.forwarding {
+        Forwarding::Nat => method::NAT,
+        Forwarding::Direct => method::DIRECT,
+        Forwarding::Tunnel(_) => method::TUNNEL,
+        Forwarding::Other(method) => method.into(),
     };
     writer.u32(dest::FWD_METHOD, method);
     writer.u32(dest::WEIGHT, server.weight);
     writer.u32(dest::U_THRESH, server.upper_threshold);
     writer.u32(dest::L_THRESH, server.lower_threshold);
 
-    let flags = |checksum| match checksum {
-        Checksum::None => 0,
-        Checksum::Full => CHECKSUM,
-        Checksum::Remote => REMOTE_CHECKSUM,
-    };
-    match tunnel {
-        None => {}
-        Some(Tunnel::Ipip) => writer.u8(dest::TUN_TYPE, IPIP),
-        Some(Tunnel::Gue { port, checksum }) => {
-            writer.u8(dest::TUN_TYPE, GUE);
-            writer.be16(dest::TUN_PORT, port);
-            writer.u16(dest::TUN_FLAGS, flags(checksum));
-        }
-        Some(Tunnel::Gre { checksum }) => {
-            writer.u8(dest::TUN_TYPE, GRE);
-            writer.u16(dest::TUN_FLAGS, flags(checksum));
-        }
+    if let Forwarding::Tunnel(tunnel) = server.forwarding {
+        put_tunnel(writer, tunnel);
     }
 }
 
 fn get_forwarding(attributes: &Attributes<'_>) -> io::Result<Forwarding> {
-    let method = attributes.u32(dest::FWD_METHOD)? & FWD_MASK;
+    let method = attributes.u32(dest::FWD_METHOD)? & method::MASK;
     Ok(match method {
-        NAT => Forwarding::Nat,
-        DIRECT => Forwarding::Direct,
-        TUNNEL => Forwarding::Tunnel(get_tunnel(attributes)?),
+        method::NAT => Forwarding::Nat,
+        method::DIRECT => Forwarding::Direct,
+        method::TUNNEL => Forwarding::Tunnel(get_tunnel(attributes)?),
         other => Forwarding::Other(u8::try_from(other).unwrap_or(u8::MAX)),
     })
+}
+
+fn put_tunnel(writer: &mut Writer, tunnel: Tunnel) {
+    match tunnel {
+        Tunnel::Ipip => writer.u8(dest::TUN_TYPE, tunnel_type::IPIP),
+        Tunnel::Gue { port, checksum } => {
+            writer.u8(dest::TUN_TYPE, tunnel_type::GUE);
+            writer.be16(dest::TUN_PORT, port);
+            writer.u16(dest::TUN_FLAGS, checksum_flags(checksum));
+        }
+        Tunnel::Gre { checksum } => {
+            writer.u8(dest::TUN_TYPE, tunnel_type::GRE);
+            writer.u16(dest::TUN_FLAGS, checksum_flags(checksum));
+        }
+    }
+}
+
+fn checksum_flags(checksum: Checksum) -> u16 {
+    match checksum {
+        Checksum::None => 0,
+        Checksum::Full => tunnel_flag::CHECKSUM,
+        Checksum::Remote => tunnel_flag::REMOTE_CHECKSUM,
+    }
 }
 
 fn get_tunnel(attributes: &Attributes<'_>) -> io::Result<Tunnel> {
@@ -497,9 +520,9 @@ fn get_tunnel(attributes: &Attributes<'_>) -> io::Result<Tunnel> {
     let flags = attributes
         .optional(dest::TUN_FLAGS, Attributes::u16)?
         .unwrap_or(0);
-    let checksum = if flags & REMOTE_CHECKSUM != 0 {
+    let checksum = if flags & tunnel_flag::REMOTE_CHECKSUM != 0 {
         Checksum::Remote
-    } else if flags & CHECKSUM != 0 {
+    } else if flags & tunnel_flag::CHECKSUM != 0 {
         Checksum::Full
     } else {
         Checksum::None
@@ -507,12 +530,12 @@ fn get_tunnel(attributes: &Attributes<'_>) -> io::Result<Tunnel> {
 
     match kind {
         // Before Linux 5.2, IPIP is the only tunnel type.
-        None | Some(IPIP) => Ok(Tunnel::Ipip),
-        Some(GUE) => Ok(Tunnel::Gue {
+        None | Some(tunnel_type::IPIP) => Ok(Tunnel::Ipip),
+        Some(tunnel_type::GUE) => Ok(Tunnel::Gue {
             port: attributes.be16(dest::TUN_PORT)?,
             checksum,
         }),
-        Some(GRE) => Ok(Tunnel::Gre { checksum }),
+        Some(tunnel_type::GRE) => Ok(Tunnel::Gre { checksum }),
         Some(other) => Err(unsupported(&format!("tunnel type {other}"))),
     }
 }
@@ -526,9 +549,6 @@ fn get_traffic(attributes: &Attributes<'_>) -> io::Result<Traffic> {
         bytes_out: attributes.u64(stats::OUTBYTES)?,
     })
 }
-
-const AF_INET: u16 = 2;
-const AF_INET6: u16 = 10;
 
 fn family_number(family: Family) -> u16 {
     match family {

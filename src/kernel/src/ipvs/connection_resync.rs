@@ -25,6 +25,8 @@ const DEFAULT_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 81);
 const DEFAULT_PORT: u16 = 8848;
 /// The TTL that keeps the messages on this host.
 const LOOPBACK_TTL: u8 = 0;
+/// The lowest TTL with which the messages reach other hosts.
+const LAN_TTL: u8 = 1;
 
 const PROTOCOL_VERSION: u8 = 1;
 /// The size of `struct ip_vs_sync_mesg`.
@@ -84,7 +86,7 @@ pub fn resync_connections(
 /// Sends the connections and persistence templates of `services` to the backup daemons of the other
 /// directors, with the settings of `master`. Returns their number. Blocks.
 pub fn send_connections(master: &SyncDaemon, services: &Table) -> Result<usize, KernelError> {
-    let ttl = master.ttl.unwrap_or(1).max(1);
+    let ttl = master.ttl.unwrap_or(LAN_TTL).max(LAN_TTL);
     let count =
         replay(master, ttl, |entry| entry.for_other_directors(services)).map_err(|error| {
             KernelError::new("send the IPVS connections to the other directors", error)
@@ -190,12 +192,12 @@ impl MessageSender {
 }
 
 /// Builds a message with the sync ID `id` from encoded entries.
-fn encode_message(id: u8, connections: &[Vec<u8>]) -> Vec<u8> {
-    let payload = connections.concat();
+fn encode_message(id: u8, entries: &[Vec<u8>]) -> Vec<u8> {
+    let payload = entries.concat();
     let size = u16::try_from(HEADER_LEN + payload.len())
         .unwrap_or(u16::MAX)
         .to_be_bytes();
-    let count = u8::try_from(connections.len()).unwrap_or(u8::MAX);
+    let count = u8::try_from(entries.len()).unwrap_or(u8::MAX);
 
     // The zeros are reserved bytes.
     let header = [0, id, size[0], size[1], count, PROTOCOL_VERSION, 0, 0];
@@ -255,6 +257,7 @@ impl Entry {
         };
         let client = parse_endpoint(client, client_port)?;
         let server = parse_endpoint(server, server_port)?;
+        // A timeout of 0 would select the default.
         let remaining = remaining.parse::<u32>().ok()?.max(1);
 
         let is_template = client.port == 0 && server.port != INVALID_TEMPLATE_PORT;
@@ -377,7 +380,9 @@ impl Entry {
         };
         let endpoints = [self.client, self.service, self.server];
 
-        let mut bytes = vec![u8::from(is_ipv6), self.protocol as u8];
+        // `STYPE_F_INET6` is the lowest bit of the type.
+        let entry_type = u8::from(is_ipv6);
+        let mut bytes = vec![entry_type, self.protocol as u8];
         bytes.extend(size.to_be_bytes());
         bytes.extend(self.flags.to_be_bytes());
         bytes.extend(self.state.to_be_bytes());

@@ -20,6 +20,9 @@ const CTRL_CMD_GETFAMILY: u8 = 3;
 const CTRL_ATTR_FAMILY_ID: u16 = 1;
 const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 
+/// Each message in a datagram starts at a multiple of this many bytes.
+const NLMSG_ALIGNTO: usize = 4;
+
 /// Large enough for one batch of requests, or an error reply to each.
 const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
@@ -137,7 +140,7 @@ impl GenlSocket {
             return Ok(Vec::new());
         }
 
-        let first = self.sequence.wrapping_add(1);
+        let first_sequence = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
         for (index, request) in requests.into_iter().enumerate() {
             // The kernel always reports errors, so only the last request needs an acknowledgement.
@@ -146,23 +149,23 @@ impl GenlSocket {
         }
         self.socket.send(&bytes, 0)?;
 
-        let mut failures = Vec::new();
-        let mut complete = false;
+        let mut rejections = Vec::new();
+        let mut is_last_answered = false;
         for reply in self.receive_all()? {
-            let index = usize::try_from(reply.header.sequence_number.wrapping_sub(first))
+            let index = usize::try_from(reply.header.sequence_number.wrapping_sub(first_sequence))
                 .unwrap_or(usize::MAX);
             let NetlinkPayload::Error(error) = reply.payload else {
                 continue;
             };
-            complete |= index + 1 == count;
+            is_last_answered |= index + 1 == count;
             if let Some(code) = error.code {
                 let error = io::Error::from_raw_os_error(-code.get());
-                failures.push(Rejection { index, error });
+                rejections.push(Rejection { index, error });
             }
         }
 
-        if complete {
-            Ok(failures)
+        if is_last_answered {
+            Ok(rejections)
         } else {
             Err(io::Error::other(
                 "no netlink acknowledgement for the last request",
@@ -254,7 +257,7 @@ impl GenlSocket {
                 let reply = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
                 let length = usize::try_from(reply.header.length)
                     .unwrap_or(rest.len())
-                    .next_multiple_of(4);
+                    .next_multiple_of(NLMSG_ALIGNTO);
                 rest = rest.get(length..).unwrap_or_default();
                 replies.push(reply);
             }

@@ -53,7 +53,7 @@ pub struct VrrpSocket {
     socket: Socket,
     family: Family,
     /// The index of the interface that the socket is bound to.
-    interface: u32,
+    interface_index: u32,
 }
 
 impl VrrpSocket {
@@ -83,26 +83,6 @@ impl VrrpSocket {
 
         this.join(multicast_group(family))?;
         Ok(this)
-    }
-
-    /// Joins another multicast group. Joining a group twice is not an error.
-    ///
-    /// # Errors
-    /// Fails if the group has the wrong address family or the interface was removed.
-    pub fn join(&self, group: IpAddr) -> io::Result<()> {
-        let socket = &self.socket;
-        let joined = match (self.family, group) {
-            (Family::V4, IpAddr::V4(group)) => {
-                socket.join_multicast_v4_n(&group, &InterfaceIndexOrAddress::Index(self.interface))
-            }
-            (Family::V6, IpAddr::V6(group)) => socket.join_multicast_v6(&group, self.interface),
-            (Family::V4 | Family::V6, _) => Err(io::ErrorKind::InvalidInput.into()),
-        };
-
-        match joined {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(()),
-            result => result,
-        }
     }
 
     /// Opens a socket that only sends, from the virtual MAC `device`. Its packets may have a source
@@ -148,8 +128,31 @@ impl VrrpSocket {
         Ok(Self {
             socket,
             family,
-            interface: interface.index,
+            interface_index: interface.index,
         })
+    }
+
+    /// Joins another multicast group. Joining a group twice is not an error.
+    ///
+    /// # Errors
+    /// Fails if the group has the wrong address family or the interface was removed.
+    pub fn join(&self, group: IpAddr) -> io::Result<()> {
+        let socket = &self.socket;
+        let joined = match (self.family, group) {
+            (Family::V4, IpAddr::V4(group)) => socket.join_multicast_v4_n(
+                &group,
+                &InterfaceIndexOrAddress::Index(self.interface_index),
+            ),
+            (Family::V6, IpAddr::V6(group)) => {
+                socket.join_multicast_v6(&group, self.interface_index)
+            }
+            (Family::V4 | Family::V6, _) => Err(io::ErrorKind::InvalidInput.into()),
+        };
+
+        match joined {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(()),
+            result => result,
+        }
     }
 
     /// Sends `packets` in order until one fails, and returns the number sent.
@@ -166,7 +169,7 @@ impl VrrpSocket {
         packets: &[Vec<u8>],
     ) -> io::Result<usize> {
         let hops = i32::from(ttl).to_ne_bytes();
-        let interface = self.interface.to_ne_bytes();
+        let interface = self.interface_index.to_ne_bytes();
         let control = match (self.family, source, destination) {
             (Family::V4, IpAddr::V4(source), IpAddr::V4(_)) => {
                 // `in_pktinfo`: the interface, the source and a field that sending ignores.
@@ -189,7 +192,7 @@ impl VrrpSocket {
 
         let to: SockAddr = match destination {
             IpAddr::V4(to) => SocketAddrV4::new(to, 0).into(),
-            IpAddr::V6(to) => SocketAddrV6::new(to, 0, 0, self.interface).into(),
+            IpAddr::V6(to) => SocketAddrV6::new(to, 0, 0, self.interface_index).into(),
         };
         sys::send_batch(&self.socket, &to, &control.concat(), packets)
     }
@@ -231,7 +234,8 @@ impl VrrpSocket {
             match self.family {
                 Family::V4 => {
                     let length = rustix::io::read(&self.socket, &mut *buffer)?;
-                    if let Some(parsed) = parse_ipv4_header(&buffer[..length], self.interface) {
+                    if let Some(parsed) = parse_ipv4_header(&buffer[..length], self.interface_index)
+                    {
                         return Ok(parsed);
                     }
                 }
@@ -273,17 +277,24 @@ impl PacketLayout {
 /// Parses the IPv4 header of `packet` (RFC 791 section 3.1), which the kernel has validated.
 /// Returns `None` if the header is truncated.
 fn parse_ipv4_header(packet: &[u8], interface: u32) -> Option<PacketLayout> {
-    let header: &[u8; 20] = packet.first_chunk()?;
+    const MIN_HEADER_LEN: usize = 20;
+    const TTL_OFFSET: usize = 8;
+    const SOURCE_OFFSET: usize = 12;
+    const DESTINATION_OFFSET: usize = 16;
+
+    let header: &[u8; MIN_HEADER_LEN] = packet.first_chunk()?;
     // The low four bits are the header length in 32-bit words.
     let header_len = usize::from(header[0] & 0xf) * 4;
     if header_len > packet.len() {
         return None;
     }
 
+    let source: [u8; 4] = *header[SOURCE_OFFSET..].first_chunk()?;
+    let destination: [u8; 4] = *header[DESTINATION_OFFSET..].first_chunk()?;
     let info = PacketInfo {
-        source: IpAddr::from([header[12], header[13], header[14], header[15]]),
-        destination: IpAddr::from([header[16], header[17], header[18], header[19]]),
-        ttl: header[8],
+        source: IpAddr::from(source),
+        destination: IpAddr::from(destination),
+        ttl: header[TTL_OFFSET],
         interface,
         length: packet.len(),
     };
