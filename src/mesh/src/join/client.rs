@@ -22,7 +22,7 @@ use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_state::command::{NodeId, Role};
 use quinn::{
-    Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode,
+    Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode, VarInt,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -46,6 +46,11 @@ const UNKNOWN_CA: u8 = 48;
 /// The number of packets that [`explain_timeout`] sends. They must span more than a second, because
 /// Linux sends a peer at most one ICMP error per second.
 const ICMP_PROBES: usize = 6;
+const ICMP_PROBE_INTERVAL: Duration = Duration::from_millis(300);
+/// The TLS server name for a director. It is not verified, because the token pins the key.
+const SERVER_NAME: &str = "member.hamesh.internal";
+/// The close code after a completed request or probe.
+const DONE: VarInt = VarInt::from_u32(0);
 /// How long a closing endpoint waits for its peers to be notified.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How many times [`ProbeListener::close`] checks whether its port is free.
@@ -139,18 +144,18 @@ pub struct FailedAttempt {
     reason: String,
 }
 
-/// A director's response, with the address that it came from.
-struct DirectorReply<T> {
-    address: SocketAddr,
-    value: T,
-}
-
 fn format_attempts(tried: &[FailedAttempt]) -> String {
     tried
         .iter()
         .map(|FailedAttempt { address, reason }| format!("{address} ({reason})"))
         .collect::<Vec<_>>()
         .join(", ")
+}
+
+/// A director's response, with the address that it came from.
+struct DirectorReply<T> {
+    address: SocketAddr,
+    value: T,
 }
 
 /// Joins the cluster that issued `token`, and writes the new identity to the data directory.
@@ -165,10 +170,9 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
 
     let key = load_or_create_key(&joiner.data_dir)?;
     let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
-    let request = new_request(token, joiner, &key, JoinStep::FetchConfig)?;
 
     let probe_listeners = open_listeners(joiner, &key)?;
-    let result = fetch_config_and_request_admission(token, &request, missing_file).await;
+    let result = fetch_config_and_request_admission(token, joiner, &key, missing_file).await;
 
     // The ports must be released after a failure too.
     for listener in probe_listeners {
@@ -206,16 +210,125 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
 /// Returns the fetched text and the director's reply.
 async fn fetch_config_and_request_admission(
     token: &JoinToken,
-    request: &JoinRequest,
+    joiner: &Joiner,
+    key: &PrivateKey,
     missing_file: Option<&Path>,
 ) -> Result<(Option<String>, DirectorReply<Admitted>), JoinError> {
     let config = match (missing_file, token.config_hash) {
-        (Some(file), Some(hash)) => Some(fetch_config(token, request, file, hash).await?),
+        (Some(file), Some(hash)) => Some(fetch_config(token, joiner, key, file, hash).await?),
         (None, _) | (_, None) => None,
     };
 
-    let reply = request_admission(token, request).await?;
+    let reply = request_admission(token, joiner, key).await?;
     Ok((config, reply))
+}
+
+/// Fetches the cluster.toml that has the SHA-256 `hash`. `file` is its local path, for errors.
+///
+/// The directors may have different files, so each address in the token is tried in turn. A
+/// director that is not ready, or lacks the invitation, is tried again after the others.
+///
+/// If no director has the file, the error is the first of these that applies:
+///
+/// 1. [`JoinError::ConfigUnavailable`], if a director has responded with anything but a refusal.
+/// 2. The first refusal or [`JoinError::WrongKey`].
+/// 3. [`JoinError::Unreachable`].
+async fn fetch_config(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+    file: &Path,
+    hash: [u8; 32],
+) -> Result<String, JoinError> {
+    let request = new_request(token, joiner, key, JoinStep::FetchConfig)?;
+    let mut queue: VecDeque<_> = token
+        .addresses
+        .iter()
+        .map(|address| (*address, 1))
+        .collect();
+
+    let mut has_wrong_response = false;
+    let mut first_error = None;
+    let mut unreachable = Vec::new();
+    while let Some((address, attempt)) = queue.pop_front() {
+        if attempt > 1 {
+            sleep(RETRY_INTERVAL).await;
+        }
+
+        match send_request(token, address, &request).await {
+            Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
+            Ok(JoinResponse::Refused(
+                JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. },
+            )) if attempt < FETCH_ATTEMPTS => {
+                queue.push_back((address, attempt + 1));
+            }
+            Ok(JoinResponse::Refused(refusal)) => {
+                first_error.get_or_insert(JoinError::Refused(refusal));
+            }
+            Ok(_) => has_wrong_response = true,
+            Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            // That director may have been reinstalled since the token was created.
+            Err(error @ JoinError::WrongKey { .. }) => {
+                first_error.get_or_insert(error);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+
+    if has_wrong_response {
+        return Err(JoinError::ConfigUnavailable(file.to_owned()));
+    }
+    Err(first_error.unwrap_or(JoinError::Unreachable(unreachable)))
+}
+
+/// Sends [`JoinStep::Admit`], which makes this node a member.
+async fn request_admission(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+) -> Result<DirectorReply<Admitted>, JoinError> {
+    let request = new_request(token, joiner, key, JoinStep::Admit)?;
+    let accept = |response| {
+        if let JoinResponse::Admitted(admitted) = response {
+            Some(*admitted)
+        } else {
+            None
+        }
+    };
+
+    query_directors(token, request, accept).await
+}
+
+/// Checks that `admitted` matches the token and `key`, and builds the identity to store.
+fn verify_admission(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: PrivateKey,
+    admitted: &Admitted,
+) -> Result<(NodeRecord, Credentials), AuthorityError> {
+    if admitted.cluster != token.cluster {
+        return Err(AuthorityError::Certificate(
+            "it is for another cluster".into(),
+        ));
+    }
+
+    let certificate = admitted.certificate.clone().into();
+    let ca = admitted.ca.clone().into();
+    let ca_key = admitted.ca_key.as_ref();
+    let credentials = Credentials::new(token.cluster, key, certificate, ca, ca_key)?;
+    credentials.verify(token.cluster, admitted.node, joiner.role)?;
+
+    let record = NodeRecord {
+        id: admitted.node,
+        name: joiner.name.clone(),
+        role: joiner.role,
+        cluster: admitted.cluster,
+        // The name is printed to the operator's terminal.
+        cluster_name: admitted.cluster_name.replace(char::is_control, ""),
+        log_origin: admitted.log_origin,
+        epoch: admitted.epoch,
+    };
+    Ok((record, credentials))
 }
 
 /// Queries a director whether this join would leave a cluster of two directors without a
@@ -230,7 +343,7 @@ pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<
         }
     };
 
-    let reply = query_directors(token, &request, accept).await?;
+    let reply = query_directors(token, request, accept).await?;
     Ok(reply.value)
 }
 
@@ -255,48 +368,149 @@ fn new_request(
     })
 }
 
-/// Fetches the cluster.toml that has the SHA-256 `hash`. `file` is its local path, for errors.
+/// Sends `request` to the token's addresses in order, until `accept` extracts a value from a
+/// response or a director refuses the request.
 ///
-/// The directors may have different files, so each address in the token is tried in turn. A
-/// director that is not ready, or lacks the invitation, is tried again after the others.
-async fn fetch_config(
+/// If all addresses have been tried, the error is the first of these that applies:
+///
+/// 1. The last [`JoinRefusal::NotReady`].
+/// 2. The first [`JoinError::WrongKey`].
+/// 3. [`JoinError::Unreachable`].
+async fn query_directors<T>(
     token: &JoinToken,
-    request: &JoinRequest,
-    file: &Path,
-    hash: [u8; 32],
-) -> Result<String, JoinError> {
-    let mut queue: VecDeque<_> = token
-        .addresses
-        .iter()
-        .map(|address| (*address, 1))
-        .collect();
-    let mut failure = None;
+    mut request: JoinRequest,
+    accept: impl Fn(JoinResponse) -> Option<T>,
+) -> Result<DirectorReply<T>, JoinError> {
+    let mut last_not_ready = None;
+    let mut first_wrong_key = None;
     let mut unreachable = Vec::new();
+    for &address in &token.addresses {
+        // The time spent on earlier addresses must not count as clock skew.
+        request.wall = wall_now();
 
-    while let Some((address, attempt)) = queue.pop_front() {
-        if attempt > 1 {
-            sleep(RETRY_INTERVAL).await;
-        }
-
-        match send_request(token, address, request).await {
-            Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
-            Ok(JoinResponse::Refused(
-                JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. },
-            )) if attempt < FETCH_ATTEMPTS => {
-                queue.push_back((address, attempt + 1));
+        match send_request(token, address, &request).await {
+            // Another member may be ready. All other refusals are final.
+            Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
+                last_not_ready = Some(refusal);
             }
-            Ok(JoinResponse::Refused(refusal)) => {
-                failure = failure.or(Some(JoinError::Refused(refusal)));
-            }
-            Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
+            Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
+            Ok(response) => match accept(response) {
+                Some(value) => return Ok(DirectorReply { address, value }),
+                None => unreachable.push(FailedAttempt {
+                    address,
+                    reason: "unexpected response".into(),
+                }),
+            },
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
-            // That director may have been reinstalled since the token was created.
-            Err(error @ JoinError::WrongKey { .. }) => failure = failure.or(Some(error)),
+            Err(error @ JoinError::WrongKey { .. }) => {
+                first_wrong_key.get_or_insert(error);
+            }
             Err(error) => return Err(error),
         }
     }
 
-    Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
+    if let Some(refusal) = last_not_ready {
+        return Err(JoinError::Refused(refusal));
+    }
+    Err(first_wrong_key.unwrap_or(JoinError::Unreachable(unreachable)))
+}
+
+/// Sends `request` to `address` on a new connection, and returns the response.
+async fn send_request(
+    token: &JoinToken,
+    address: SocketAddr,
+    request: &JoinRequest,
+) -> Result<JoinResponse, JoinError> {
+    let (endpoint, connection) = connect(token, address).await?;
+
+    let exchange = async {
+        let (mut send, mut recv) = connection
+            .open_bi()
+            .await
+            .map_err(quinn::WriteError::from)?;
+        let body = HANDSHAKE.encode(FIRST_LEVEL, request);
+        frame::write_last(&mut send, JOIN_KIND, &body).await?;
+        frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
+    };
+    let result = timeout(RESPONSE_TIMEOUT, exchange).await;
+
+    let closed = connection.close_reason().map(|reason| describe(&reason));
+    connection.close(DONE, b"done");
+    timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
+
+    let lost = |reason: String| JoinError::ResponseLost { address, reason };
+    match result {
+        Ok(Ok(response)) => HANDSHAKE
+            .decode(&response.body, JOIN_RESPONSE_LIMIT)
+            .map_err(|error| lost(error.to_string())),
+        Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
+        Err(_) => Err(lost("timed out".into())),
+    }
+}
+
+/// Connects to the director at `address`, which must have one of the token's keys.
+async fn connect(
+    token: &JoinToken,
+    address: SocketAddr,
+) -> Result<(Endpoint, Connection), JoinError> {
+    let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
+    let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
+
+    // Use an ephemeral port. If the request came from the `listen` port, a stateful firewall would
+    // take the director's probe for a reply and let it pass.
+    let unspecified: IpAddr = if address.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let unreachable =
+        |reason: String| JoinError::Unreachable(vec![FailedAttempt { address, reason }]);
+    let endpoint = Endpoint::client((unspecified, 0).into())
+        .map_err(|error| unreachable(error.to_string()))?;
+    let connecting = endpoint
+        .connect_with(client, address, SERVER_NAME)
+        .map_err(|error| unreachable(error.to_string()))?;
+
+    match timeout(CONNECT_TIMEOUT, connecting).await {
+        Ok(Ok(connection)) => Ok((endpoint, connection)),
+        Ok(Err(ConnectionError::TransportError(error)))
+            if error.code == TransportErrorCode::crypto(UNKNOWN_CA) =>
+        {
+            Err(JoinError::WrongKey { address })
+        }
+        Ok(Err(ConnectionError::TimedOut)) | Err(_) => {
+            Err(unreachable(explain_timeout(unspecified, address).await))
+        }
+        Ok(Err(error)) => Err(unreachable(describe(&error))),
+    }
+}
+
+/// Describes why a connection to `address` has timed out.
+///
+/// QUIC ignores ICMP errors. This sends from a connected UDP socket, which receives them and can
+/// therefore distinguish a closed port from a filtered one.
+async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
+    let probe = async {
+        let socket = UdpSocket::bind((local, 0)).await?;
+        socket.connect(address).await?;
+        for _ in 0..ICMP_PROBES {
+            // Fails with the error that an earlier packet has caused.
+            socket.send(&[0]).await?;
+            sleep(ICMP_PROBE_INTERVAL).await;
+        }
+        io::Result::Ok(())
+    };
+
+    match probe.await {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            "connection refused: nothing listens on the port, or a firewall rejects it".into()
+        }
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            "blocked by a firewall".into()
+        }
+        Err(error) => error.to_string(),
+        Ok(()) => "timed out: a firewall blocks the port, or the host is down".into(),
+    }
 }
 
 /// Listens for the director's probes on each mesh address, and on each lease address if requested.
@@ -359,7 +573,7 @@ impl ProbeListener {
     /// releases its socket asynchronously.
     async fn close(self) {
         let Self { endpoint, address } = self;
-        endpoint.close(0u32.into(), b"done");
+        endpoint.close(DONE, b"done");
         timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
         drop(endpoint);
 
@@ -372,190 +586,4 @@ impl ProbeListener {
             sleep(PORT_RELEASE_INTERVAL).await;
         }
     }
-}
-
-/// Sends `request` with [`JoinStep::Admit`], which makes this node a member.
-async fn request_admission(
-    token: &JoinToken,
-    request: &JoinRequest,
-) -> Result<DirectorReply<Admitted>, JoinError> {
-    let accept = |response| {
-        if let JoinResponse::Admitted(admitted) = response {
-            Some(*admitted)
-        } else {
-            None
-        }
-    };
-
-    let request = JoinRequest {
-        step: JoinStep::Admit,
-        ..request.clone()
-    };
-    query_directors(token, &request, accept).await
-}
-
-/// Sends `request` to the token's addresses in order, until `accept` extracts a value from a
-/// response or a director refuses the request.
-async fn query_directors<T>(
-    token: &JoinToken,
-    request: &JoinRequest,
-    accept: impl Fn(JoinResponse) -> Option<T>,
-) -> Result<DirectorReply<T>, JoinError> {
-    let mut last_refusal = None;
-    let mut unreachable = Vec::new();
-    for &address in &token.addresses {
-        let request = JoinRequest {
-            wall: wall_now(),
-            ..request.clone()
-        };
-        match send_request(token, address, &request).await {
-            // Another member may be ready. All other refusals are final.
-            Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
-                last_refusal = Some(JoinError::Refused(refusal));
-            }
-            Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
-            Ok(response) => match accept(response) {
-                Some(value) => return Ok(DirectorReply { address, value }),
-                None => unreachable.push(FailedAttempt {
-                    address,
-                    reason: "unexpected response".into(),
-                }),
-            },
-            Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
-            Err(error @ JoinError::WrongKey { .. }) => last_refusal = last_refusal.or(Some(error)),
-            Err(error) => return Err(error),
-        }
-    }
-
-    Err(last_refusal.unwrap_or(JoinError::Unreachable(unreachable)))
-}
-
-/// Sends `request` to `address` on a new connection, and returns the response.
-async fn send_request(
-    token: &JoinToken,
-    address: SocketAddr,
-    request: &JoinRequest,
-) -> Result<JoinResponse, JoinError> {
-    let (endpoint, connection) = connect(token, address).await?;
-
-    let exchange = async {
-        let (mut send, mut recv) = connection
-            .open_bi()
-            .await
-            .map_err(quinn::WriteError::from)?;
-        let body = HANDSHAKE.encode(FIRST_LEVEL, request);
-        frame::write_last(&mut send, JOIN_KIND, &body).await?;
-        frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
-    };
-    let result = timeout(RESPONSE_TIMEOUT, exchange).await;
-
-    let closed = connection.close_reason().map(|reason| describe(&reason));
-    connection.close(0u32.into(), b"done");
-    timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
-
-    let lost = |reason: String| JoinError::ResponseLost { address, reason };
-    match result {
-        Ok(Ok(response)) => HANDSHAKE
-            .decode(&response.body, JOIN_RESPONSE_LIMIT)
-            .map_err(|error| lost(error.to_string())),
-        Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
-        Err(_) => Err(lost("timed out".into())),
-    }
-}
-
-/// Connects to the director at `address`, which must have one of the token's keys.
-async fn connect(
-    token: &JoinToken,
-    address: SocketAddr,
-) -> Result<(Endpoint, Connection), JoinError> {
-    let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
-    let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
-
-    // Use an ephemeral port. If the request came from the `listen` port, a stateful firewall would
-    // take the director's probe for a reply and let it pass.
-    let any: IpAddr = if address.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let unreachable =
-        |reason: String| JoinError::Unreachable(vec![FailedAttempt { address, reason }]);
-    let endpoint =
-        Endpoint::client((any, 0).into()).map_err(|error| unreachable(error.to_string()))?;
-    let connecting = endpoint
-        .connect_with(client, address, "member.hamesh.internal")
-        .map_err(|error| unreachable(error.to_string()))?;
-
-    match timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(Ok(connection)) => Ok((endpoint, connection)),
-        Ok(Err(ConnectionError::TransportError(error)))
-            if error.code == TransportErrorCode::crypto(UNKNOWN_CA) =>
-        {
-            Err(JoinError::WrongKey { address })
-        }
-        Ok(Err(ConnectionError::TimedOut)) | Err(_) => {
-            Err(unreachable(explain_timeout(any, address).await))
-        }
-        Ok(Err(error)) => Err(unreachable(describe(&error))),
-    }
-}
-
-/// Describes why a connection to `address` has timed out.
-///
-/// QUIC ignores ICMP errors. This sends from a connected UDP socket, which receives them and can
-/// therefore distinguish a closed port from a filtered one.
-async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
-    let probe = async {
-        let socket = UdpSocket::bind((local, 0)).await?;
-        socket.connect(address).await?;
-        for _ in 0..ICMP_PROBES {
-            // Fails with the error that an earlier packet has caused.
-            socket.send(&[0]).await?;
-            sleep(RETRY_INTERVAL).await;
-        }
-        io::Result::Ok(())
-    };
-
-    match probe.await {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            "connection refused: nothing listens on the port, or a firewall rejects it".into()
-        }
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            "blocked by a firewall".into()
-        }
-        Err(error) => error.to_string(),
-        Ok(()) => "timed out: a firewall blocks the port, or the host is down".into(),
-    }
-}
-
-/// Checks that `admitted` matches the token and `key`, and builds the identity to store.
-fn verify_admission(
-    token: &JoinToken,
-    joiner: &Joiner,
-    key: PrivateKey,
-    admitted: &Admitted,
-) -> Result<(NodeRecord, Credentials), AuthorityError> {
-    if admitted.cluster != token.cluster {
-        return Err(AuthorityError::Certificate(
-            "it is for another cluster".into(),
-        ));
-    }
-
-    let certificate = admitted.certificate.clone().into();
-    let ca = admitted.ca.clone().into();
-    let ca_key = admitted.ca_key.as_ref();
-    let credentials = Credentials::new(token.cluster, key, certificate, ca, ca_key)?;
-    credentials.verify(token.cluster, admitted.node, joiner.role)?;
-
-    let record = NodeRecord {
-        id: admitted.node,
-        name: joiner.name.clone(),
-        role: joiner.role,
-        cluster: admitted.cluster,
-        // The name is printed to the operator's terminal.
-        cluster_name: admitted.cluster_name.replace(char::is_control, ""),
-        log_origin: admitted.log_origin,
-        epoch: admitted.epoch,
-    };
-    Ok((record, credentials))
 }

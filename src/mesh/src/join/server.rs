@@ -87,11 +87,11 @@ async fn respond(
 ) -> Result<JoinResponse, JoinRefusal> {
     match request.step {
         JoinStep::FetchConfig => {
-            check_invitation(request, registrar)?;
+            validate_request(request, registrar)?;
             Ok(JoinResponse::Config(registrar.cluster_toml()))
         }
         JoinStep::Preview => {
-            check_invitation(request, registrar)?;
+            validate_request(request, registrar)?;
             let is_bare_pair = would_form_bare_pair(request, &registrar.state());
             Ok(JoinResponse::Preview { is_bare_pair })
         }
@@ -134,8 +134,9 @@ fn would_form_bare_pair(request: &JoinRequest, state: &State) -> bool {
     roles == [Role::Director; 2] && state.tie_breaker.is_none()
 }
 
-/// Checks that the invitation admits the requesting node, and returns the hash of that node's key.
-fn check_invitation(
+/// Checks the invitation, and then the name and addresses of the requesting node. Returns the hash
+/// of that node's key.
+fn validate_request(
     request: &JoinRequest,
     registrar: &dyn Registrar,
 ) -> Result<KeyHash, JoinRefusal> {
@@ -176,6 +177,7 @@ fn check_invitation(
         });
     }
 
+    // A witness that leads can forge an invitation, but cannot derive this secret.
     let director_secret = authority.director_secret(request.invitation, invitation.expires_at);
     if request.role == Role::Director && !bool::from(request.secret.ct_eq(&director_secret)) {
         return Err(JoinRefusal::UnknownInvitation);
@@ -199,134 +201,6 @@ fn check_invitation(
     }
 
     Ok(key)
-}
-
-/// Lists the names of `nodes` for a message.
-fn format_names<'a>(state: &State, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
-    let mut names = Vec::new();
-    for node in nodes {
-        names.push(match state.members.get(node) {
-            Some(member) => member.name.as_str(),
-            None => "a node that was removed",
-        });
-    }
-
-    names.join(", ")
-}
-
-/// Returns the CA, or a refusal if this node cannot admit others.
-fn require_authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
-    registrar
-        .authority()
-        .map_err(|error| JoinRefusal::NotReady {
-            reason: error.to_string(),
-        })
-}
-
-/// Validates the request, commits the new member, and signs its certificate.
-async fn add_member(
-    request: &JoinRequest,
-    registrar: &dyn Registrar,
-) -> Result<Admitted, JoinRefusal> {
-    let bad_request = |reason: String| JoinRefusal::BadRequest { reason };
-    let not_ready = |reason: &str| JoinRefusal::NotReady {
-        reason: reason.into(),
-    };
-
-    let key = check_invitation(request, registrar)?;
-
-    let now = registrar.now();
-    let skew = request.wall.abs_diff(now);
-    if skew > MAX_CLOCK_SKEW {
-        return Err(JoinRefusal::ClockSkew {
-            skew,
-            ahead: request.wall > now,
-        });
-    }
-
-    check_reachable(request, key, registrar).await?;
-
-    let member = NewMember {
-        name: request.name.clone(),
-        role: request.role,
-        rack: request.rack.clone(),
-        address: request.address.clone(),
-        key,
-    };
-    let node = registrar
-        .propose(request.invitation, member, now)
-        .await
-        .map_err(|error| not_ready(&error.to_string()))?;
-
-    // Get the CA again: a rotation that began meanwhile would not include the new member.
-    let authority = require_authority(registrar)?;
-    let certificate = authority
-        .sign(&request.csr, node, request.role, now)
-        .map_err(|error| bad_request(error.to_string()))?;
-
-    let state = registrar.state();
-    let cluster = state
-        .cluster
-        .clone()
-        .ok_or_else(|| not_ready("it is still being created"))?;
-    Ok(Admitted {
-        node,
-        certificate: certificate.to_vec(),
-        ca: authority.certificate().to_vec(),
-        ca_key: authority.export_key(request.role),
-        cluster: cluster.id,
-        cluster_name: cluster.name,
-        log_origin: cluster.log_origin,
-        epoch: cluster.epoch,
-        members: peers(&state),
-        has_tie_breaker: state.tie_breaker.is_some(),
-    })
-}
-
-/// Checks that this director reaches the joining node on at least one link, which is enough for a
-/// member. If all links fail, returns the error of the first.
-async fn check_reachable(
-    request: &JoinRequest,
-    key: KeyHash,
-    registrar: &dyn Registrar,
-) -> Result<(), JoinRefusal> {
-    let Err(refusal) = probe_link(request, 0, key, registrar).await else {
-        return Ok(());
-    };
-
-    for link in 1..request.address.links().len() {
-        if probe_link(request, link, key, registrar).await.is_ok() {
-            return Ok(());
-        }
-    }
-
-    Err(refusal)
-}
-
-/// Probes the joining node's ports on the link with the index `link`.
-async fn probe_link(
-    request: &JoinRequest,
-    link: usize,
-    key: KeyHash,
-    registrar: &dyn Registrar,
-) -> Result<(), JoinRefusal> {
-    let joiner = &request.address.links()[link];
-    let unresolved = |error: std::io::Error| JoinRefusal::Unresolved {
-        address: joiner.advertise.clone(),
-        reason: error.to_string(),
-    };
-    let mesh = resolve(joiner).await.map_err(unresolved)?;
-
-    for address in request.probed_addresses(mesh) {
-        if let Err(error) = registrar.probe_joiner(link, address, key).await {
-            return Err(JoinRefusal::JoinerUnreachable {
-                address,
-                reason: error.to_string(),
-            });
-        }
-    }
-
-    Ok(())
 }
 
 /// Returns all members except the one that the joining node replaces.
@@ -385,6 +259,132 @@ fn check_addresses(request: &JoinRequest, others: &[&Member]) -> Result<(), Join
             return Err(JoinRefusal::AddressInUse {
                 address: address.clone(),
                 name: member.name.clone(),
+            });
+        }
+    }
+
+    Ok(())
+}
+
+/// Lists the names of `nodes` for a message.
+fn format_names<'a>(state: &State, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    let mut names = Vec::new();
+    for node in nodes {
+        names.push(match state.members.get(node) {
+            Some(member) => member.name.as_str(),
+            None => "a node that was removed",
+        });
+    }
+
+    names.join(", ")
+}
+
+/// Returns the CA, or a refusal if this node cannot admit others.
+fn require_authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
+    registrar
+        .authority()
+        .map_err(|error| JoinRefusal::NotReady {
+            reason: error.to_string(),
+        })
+}
+
+/// Validates the request, commits the new member, and signs its certificate.
+async fn add_member(
+    request: &JoinRequest,
+    registrar: &dyn Registrar,
+) -> Result<Admitted, JoinRefusal> {
+    let key = validate_request(request, registrar)?;
+
+    let now = registrar.now();
+    let skew = request.wall.abs_diff(now);
+    if skew > MAX_CLOCK_SKEW {
+        return Err(JoinRefusal::ClockSkew {
+            skew,
+            ahead: request.wall > now,
+        });
+    }
+
+    check_reachable(request, key, registrar).await?;
+
+    let member = NewMember {
+        name: request.name.clone(),
+        role: request.role,
+        rack: request.rack.clone(),
+        address: request.address.clone(),
+        key,
+    };
+    let node = registrar
+        .propose(request.invitation, member, now)
+        .await
+        .map_err(|error| JoinRefusal::NotReady {
+            reason: error.to_string(),
+        })?;
+
+    // Get the CA again: a rotation that began meanwhile would not include the new member.
+    let authority = require_authority(registrar)?;
+    let certificate = authority
+        .sign(&request.csr, node, request.role, now)
+        .map_err(|error| JoinRefusal::BadRequest {
+            reason: error.to_string(),
+        })?;
+
+    let state = registrar.state();
+    let cluster = state.cluster.clone().ok_or_else(|| JoinRefusal::NotReady {
+        reason: "it is still being created".into(),
+    })?;
+    Ok(Admitted {
+        node,
+        certificate: certificate.to_vec(),
+        ca: authority.certificate().to_vec(),
+        ca_key: authority.export_key(request.role),
+        cluster: cluster.id,
+        cluster_name: cluster.name,
+        log_origin: cluster.log_origin,
+        epoch: cluster.epoch,
+        members: peers(&state),
+        has_tie_breaker: state.tie_breaker.is_some(),
+    })
+}
+
+/// Checks that this director reaches the joining node on at least one link, which is enough for a
+/// member. If all links fail, returns the error of the first.
+async fn check_reachable(
+    request: &JoinRequest,
+    key: KeyHash,
+    registrar: &dyn Registrar,
+) -> Result<(), JoinRefusal> {
+    let Err(refusal) = probe_link(request, 0, key, registrar).await else {
+        return Ok(());
+    };
+
+    for link in 1..request.address.links().len() {
+        if probe_link(request, link, key, registrar).await.is_ok() {
+            return Ok(());
+        }
+    }
+
+    Err(refusal)
+}
+
+/// Probes the joining node's ports on the link with the index `link`.
+async fn probe_link(
+    request: &JoinRequest,
+    link: usize,
+    key: KeyHash,
+    registrar: &dyn Registrar,
+) -> Result<(), JoinRefusal> {
+    let joiner = &request.address.links()[link];
+    let unresolved = |error: std::io::Error| JoinRefusal::Unresolved {
+        address: joiner.advertise.clone(),
+        reason: error.to_string(),
+    };
+    let mesh = resolve(joiner).await.map_err(unresolved)?;
+
+    for address in request.probed_addresses(mesh) {
+        if let Err(error) = registrar.probe_joiner(link, address, key).await {
+            return Err(JoinRefusal::JoinerUnreachable {
+                address,
+                reason: error.to_string(),
             });
         }
     }

@@ -64,6 +64,8 @@ pub enum JoinTokenError {
 }
 
 const PREFIX: &str = "hm1";
+/// The number in [`PREFIX`].
+const PREFIX_VERSION: u32 = 1;
 const MAX_PAYLOAD_LEN: usize = 4096;
 /// The size of the big-endian length that precedes the payload.
 const LENGTH_LEN: usize = 2;
@@ -179,8 +181,26 @@ impl JoinToken {
     }
 }
 
+/// Checks the first part of a token, and distinguishes a newer format from other text.
+fn check_prefix(prefix: &str) -> Result<(), JoinTokenError> {
+    if prefix == PREFIX {
+        return Ok(());
+    }
+
+    let is_newer = prefix.strip_prefix("hm").is_some_and(|rest| {
+        rest.parse::<u32>()
+            .is_ok_and(|version| version > PREFIX_VERSION)
+    });
+    if is_newer {
+        Err(JoinTokenError::UnsupportedVersion(prefix.into()))
+    } else {
+        Err(JoinTokenError::WrongPrefix)
+    }
+}
+
 /// Checks that `body`, the last part of `text`, is base64url. An error has the position in `text`.
 fn check_characters(text: &str, body: &str) -> Result<(), JoinTokenError> {
+    // The prefix and the role have been checked, so each byte before `body` is one character.
     for (index, found) in text.char_indices().skip(text.len() - body.len()) {
         if !found.is_ascii_alphanumeric() && found != '-' && found != '_' {
             return Err(JoinTokenError::Character {
@@ -191,22 +211,6 @@ fn check_characters(text: &str, body: &str) -> Result<(), JoinTokenError> {
     }
 
     Ok(())
-}
-
-/// Checks the first part of a token, and distinguishes a newer format from other text.
-fn check_prefix(prefix: &str) -> Result<(), JoinTokenError> {
-    if prefix == PREFIX {
-        return Ok(());
-    }
-
-    let is_newer = prefix
-        .strip_prefix("hm")
-        .is_some_and(|rest| rest.parse::<u32>().is_ok_and(|version| version > 1));
-    if is_newer {
-        Err(JoinTokenError::UnsupportedVersion(prefix.into()))
-    } else {
-        Err(JoinTokenError::WrongPrefix)
-    }
 }
 
 /// Decodes the last part of a token, checks its length and checksum, and returns the payload.
@@ -222,6 +226,7 @@ fn decode_body(role: Role, body: &str) -> Result<Vec<u8>, JoinTokenError> {
         .map_err(|_| JoinTokenError::Checksum)?;
 
     let Some((length, rest)) = bytes.split_first_chunk::<LENGTH_LEN>() else {
+        // Without the length, the number of missing characters is unknown.
         return Err(JoinTokenError::Truncated { missing: 1 });
     };
     let expected_len = usize::from(u16::from_be_bytes(*length)) + CHECKSUM_LEN;

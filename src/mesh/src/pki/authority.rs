@@ -26,8 +26,15 @@ use x509_parser::parse_x509_certificate;
 /// SHA-256 of a public key (SubjectPublicKeyInfo, DER).
 pub type KeyHash = [u8; 32];
 
-/// The validity of a node certificate. The CA certificate lasts twice as long.
+/// The validity of a node certificate.
 pub const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// The validity of the CA certificate.
+const CA_LIFETIME: Duration = LIFETIME.saturating_mul(2);
+
+/// The length of the secret in a join token, in bytes.
+const SECRET_LEN: usize = 16;
+/// How many digits of the cluster ID its DNS domain contains.
+const DOMAIN_ID_DIGITS: usize = 16;
 
 /// The length of a base64 line in PEM format (RFC 7468 section 2).
 const PEM_LINE_LEN: usize = 64;
@@ -147,7 +154,7 @@ impl Authority {
             permitted_subtrees: vec![GeneralSubtree::DnsName(domain(cluster))],
             excluded_subtrees: Vec::new(),
         });
-        params.not_after = date_time_ymd(1970, 1, 1) + now + LIFETIME * 2;
+        params.not_after = date_time_ymd(1970, 1, 1) + now + CA_LIFETIME;
 
         Ok(Self {
             cluster,
@@ -192,12 +199,16 @@ impl Authority {
     /// Derives the secret of a director's join token from the CA key.
     ///
     /// It is an HMAC-SHA256 of the invitation's ID and expiry, truncated to 128 bits.
-    pub fn director_secret(&self, invitation: InvitationId, expires_at: WallTime) -> [u8; 16] {
+    pub fn director_secret(
+        &self,
+        invitation: InvitationId,
+        expires_at: WallTime,
+    ) -> [u8; SECRET_LEN] {
         let message = format!("{invitation} {}", expires_at.as_nanos());
         let tag = ring::hmac::sign(&self.key.derive("director invitation"), message.as_bytes());
 
-        let mut secret = [0; 16];
-        secret.copy_from_slice(&tag.as_ref()[..16]);
+        let mut secret = [0; SECRET_LEN];
+        secret.copy_from_slice(&tag.as_ref()[..SECRET_LEN]);
         secret
     }
 
@@ -271,10 +282,13 @@ pub fn node_name(node: NodeId, cluster: ClusterId) -> String {
     format!("{node}.{}", domain(cluster))
 }
 
-/// Returns the cluster's DNS domain, which begins with the first 16 digits of its ID.
+/// Returns the cluster's DNS domain, which begins with the first digits of its ID.
 fn domain(cluster: ClusterId) -> String {
     let hex = cluster.to_string();
-    format!("{}.hamesh.internal", hex.get(..16).unwrap_or(&hex))
+    format!(
+        "{}.hamesh.internal",
+        hex.get(..DOMAIN_ID_DIGITS).unwrap_or(&hex)
+    )
 }
 
 /// Returns the node that a DER certificate identifies.

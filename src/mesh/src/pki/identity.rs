@@ -36,22 +36,29 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
+const NODE_KEY_FILE: &str = "node.key";
+const CA_KEY_FILE: &str = "ca.key";
+const NODE_CERTIFICATE_FILE: &str = "node.pem";
+const CA_CERTIFICATE_FILE: &str = "ca.pem";
+const MEMBERS_FILE: &str = "members.toml";
 /// The file that marks a complete identity.
 pub const RECORD_FILE: &str = "node.toml";
 /// The node's record of the replicated configuration.
 pub const REVISIONS_FILE: &str = "revisions.json";
 /// The names of the files that make up an identity.
 pub const FILES: [&str; 7] = [
-    "node.key",
-    "ca.key",
-    "node.pem",
-    "ca.pem",
-    "members.toml",
+    NODE_KEY_FILE,
+    CA_KEY_FILE,
+    NODE_CERTIFICATE_FILE,
+    CA_CERTIFICATE_FILE,
+    MEMBERS_FILE,
     REVISIONS_FILE,
     RECORD_FILE,
 ];
 /// The permission bits of all [`FILES`].
 pub const FILE_MODE: u32 = 0o600;
+/// The bits of a mode that chmod(2) sets, which excludes the file type.
+const PERMISSION_BITS: u32 = 0o7777;
 /// The permission bits for the group and for other users, which a key file must not have.
 const SHARED_MODE_BITS: u32 = 0o077;
 
@@ -311,10 +318,10 @@ impl Identity {
 
 /// Reads the key and certificate files, and checks that they belong to the node in `record`.
 fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials, IdentityError> {
-    let key_path = data_dir.join("node.key");
-    let pem_path = data_dir.join("node.pem");
-    let ca_path = data_dir.join("ca.pem");
-    let ca_key_path = data_dir.join("ca.key");
+    let key_path = data_dir.join(NODE_KEY_FILE);
+    let pem_path = data_dir.join(NODE_CERTIFICATE_FILE);
+    let ca_path = data_dir.join(CA_CERTIFICATE_FILE);
+    let ca_key_path = data_dir.join(CA_KEY_FILE);
 
     let mut chain = certificates_from_pem(&read(&pem_path)?)
         .map_err(corrupt(&pem_path))?
@@ -324,7 +331,11 @@ fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials,
         .ok_or("no certificate found")
         .map_err(corrupt(&pem_path))?;
     let mut credentials = Credentials {
-        key: Arc::new(read_key_for(&key_path, &certificate, "node.pem")?),
+        key: Arc::new(read_key_for(
+            &key_path,
+            &certificate,
+            NODE_CERTIFICATE_FILE,
+        )?),
         certificate,
         endorsements: chain.collect(),
         trusted: certificates_from_pem(&read(&ca_path)?).map_err(corrupt(&ca_path))?,
@@ -335,7 +346,7 @@ fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials,
         .map_err(corrupt(&pem_path))?;
 
     if let Some(issuer) = credentials.issuer().cloned()
-        && let Some(key) = if_exists(read_key_for(&ca_key_path, &issuer, "ca.pem"))?
+        && let Some(key) = if_exists(read_key_for(&ca_key_path, &issuer, CA_CERTIFICATE_FILE))?
     {
         credentials.authority = Some(Arc::new(Authority::restore(record.cluster, issuer, key)?));
     }
@@ -349,10 +360,10 @@ fn write_credentials(
     old: Option<&Credentials>,
     new: &Credentials,
 ) -> Result<(), IdentityError> {
-    for FileWrite { name, text, mode } in credential_writes(old, new) {
+    for FileWrite { name, text } in credential_writes(old, new) {
         let path = data_dir.join(name);
         if !fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
-            write_atomically(&path, text.as_bytes(), mode)?;
+            write_atomically(&path, text.as_bytes(), FILE_MODE)?;
         }
     }
     Ok(())
@@ -362,16 +373,11 @@ fn write_credentials(
 struct FileWrite {
     name: &'static str,
     text: String,
-    mode: u32,
 }
 
 impl FileWrite {
-    fn private(name: &'static str, text: String) -> Self {
-        Self {
-            name,
-            text,
-            mode: FILE_MODE,
-        }
+    fn new(name: &'static str, text: String) -> Self {
+        Self { name, text }
     }
 }
 
@@ -386,23 +392,23 @@ fn credential_writes(old: Option<&Credentials>, new: &Credentials) -> Vec<FileWr
 
     let mut writes = Vec::new();
     let node_keys = both_keys_pem(&new.key, old.map(|old| &*old.key));
-    writes.push(FileWrite::private("node.key", node_keys));
+    writes.push(FileWrite::new(NODE_KEY_FILE, node_keys));
     if let Some(key) = ca_key(new) {
         let ca_keys = both_keys_pem(key, old.and_then(ca_key));
-        writes.push(FileWrite::private("ca.key", ca_keys));
+        writes.push(FileWrite::new(CA_KEY_FILE, ca_keys));
     }
 
     let trusted = new.trusted.iter().map(certificate_to_pem).collect();
-    writes.push(FileWrite::private("ca.pem", trusted));
+    writes.push(FileWrite::new(CA_CERTIFICATE_FILE, trusted));
 
     let chain = [&new.certificate].into_iter().chain(&new.endorsements);
     let chain = chain.map(certificate_to_pem).collect();
-    writes.push(FileWrite::private("node.pem", chain));
+    writes.push(FileWrite::new(NODE_CERTIFICATE_FILE, chain));
 
     // The old keys are no longer needed.
-    writes.push(FileWrite::private("node.key", new.key.to_pem()));
+    writes.push(FileWrite::new(NODE_KEY_FILE, new.key.to_pem()));
     if let Some(key) = ca_key(new) {
-        writes.push(FileWrite::private("ca.key", key.to_pem()));
+        writes.push(FileWrite::new(CA_KEY_FILE, key.to_pem()));
     }
 
     writes
@@ -427,7 +433,7 @@ pub fn install(
     members: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), IdentityError> {
     // An interrupted `hamesh init` may have left the key of another CA.
-    let ca_key = data_dir.join("ca.key");
+    let ca_key = data_dir.join(CA_KEY_FILE);
     if_exists(fs::remove_file(&ca_key).map_err(file_error("remove", &ca_key)))?;
 
     write_credentials(data_dir, None, credentials)?;
@@ -451,12 +457,12 @@ pub fn write_members(
             .map(|(id, peer)| MemberEntry::new(*id, peer))
             .collect(),
     };
-    write_toml(&data_dir.join("members.toml"), &list)
+    write_toml(&data_dir.join(MEMBERS_FILE), &list)
 }
 
 /// Reads `members.toml`. The list is empty until the node that creates a cluster has started.
 pub fn read_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
-    let path = data_dir.join("members.toml");
+    let path = data_dir.join(MEMBERS_FILE);
     let file: MembersFile = toml::from_str(&read(&path)?).map_err(corrupt(&path))?;
 
     let invalid = |id| {
@@ -472,7 +478,7 @@ pub fn read_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityE
 
 /// Loads `node.key`, or creates it. Reusing the key lets the cluster recognise a retried join.
 pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
-    let path = data_dir.join("node.key");
+    let path = data_dir.join(NODE_KEY_FILE);
     let stored = if_exists(read_keys(&path))?.unwrap_or_default();
     if let Some(key) = stored.into_iter().next() {
         return Ok(key);
@@ -543,7 +549,7 @@ fn if_exists<T>(result: Result<T, IdentityError>) -> Result<Option<T>, IdentityE
 /// Reads a file, and fails if other users have access to it.
 fn read_secret(path: &Path) -> Result<String, IdentityError> {
     let metadata = fs::metadata(path).map_err(file_error("read", path))?;
-    let mode = metadata.permissions().mode() & 0o7777;
+    let mode = metadata.permissions().mode() & PERMISSION_BITS;
     if mode & SHARED_MODE_BITS != 0 {
         return Err(IdentityError::Exposed {
             path: path.into(),
@@ -690,11 +696,11 @@ impl MemberEntry {
 
     /// Returns the member, or `None` if its key is not 64 hexadecimal digits.
     fn parse(&self) -> Option<(NodeId, Peer)> {
-        if self.key.len() != 64 {
+        let mut key = KeyHash::default();
+        if self.key.len() != 2 * key.len() {
             return None;
         }
 
-        let mut key = [0; 32];
         for (index, byte) in key.iter_mut().enumerate() {
             *byte = u8::from_str_radix(self.key.get(index * 2..index * 2 + 2)?, 16).ok()?;
         }
@@ -825,8 +831,8 @@ mod tests {
                 authority: Some(authority),
             };
             let writes = credential_writes(Some(&old), &new);
-            for FileWrite { name, text, mode } in &writes[..completed] {
-                write_atomically(&dir.path().join(name), text.as_bytes(), *mode).unwrap();
+            for FileWrite { name, text } in &writes[..completed] {
+                write_atomically(&dir.path().join(name), text.as_bytes(), FILE_MODE).unwrap();
             }
             let loaded = Identity::load(dir.path()).unwrap().credentials();
             assert_eq!(

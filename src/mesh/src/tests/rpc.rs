@@ -315,7 +315,7 @@ async fn valid_certificate_without_registered_key_is_refused() {
     let (reason, _) = refusal(&cluster, cluster.identity(NodeId(2)), 1, true).await;
     assert_eq!(
         reason,
-        HandshakeRefusal::Key("lb2".into()),
+        HandshakeRefusal::KeyMismatch("lb2".into()),
         "the right name with another key"
     );
 }
@@ -360,7 +360,7 @@ async fn rotated_key_is_accepted_by_outdated_peer_and_old_key_is_refused() {
     cluster.members.get_mut(&NodeId(2)).unwrap().key = key;
     assert_eq!(
         refusal(&cluster, stolen, 1, true).await.0,
-        HandshakeRefusal::Key("lb2".into())
+        HandshakeRefusal::KeyMismatch("lb2".into())
     );
 }
 

@@ -12,6 +12,11 @@ pub(crate) const JOIN_REQUEST_LIMIT: usize = 16 << 10;
 /// The maximum size of a join response, which contains the member list or cluster.toml.
 pub(crate) const JOIN_RESPONSE_LIMIT: usize = 4 << 20;
 
+/// The size of the kind and the length, in bytes.
+const HEADER_SIZE: usize = 5;
+/// The STOP_SENDING code for a rejected message.
+const REJECTED: VarInt = VarInt::from_u32(2);
+
 /// The subsystem that a message between members belongs to.
 #[derive(Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Hash)]
 #[display(rename_all = "lowercase")]
@@ -80,10 +85,7 @@ pub enum FrameError {
     Write(#[from] quinn::WriteError),
 }
 
-/// The STOP_SENDING code for a rejected message.
-const STOP: VarInt = VarInt::from_u32(2);
-
-/// Returns a `limit` argument for [`read`] that accepts only one kind.
+/// Returns a `limit_for` argument for [`read`] that accepts only one kind.
 pub(crate) fn only(expected: u8, limit: usize) -> impl Fn(u8) -> Result<usize, FrameError> {
     move |kind| {
         if kind == expected {
@@ -100,7 +102,8 @@ pub(crate) async fn write(send: &mut SendStream, kind: u8, body: &[u8]) -> Resul
         len: body.len(),
         limit: usize::try_from(u32::MAX).unwrap_or(usize::MAX),
     })?;
-    let mut header = [kind, 0, 0, 0, 0];
+    let mut header = [0; HEADER_SIZE];
+    header[0] = kind;
     header[1..].copy_from_slice(&len.to_be_bytes());
 
     send.write_all(&header).await?;
@@ -108,28 +111,26 @@ pub(crate) async fn write(send: &mut SendStream, kind: u8, body: &[u8]) -> Resul
     Ok(())
 }
 
-/// Reads one message. `limit` returns the maximum body size for a kind, or rejects the kind.
+/// Reads one message. `limit_for` returns the maximum body size for a kind, or rejects the kind.
 ///
 /// If the message is rejected or too long, the stream is stopped.
 pub(crate) async fn read(
     recv: &mut RecvStream,
-    limit: impl Fn(u8) -> Result<usize, FrameError>,
+    limit_for: impl Fn(u8) -> Result<usize, FrameError>,
 ) -> Result<Frame, FrameError> {
-    let mut header = [0; 5];
+    let mut header = [0; HEADER_SIZE];
     recv.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;
     let len = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
 
-    let check_length = |limit: usize| {
-        if len > limit {
-            Err(FrameError::TooLong { len, limit })
-        } else {
-            Ok(())
-        }
+    let rejection = match limit_for(kind) {
+        Ok(limit) if len > limit => Some(FrameError::TooLong { len, limit }),
+        Ok(_) => None,
+        Err(error) => Some(error),
     };
-    if let Err(error) = limit(kind).and_then(check_length) {
+    if let Some(error) = rejection {
         // This fails only if the stream is already closed.
-        recv.stop(STOP).ok();
+        recv.stop(REJECTED).ok();
         return Err(error);
     }
 
@@ -142,9 +143,9 @@ pub(crate) async fn read(
 /// STOP_SENDING, which costs a packet in each direction.
 pub(crate) async fn read_last(
     recv: &mut RecvStream,
-    limit: impl Fn(u8) -> Result<usize, FrameError>,
+    limit_for: impl Fn(u8) -> Result<usize, FrameError>,
 ) -> Result<Frame, FrameError> {
-    let message = read(recv, limit).await?;
+    let message = read(recv, limit_for).await?;
     // Do not wait: the FIN may have been lost separately.
     recv.read(&mut [0]).now_or_never();
     Ok(message)

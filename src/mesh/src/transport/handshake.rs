@@ -104,14 +104,17 @@ impl LocalLog {
 /// The status of a refused node in the member list of the refusing node, which has another log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 pub enum Listing {
-    /// It is a member.
-    #[display("one of them will rejoin the other")]
+    /// The node is a member, and has its registered key.
+    #[display(
+        "the refused node is a member in the epoch of the refusing node, \
+         so one of the two will rejoin the other"
+    )]
     Member,
-    /// An operator has excluded or removed it.
-    #[display("an operator has excluded the refused node")]
+    /// The log has assigned the node's ID, but the node is no longer a member.
+    #[display("an operator has excluded or removed the refused node")]
     Excluded,
     /// The log has no record of the node, or of its key.
-    #[display("the refused node is not a member in the other epoch")]
+    #[display("the refused node is not a member in the epoch of the refusing node")]
     Unlisted,
 }
 
@@ -154,7 +157,7 @@ pub enum HandshakeRefusal {
         "incompatible versions of hamesh: the refusing node supports format {expected}, \
          the other {found}. Install the same version on both"
     )]
-    Formats {
+    FormatMismatch {
         expected: LevelRange,
         found: LevelRange,
     },
@@ -175,9 +178,9 @@ pub enum HandshakeRefusal {
     #[error("the node is not a member")]
     Unknown,
     #[error("the key of {0} differs from its registered key")]
-    Key(String),
+    KeyMismatch(String),
     #[error("the certificate of {node} is for a {certified}, which is not its registered role")]
-    Role { node: String, certified: Role },
+    RoleMismatch { node: String, certified: Role },
     #[error(
         "{node} has incarnation {found}, but {known} is known: \
          it runs twice or from an old copy of its disk"
@@ -246,7 +249,7 @@ pub struct Admission {
     pub log: LocalLog,
     members: BTreeMap<NodeId, Peer>,
     /// The highest admitted incarnation of each member.
-    seen: BTreeMap<NodeId, u64>,
+    incarnations: BTreeMap<NodeId, u64>,
     /// The last accepted certificate of each node. An entry outlasts the removal of its node, so
     /// that the role of a node can never change.
     certificates: BTreeMap<NodeId, PeerCertificate>,
@@ -259,13 +262,15 @@ impl Admission {
             cluster,
             log,
             members: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             certificates: BTreeMap::new(),
         }
     }
 
+    /// Replaces the member list, and forgets the incarnations of removed nodes.
     pub fn set_members(&mut self, members: BTreeMap<NodeId, Peer>) {
-        self.seen.retain(|node, _| members.contains_key(node));
+        self.incarnations
+            .retain(|node, _| members.contains_key(node));
         self.members = members;
     }
 
@@ -286,6 +291,16 @@ impl Admission {
         self.certificates.get(&node).copied()
     }
 
+    /// Whether the incarnation in `hello` is registered, or has connected from the member's
+    /// registered address.
+    pub fn is_known_process(&self, hello: &Hello) -> bool {
+        self.incarnations.get(&hello.node) == Some(&hello.incarnation)
+            || self
+                .members
+                .get(&hello.node)
+                .is_some_and(|member| member.incarnation == hello.incarnation)
+    }
+
     /// Checks the peer and records its incarnation, so that older ones are refused from now on.
     pub fn admit(
         &mut self,
@@ -293,18 +308,8 @@ impl Admission {
         hello: &Hello,
     ) -> Result<(), HandshakeRefusal> {
         self.check(certificate, hello)?;
-        self.seen.insert(hello.node, hello.incarnation);
+        self.incarnations.insert(hello.node, hello.incarnation);
         Ok(())
-    }
-
-    /// Whether the incarnation in `hello` is registered, or has connected from the member's
-    /// registered address.
-    pub fn is_known_process(&self, hello: &Hello) -> bool {
-        self.seen.get(&hello.node) == Some(&hello.incarnation)
-            || self
-                .members
-                .get(&hello.node)
-                .is_some_and(|member| member.incarnation == hello.incarnation)
     }
 
     /// Like [`Self::admit`], but records only the peer's certificate, and not its incarnation.
@@ -314,7 +319,7 @@ impl Admission {
         hello: &Hello,
     ) -> Result<(), HandshakeRefusal> {
         if LEVELS.highest_common(hello.levels).is_none() {
-            return Err(HandshakeRefusal::Formats {
+            return Err(HandshakeRefusal::FormatMismatch {
                 expected: LEVELS,
                 found: hello.levels,
             });
@@ -360,14 +365,14 @@ impl Admission {
         let member = self.members.get(&node).ok_or(HandshakeRefusal::Unknown)?;
         let name = || member.name.clone();
 
-        let seen = self.seen.get(&node).copied().unwrap_or(0);
-        let known = member.incarnation.max(seen);
+        let admitted = self.incarnations.get(&node).copied().unwrap_or(0);
+        let known = member.incarnation.max(admitted);
         let is_stale = incarnation::is_stale(hello.incarnation, known);
         if !certificate.has_key(member.key) {
             return Err(if is_stale {
                 HandshakeRefusal::ReplacedKey(name())
             } else {
-                HandshakeRefusal::Key(name())
+                HandshakeRefusal::KeyMismatch(name())
             });
         }
 
@@ -385,7 +390,7 @@ impl Admission {
             .certificate(node)
             .is_some_and(|last| last.role != certificate.role);
         if member.role != certificate.role || role_changed {
-            return Err(HandshakeRefusal::Role {
+            return Err(HandshakeRefusal::RoleMismatch {
                 node: name(),
                 certified: certificate.role,
             });
@@ -591,14 +596,12 @@ mod tests {
 
     #[test]
     fn member_list_cannot_change_a_certified_role() {
-        let (director, witness) = (
-            certificate(2, 2),
-            PeerCertificate {
-                role: Role::Witness,
-                ..certificate(2, 2)
-            },
-        );
-        let refusal = Err(HandshakeRefusal::Role {
+        let director = certificate(2, 2);
+        let witness = PeerCertificate {
+            role: Role::Witness,
+            ..director
+        };
+        let refusal = Err(HandshakeRefusal::RoleMismatch {
             node: "lb2".into(),
             certified: Role::Witness,
         });
@@ -654,7 +657,7 @@ mod tests {
         );
         // The same start count with another nonce.
         let cloned = Admission {
-            seen: [(NodeId(2), 0x9_0000_0007)].into(),
+            incarnations: [(NodeId(2), 0x9_0000_0007)].into(),
             ..self::admission()
         }
         .admit(
@@ -699,7 +702,7 @@ mod tests {
         };
         assert_eq!(
             refusal(certificate(2, 2), Hello { levels, ..hello() }),
-            HandshakeRefusal::Formats {
+            HandshakeRefusal::FormatMismatch {
                 expected: LEVELS,
                 found: levels
             }
@@ -749,7 +752,10 @@ mod tests {
             "a peer must not use this node's ID"
         );
         let key = certificate(2, 3);
-        assert_eq!(refusal(key, hello()), HandshakeRefusal::Key("lb2".into()));
+        assert_eq!(
+            refusal(key, hello()),
+            HandshakeRefusal::KeyMismatch("lb2".into())
+        );
         assert_eq!(
             refusal(
                 key,

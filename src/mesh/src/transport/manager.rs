@@ -170,7 +170,7 @@ impl Backoff {
 
     /// Returns the delay before the next attempt, and doubles it for the following one.
     fn next_delay(&mut self) -> Duration {
-        // Jitter keeps two nodes from retrying in lockstep.
+        // A random 50 to 100 % of the delay keeps two nodes from retrying in lockstep.
         let jittered = self.delay.mul_f64(0.5 + fastrand::f64() / 2.0);
         self.delay = (self.delay * 2).min(self.timing.backoff_max);
         jittered
@@ -218,6 +218,8 @@ const SUPERSEDED: VarInt = VarInt::from_u32(3);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent incoming handshakes.
 const MAX_HANDSHAKES: usize = 64;
+/// The number of these handshakes that are reserved for the addresses of members.
+const RESERVED_HANDSHAKES: usize = MAX_HANDSHAKES / 2;
 /// The time limit for an incoming handshake. A longer connect timeout takes precedence.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The connect timeout doubles up to this multiple of its initial value.
@@ -337,7 +339,7 @@ impl ConnectionManager {
         if let Some(dialer) = state.dialers.remove(&node) {
             dialer.task.abort();
         }
-        self.set_refusal(node, None);
+        self.set_refused_by(node, None);
 
         let connections = [state.outgoing.remove(&node), state.incoming.remove(&node)];
         for connection in connections.into_iter().flatten() {
@@ -437,14 +439,13 @@ impl ConnectionManager {
     /// Returns the format level of the outgoing connection to a member. Without a connection,
     /// returns the oldest supported level.
     pub fn format_level(&self, to: NodeId) -> FormatLevel {
-        let connection = self
-            .connectivity
-            .borrow()
-            .get(&to)
-            .and_then(|peer| peer.outgoing);
-        connection
+        self.outgoing_info(to)
             .and_then(|connection| LEVELS.highest_common(connection.levels))
             .unwrap_or(LEVELS.oldest)
+    }
+
+    fn outgoing_info(&self, node: NodeId) -> Option<ConnectionInfo> {
+        self.connectivity.borrow().get(&node)?.outgoing
     }
 
     /// Closes all connections, and waits up to 500 ms for the peers to be notified.
@@ -465,6 +466,39 @@ impl ConnectionManager {
         }
     }
 
+    /// Publishes that a connection to `node` is established or, with `None`, closed.
+    fn set_connection(&self, node: NodeId, direction: Direction, info: Option<ConnectionInfo>) {
+        self.connectivity.send_if_modified(|connectivity| {
+            let Some(entry) = connectivity.get_mut(&node) else {
+                return false;
+            };
+
+            match direction {
+                Direction::Outgoing => entry.outgoing = info,
+                Direction::Incoming => entry.incoming = info,
+            }
+            if entry.is_up() {
+                entry.last_error = None;
+            }
+            true
+        });
+    }
+
+    fn set_last_error(&self, node: NodeId, error: String) {
+        self.connectivity.send_if_modified(|connectivity| {
+            let Some(entry) = connectivity.get_mut(&node) else {
+                return false;
+            };
+            if entry.last_error.as_ref() == Some(&error) {
+                return false;
+            }
+
+            tracing::debug!(%node, %error, endpoint = self.options.label, "peer connection failed");
+            entry.last_error = Some(error);
+            true
+        });
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -483,7 +517,10 @@ impl ConnectionManager {
             wall: wall_now(),
         }
     }
+}
 
+/// Outgoing connections.
+impl ConnectionManager {
     /// Connects to one member, and reconnects with backoff whenever the connection is lost.
     async fn maintain_outgoing(
         self: Arc<Self>,
@@ -512,7 +549,7 @@ impl ConnectionManager {
 
             let is_refused = matches!(&result, Ok(Err(error)) if error.is_peer_refusal());
             if !is_refused {
-                self.set_refusal(node, None);
+                self.set_refused_by(node, None);
             }
 
             let error = match result {
@@ -602,7 +639,7 @@ impl ConnectionManager {
         let certificate =
             PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
         let result = handshake::initiate(&connection, &self.hello(), |hello| {
-            self.admit(certificate, self.network_address(address), hello)
+            self.check_outgoing(certificate, self.network_address(address), hello)
         })
         .await;
 
@@ -621,39 +658,10 @@ impl ConnectionManager {
             Err(error) => Err(error.into()),
         }
     }
+}
 
-    /// Records that the dialed `node`, which has presented `certificate`, has refused this node.
-    fn record_peer_refusal(
-        &self,
-        node: NodeId,
-        certificate: PeerCertificate,
-        reason: &HandshakeRefusal,
-    ) {
-        if *reason == HandshakeRefusal::Unknown {
-            self.refused_as_non_member.notify_waiters();
-        }
-
-        // Only a member's refusal counts. A removed node still has a valid certificate, but must
-        // have no influence on this node.
-        let is_member = self.state().admission.is_registered(certificate);
-        let refusal = is_member.then(|| PeerRefusal {
-            role: certificate.role,
-            reason: reason.clone(),
-        });
-        self.set_refusal(node, refusal);
-    }
-
-    /// Sets or clears the entry of `node` in [`Self::refused_by`].
-    fn set_refusal(&self, node: NodeId, refusal: Option<PeerRefusal>) {
-        self.refused_by.send_if_modified(|refusals| {
-            let previous = match refusal.clone() {
-                Some(refusal) => refusals.insert(node, refusal),
-                None => refusals.remove(&node),
-            };
-            previous != refusal
-        });
-    }
-
+/// Incoming connections.
+impl ConnectionManager {
     /// Accepts connections until the endpoint closes, with at most [`MAX_HANDSHAKES`] handshakes in
     /// progress at a time.
     async fn accept(self: Arc<Self>) {
@@ -664,9 +672,8 @@ impl ConnectionManager {
                 continue;
             };
 
-            // Half of the slots are reserved for members' addresses. A QUIC Retry first proves that
-            // the source address is not spoofed.
-            if handshakes.available_permits() < MAX_HANDSHAKES / 2 {
+            // Before a reserved slot is used, a QUIC Retry proves that the address is not spoofed.
+            if handshakes.available_permits() < RESERVED_HANDSHAKES {
                 if !incoming.remote_address_validated() {
                     // If the attempt already had a Retry token, this fails and drops it.
                     drop(incoming.retry());
@@ -811,59 +818,17 @@ impl ConnectionManager {
 
     /// Closes the outgoing connection to `node` if it leads to a process before `incarnation`.
     fn close_outgoing_if_restarted(&self, state: &State, node: NodeId, incarnation: u64) {
-        let outgoing = self
-            .connectivity
-            .borrow()
-            .get(&node)
-            .and_then(|peer| peer.outgoing);
+        let outgoing = self.outgoing_info(node);
         if outgoing.is_some_and(|info| info.incarnation < incarnation)
             && let Some(old) = state.outgoing.get(&node)
         {
             old.close(SUPERSEDED, b"superseded by a restart");
         }
     }
+}
 
-    /// The address of the most recently refused clone of each member.
-    pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
-        self.state()
-            .clones
-            .iter()
-            .filter(|(_, clone)| clone.refused_at.elapsed() < CLONE_REPORT_DURATION)
-            .map(|(node, clone)| (*node, clone.address))
-            .collect()
-    }
-
-    /// Dials `address` until cancelled, in search of another process with this node's identity. A
-    /// refusal by that process appears in [`Self::refused_by`].
-    pub async fn probe_own_identity(&self, address: SocketAddr) {
-        for attempt in self.attempts.iter().cycle() {
-            let dial = self.dial(self.identity.record.id, address, &attempt.client);
-            drop(timeout(attempt.timeout, dial).await);
-            sleep(self.options.timing.backoff_min).await;
-        }
-    }
-
-    /// Returns the other member whose certificate is presented at `address`.
-    pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
-        let attempt = self.attempts.last()?;
-        let alias = self.paths.read().to_alias(address);
-        let members: Vec<_> = self.state().dialers.keys().copied().collect();
-
-        // TLS verifies the node name, so only the dial with the right member's name succeeds.
-        let dials = members.into_iter().map(|node| async move {
-            let name = node_name(node, self.identity.record.cluster);
-            let connecting = self
-                .endpoint
-                .connect_with(attempt.client.clone(), alias, &name)
-                .ok()?;
-            let connection = timeout(attempt.timeout, connecting).await.ok()?.ok()?;
-            connection.close(SHUTDOWN, b"identified");
-            Some(node)
-        });
-
-        join_all(dials).await.into_iter().flatten().next()
-    }
-
+/// Admission, and the refusals in both directions.
+impl ConnectionManager {
     /// Admits or refuses an incoming connection. The caller must apply a timeout.
     async fn check_incoming(
         &self,
@@ -878,7 +843,7 @@ impl ConnectionManager {
             Origin::Registered => self.state().admission.admit(certificate, &hello),
             // Do not record the incarnation. The process at the registered address may be running
             // but unreachable from here, and would then be refused as stale.
-            Origin::Moved => self.state().admission.check(certificate, &hello),
+            Origin::Unregistered => self.state().admission.check(certificate, &hello),
             Origin::Clone { original } => {
                 let clone = RefusedClone {
                     address: source,
@@ -893,124 +858,25 @@ impl ConnectionManager {
             }
         };
 
-        self.record_result(certificate, source, &result);
+        self.record_admission(certificate, source, &result);
         result
     }
 
-    /// Distinguishes a member that changed its address from a clone of a running member.
-    ///
-    /// Both present the member's key and a new incarnation from an unregistered address, so this
-    /// waits until the registered address responds or times out. A refused clone disables itself
-    /// permanently, so a refusal requires a fresh response from the original. An open connection is
-    /// not enough: it outlives a killed process.
-    ///
-    /// A member behind NAT may always connect from an unregistered address. It is recognised
-    /// because the process that responds at its advertised address has the same incarnation.
-    async fn find_origin(
-        &self,
-        certificate: PeerCertificate,
-        hello: &Hello,
-        source: SocketAddr,
-    ) -> Origin {
-        // The peer may be a clone of this node itself.
-        if certificate.node == self.identity.record.id
-            && self
-                .identity
-                .credentials()
-                .has_had_key(certificate.keys.current)
-            && hello.incarnation != self.incarnation
-            && let Ok(original) = self.endpoint.local_addr()
-        {
-            return Origin::Clone { original };
-        }
-
-        let started = Instant::now();
-        let mut previous_acks = None;
-        loop {
-            let origin = self.poll_origin(certificate, hello, source, started, &mut previous_acks);
-            if let Some(origin) = origin {
-                return origin;
-            }
-
-            sleep(CLONE_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Performs one check for [`Self::find_origin`], and returns `None` if the origin is undecided.
-    ///
-    /// `started` is the time of the first check. `previous_acks` keeps the number of ACK frames on
-    /// the outgoing connection from one check to the next.
-    fn poll_origin(
-        &self,
-        certificate: PeerCertificate,
-        hello: &Hello,
-        source: SocketAddr,
-        started: Instant,
-        previous_acks: &mut Option<u64>,
-    ) -> Option<Origin> {
-        let state = &mut *self.state();
-        let dialer = state.dialers.get_mut(&certificate.node);
-        let Some(dialer) = dialer.filter(|dialer| certificate.has_key(dialer.key)) else {
-            // Not a member, so the admission check refuses it.
-            return Some(Origin::Moved);
-        };
-        if source == dialer.alias || state.admission.is_known_process(hello) {
-            return Some(Origin::Registered);
-        }
-
-        if let Some(connection) = state.outgoing.get(&certificate.node) {
-            // Packets of a process that was just killed may still be in flight.
-            if started.elapsed() < connection.rtt() {
-                return None;
-            }
-
-            // A running process acknowledges the next keep-alive.
-            let acks = connection.stats().frame_rx.acks;
-            if previous_acks.is_some_and(|before| before < acks) {
-                let original = self.network_address(dialer.alias);
-                return Some(Origin::Clone { original });
-            }
-            *previous_acks = Some(acks);
-            return None;
-        }
-
-        // The previous process has stopped cleanly. Its successor cannot wait, because the lease
-        // keeps running during a restart in place.
-        if dialer.stopped {
-            return Some(Origin::Moved);
-        }
-
-        // The timeout spans handshakes. On a slow link, a delay in each would make them all fail.
-        match dialer.address_change {
-            Some(change) if change.incarnation == hello.incarnation => {
-                (change.since.elapsed() >= CLONE_CHECK_TIMEOUT).then_some(Origin::Moved)
-            }
-            Some(_) | None => {
-                dialer.address_change = Some(AddressChange {
-                    incarnation: hello.incarnation,
-                    since: Instant::now(),
-                });
-                dialer.retry_now.notify_one();
-                None
-            }
-        }
-    }
-
     /// Admits or refuses the server of an outgoing connection.
-    fn admit(
+    fn check_outgoing(
         &self,
         certificate: PeerCertificate,
         address: SocketAddr,
         hello: &Hello,
     ) -> Result<(), HandshakeRefusal> {
         let result = self.state().admission.admit(certificate, hello);
-        self.record_result(certificate, address, &result);
+        self.record_admission(certificate, address, &result);
         result
     }
 
     /// Records the `result` of an admission check in [`Self::refused`]. A refusal has further
     /// effects only if its reason has changed.
-    fn record_result(
+    fn record_admission(
         &self,
         certificate: PeerCertificate,
         address: SocketAddr,
@@ -1059,37 +925,176 @@ impl ConnectionManager {
         }
     }
 
-    /// Publishes that a connection to `node` is established or, with `None`, closed.
-    fn set_connection(&self, node: NodeId, direction: Direction, info: Option<ConnectionInfo>) {
-        self.connectivity.send_if_modified(|connectivity| {
-            let Some(entry) = connectivity.get_mut(&node) else {
-                return false;
-            };
+    /// Records that the dialed `node`, which has presented `certificate`, has refused this node.
+    fn record_peer_refusal(
+        &self,
+        node: NodeId,
+        certificate: PeerCertificate,
+        reason: &HandshakeRefusal,
+    ) {
+        if *reason == HandshakeRefusal::Unknown {
+            self.refused_as_non_member.notify_waiters();
+        }
 
-            match direction {
-                Direction::Outgoing => entry.outgoing = info,
-                Direction::Incoming => entry.incoming = info,
-            }
-            if entry.is_up() {
-                entry.last_error = None;
-            }
-            true
+        // Only a member's refusal counts. A removed node still has a valid certificate, but must
+        // have no influence on this node.
+        let is_member = self.state().admission.is_registered(certificate);
+        let refusal = is_member.then(|| PeerRefusal {
+            role: certificate.role,
+            reason: reason.clone(),
         });
+        self.set_refused_by(node, refusal);
     }
 
-    fn set_last_error(&self, node: NodeId, error: String) {
-        self.connectivity.send_if_modified(|connectivity| {
-            let Some(entry) = connectivity.get_mut(&node) else {
-                return false;
+    /// Sets or clears the entry of `node` in [`Self::refused_by`].
+    fn set_refused_by(&self, node: NodeId, refusal: Option<PeerRefusal>) {
+        self.refused_by.send_if_modified(|refusals| {
+            let previous = match refusal.clone() {
+                Some(refusal) => refusals.insert(node, refusal),
+                None => refusals.remove(&node),
             };
-            if entry.last_error.as_ref() == Some(&error) {
-                return false;
+            previous != refusal
+        });
+    }
+}
+
+/// Detection of clones, and of members that have moved.
+impl ConnectionManager {
+    /// The address of the most recently refused clone of each member.
+    pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
+        self.state()
+            .clones
+            .iter()
+            .filter(|(_, clone)| clone.refused_at.elapsed() < CLONE_REPORT_DURATION)
+            .map(|(node, clone)| (*node, clone.address))
+            .collect()
+    }
+
+    /// Dials `address` until cancelled, in search of another process with this node's identity. A
+    /// refusal by that process appears in [`Self::refused_by`].
+    pub async fn probe_own_identity(&self, address: SocketAddr) {
+        for attempt in self.attempts.iter().cycle() {
+            let dial = self.dial(self.identity.record.id, address, &attempt.client);
+            drop(timeout(attempt.timeout, dial).await);
+            sleep(self.options.timing.backoff_min).await;
+        }
+    }
+
+    /// Returns the other member whose certificate is presented at `address`.
+    pub async fn identify(&self, address: SocketAddr) -> Option<NodeId> {
+        let attempt = self.attempts.last()?;
+        let alias = self.paths.read().to_alias(address);
+        let members: Vec<_> = self.state().dialers.keys().copied().collect();
+
+        // TLS verifies the node name, so only the dial with the right member's name succeeds.
+        let dials = members.into_iter().map(|node| async move {
+            let name = node_name(node, self.identity.record.cluster);
+            let connecting = self
+                .endpoint
+                .connect_with(attempt.client.clone(), alias, &name)
+                .ok()?;
+            let connection = timeout(attempt.timeout, connecting).await.ok()?.ok()?;
+            connection.close(SHUTDOWN, b"identified");
+            Some(node)
+        });
+
+        join_all(dials).await.into_iter().flatten().next()
+    }
+
+    /// Distinguishes a member that changed its address from a clone of a running member.
+    ///
+    /// Both present the member's key and a new incarnation from an unregistered address, so this
+    /// waits until the registered address responds or times out. A refused clone disables itself
+    /// permanently, so a refusal requires a fresh response from the original. An open connection is
+    /// not enough: it outlives a killed process.
+    ///
+    /// A member behind NAT may always connect from an unregistered address. It is recognised
+    /// because the process that responds at its advertised address has the same incarnation.
+    async fn find_origin(
+        &self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+        source: SocketAddr,
+    ) -> Origin {
+        // The peer may be a clone of this node itself.
+        if certificate.node == self.identity.record.id
+            && self
+                .identity
+                .credentials()
+                .has_had_key(certificate.keys.current)
+            && hello.incarnation != self.incarnation
+            && let Ok(original) = self.endpoint.local_addr()
+        {
+            return Origin::Clone { original };
+        }
+
+        let mut check = CloneCheck {
+            started: Instant::now(),
+            previous_acks: None,
+        };
+        loop {
+            if let Some(origin) = self.poll_origin(certificate, hello, source, &mut check) {
+                return origin;
             }
 
-            tracing::debug!(%node, %error, endpoint = self.options.label, "peer connection failed");
-            entry.last_error = Some(error);
-            true
-        });
+            sleep(CLONE_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Performs one step of [`Self::find_origin`], and returns `None` if the origin is undecided.
+    fn poll_origin(
+        &self,
+        certificate: PeerCertificate,
+        hello: &Hello,
+        source: SocketAddr,
+        check: &mut CloneCheck,
+    ) -> Option<Origin> {
+        let state = &mut *self.state();
+        let dialer = state.dialers.get_mut(&certificate.node);
+        let Some(dialer) = dialer.filter(|dialer| certificate.has_key(dialer.key)) else {
+            // Not a member, so the admission check refuses it.
+            return Some(Origin::Unregistered);
+        };
+        if source == dialer.alias || state.admission.is_known_process(hello) {
+            return Some(Origin::Registered);
+        }
+
+        if let Some(connection) = state.outgoing.get(&certificate.node) {
+            // Packets of a process that was just killed may still be in flight.
+            if check.started.elapsed() < connection.rtt() {
+                return None;
+            }
+
+            // A running process acknowledges the next keep-alive.
+            let acks = connection.stats().frame_rx.acks;
+            if check.previous_acks.is_some_and(|before| before < acks) {
+                let original = self.network_address(dialer.alias);
+                return Some(Origin::Clone { original });
+            }
+            check.previous_acks = Some(acks);
+            return None;
+        }
+
+        // The previous process has stopped cleanly. Its successor cannot wait, because the lease
+        // keeps running during a restart in place.
+        if dialer.stopped {
+            return Some(Origin::Unregistered);
+        }
+
+        // The timeout spans handshakes. On a slow link, a delay in each would make them all fail.
+        match dialer.address_change {
+            Some(change) if change.incarnation == hello.incarnation => {
+                (change.since.elapsed() >= CLONE_CHECK_TIMEOUT).then_some(Origin::Unregistered)
+            }
+            Some(_) | None => {
+                dialer.address_change = Some(AddressChange {
+                    incarnation: hello.incarnation,
+                    since: Instant::now(),
+                });
+                dialer.retry_now.notify_one();
+                None
+            }
+        }
     }
 }
 
@@ -1107,10 +1112,17 @@ enum Accepted {
 enum Origin {
     /// At the registered address, or with a known incarnation.
     Registered,
-    /// At a new address, while the registered address does not respond.
-    Moved,
+    /// A member at a new address, whose registered address does not respond, or a non-member.
+    Unregistered,
     /// At a new address, while another process responds at `original`.
     Clone { original: SocketAddr },
+}
+
+/// The progress of one [`ConnectionManager::find_origin`].
+struct CloneCheck {
+    started: Instant,
+    /// The number of ACK frames received on the outgoing connection, as of the previous step.
+    previous_acks: Option<u64>,
 }
 
 /// Returns the settings of successive connection attempts, with a timeout that doubles each time.

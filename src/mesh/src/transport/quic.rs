@@ -21,6 +21,9 @@ pub(crate) const MEMBER_WINDOW: VarInt = VarInt::from_u32(8 << 20);
 const STREAM_WINDOW: VarInt = VarInt::from_u32(1 << 20);
 /// The number of streams of each type that a peer may have open.
 const MAX_STREAMS: VarInt = VarInt::from_u32(256);
+/// The connect timeout as a multiple of the initial RTT estimate. QUIC retransmits after 3, 9 and
+/// 21 times that estimate, so an attempt sends its packets at most four times.
+const RTTS_PER_CONNECT_TIMEOUT: u32 = 30;
 
 /// Returns the transport parameters that all connections share.
 pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
@@ -28,9 +31,7 @@ pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportCon
     transport
         .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle_timeout)?))
         .keep_alive_interval(Some(timing.keepalive))
-        // QUIC retransmits after 3, 9 and 21 times this estimate, so an attempt sends its packets
-        // at most four times.
-        .initial_rtt(timing.connect_timeout / 30)
+        .initial_rtt(timing.connect_timeout / RTTS_PER_CONNECT_TIMEOUT)
         // Every QUIC path carries 1200 bytes. MTU probes would saturate a slow link when all
         // members connect at once.
         .mtu_discovery_config(None)

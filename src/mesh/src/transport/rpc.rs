@@ -111,11 +111,15 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time limit for [`Mesh::probe_joiner`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The close code for a non-member's connection that receives no response.
-const REJECTED: VarInt = VarInt::from_u32(4);
 /// The largest body that fits into one packet on any path, with its headers (RFC 9000 section 14).
 const SINGLE_PACKET_SIZE: usize = 1100;
+/// The TLS server name of a probe. The joining node is authenticated by its pinned key.
+const JOINER_SERVER_NAME: &str = "joiner.hamesh.internal";
+
+/// The close code after a completed join request or probe.
+const DONE: VarInt = VarInt::from_u32(0);
+/// The close code for a non-member's connection that receives no response.
+const REJECTED: VarInt = VarInt::from_u32(4);
 /// The reset code for the stream of a cancelled call.
 const CANCELLED: VarInt = VarInt::from_u32(3);
 
@@ -165,37 +169,6 @@ impl Mesh {
         self.lease_paths.get_or_init(|| lease.manager.paths.clone());
     }
 
-    /// Returns the links to each other member, in the order of `node.listen`.
-    ///
-    /// A link is up if it works on both the mesh port and the lease port.
-    pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
-        let mut links = self.manager.paths.links();
-        let Some(lease_paths) = self.lease_paths.get() else {
-            return links;
-        };
-
-        for (node, lease_links) in lease_paths.links() {
-            let Some(mesh_links) = links.get_mut(&node) else {
-                continue;
-            };
-            for (link, lease_link) in mesh_links.iter_mut().zip(lease_links) {
-                link.up &= lease_link.up;
-            }
-        }
-
-        links
-    }
-
-    /// The address that a member advertises on `link`, or the address that it binds while its name
-    /// is unresolved.
-    pub fn address_of(&self, link: &LinkAddress) -> SocketAddr {
-        self.resolver
-            .names
-            .borrow()
-            .address_of(link)
-            .unwrap_or(link.listen)
-    }
-
     /// Sets the nodes to connect to. Connections from other nodes, or with other keys, are refused.
     pub fn set_members(&self, members: BTreeMap<NodeId, Peer>) {
         self.resolver.set_links(
@@ -205,25 +178,25 @@ impl Mesh {
         self.manager.set_members(members);
     }
 
-    /// Returns the role and key in the certificate of a peer, or `None` if it has not connected
-    /// since this node started.
-    ///
-    /// A witness can forge the replicated state, but not these values. The role never changes.
-    pub fn certified(&self, peer: NodeId) -> Option<CertifiedPeer> {
-        self.manager
-            .peer_certificate(peer)
-            .map(|certificate| CertifiedPeer {
-                role: certificate.role,
-                key: certificate.keys.current,
-            })
+    /// The log that this node presents in handshakes.
+    pub fn log(&self) -> LocalLog {
+        self.manager.log()
     }
 
-    /// Whether `peer` has connected with a director's certificate. False for this node itself.
-    pub fn is_director(&self, peer: NodeId) -> bool {
-        self.certified(peer)
-            .is_some_and(|certified| certified.role == Role::Director)
+    /// Sets the log for future handshakes. Its fault must be set before the first connection.
+    pub fn set_log(&self, log: LocalLog) {
+        self.manager.set_log(log);
     }
 
+    /// Closes all connections and notifies the peers.
+    pub async fn close(&self) {
+        self.resolver.set_links([], &self.manager.runtime);
+        self.manager.close().await;
+    }
+}
+
+/// Requests and messages to members.
+impl Mesh {
     /// Returns the format level for requests to a member: the highest that both nodes support.
     pub fn format_level(&self, to: NodeId) -> FormatLevel {
         self.manager.format_level(to)
@@ -306,25 +279,86 @@ impl Mesh {
             }
         });
     }
+}
+
+/// The state of the members and of their connections.
+impl Mesh {
+    /// Returns the links to each other member, in the order of `node.listen`.
+    ///
+    /// A link is up if it works on both the mesh port and the lease port.
+    pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
+        let mut links = self.manager.paths.links();
+        let Some(lease_paths) = self.lease_paths.get() else {
+            return links;
+        };
+
+        for (node, lease_links) in lease_paths.links() {
+            let Some(mesh_links) = links.get_mut(&node) else {
+                continue;
+            };
+            for (link, lease_link) in mesh_links.iter_mut().zip(lease_links) {
+                link.up &= lease_link.up;
+            }
+        }
+
+        links
+    }
+
+    /// The address that a member advertises on `link`, or the address that it binds while its name
+    /// is unresolved.
+    pub fn address_of(&self, link: &LinkAddress) -> SocketAddr {
+        self.resolver
+            .names
+            .borrow()
+            .address_of(link)
+            .unwrap_or(link.listen)
+    }
+
+    /// Returns the role and key in the certificate of a peer, or `None` if it has not connected
+    /// since this node started.
+    ///
+    /// A witness can forge the replicated state, but not these values. The role never changes.
+    pub fn certified(&self, peer: NodeId) -> Option<CertifiedPeer> {
+        self.manager
+            .peer_certificate(peer)
+            .map(|certificate| CertifiedPeer {
+                role: certificate.role,
+                key: certificate.keys.current,
+            })
+    }
+
+    /// Whether `peer` has connected with a director's certificate. False for this node itself.
+    pub fn is_director(&self, peer: NodeId) -> bool {
+        self.certified(peer)
+            .is_some_and(|certified| certified.role == Role::Director)
+    }
 
     /// Watches the connections to the other members.
     pub fn connectivity(&self) -> watch::Receiver<BTreeMap<NodeId, PeerConnectivity>> {
         self.manager.connectivity.subscribe()
     }
 
+    /// The name of a member, for messages.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.manager.node_name(node)
+    }
+}
+
+/// Refusals, and probes of other processes.
+impl Mesh {
     /// Watches the members whose latest response to this node was a refusal.
     pub fn refused_by(&self) -> watch::Receiver<BTreeMap<NodeId, PeerRefusal>> {
         self.manager.refused_by.subscribe()
     }
 
-    /// The log that this node presents in handshakes.
-    pub fn log(&self) -> LocalLog {
-        self.manager.log()
+    /// Watches the peers that this node has refused. An entry is removed once the peer is admitted.
+    pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, RefusedPeer>> {
+        self.manager.refused.subscribe()
     }
 
-    /// Sets the log for future handshakes. Its fault must be set before the first connection.
-    pub fn set_log(&self, log: LocalLog) {
-        self.manager.set_log(log);
+    /// Waits until a member refuses a connection because this node is not in its member list.
+    pub async fn refused_as_non_member(&self) {
+        self.manager.refused_as_non_member.notified().await;
     }
 
     /// The address of each member's clone that this node refused in the last few minutes.
@@ -368,16 +402,6 @@ impl Mesh {
         self.manager.identify(address).await
     }
 
-    /// The name of a member, for messages.
-    pub fn node_name(&self, node: NodeId) -> String {
-        self.manager.node_name(node)
-    }
-
-    /// Watches the peers that this node has refused. An entry is removed once the peer is admitted.
-    pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, RefusedPeer>> {
-        self.manager.refused.subscribe()
-    }
-
     /// Checks that a joining node with `key` is reachable at `address`.
     ///
     /// The probe uses the socket of the link with the index `link`, so it passes the same routes
@@ -396,21 +420,10 @@ impl Mesh {
         self.manager.paths.route_probe(address, link);
 
         let endpoint = &self.manager.endpoint;
-        let connecting = endpoint.connect_with(client, address, "joiner.hamesh.internal")?;
+        let connecting = endpoint.connect_with(client, address, JOINER_SERVER_NAME)?;
         let connection = timeout(PROBE_TIMEOUT, connecting).await??;
-        connection.close(0u32.into(), b"done");
+        connection.close(DONE, b"done");
         Ok(())
-    }
-
-    /// Waits until a member refuses a connection because this node is not in its member list.
-    pub async fn refused_as_non_member(&self) {
-        self.manager.refused_as_non_member.notified().await;
-    }
-
-    /// Closes all connections and notifies the peers.
-    pub async fn close(&self) {
-        self.resolver.set_links([], &self.manager.runtime);
-        self.manager.close().await;
     }
 }
 
@@ -640,7 +653,7 @@ async fn serve_join(connection: &Connection, handler: &dyn MeshHandler, join_slo
         write_join_response(&mut send, &response).await
     };
     match timeout(JOIN_TIMEOUT, responding).await {
-        Ok(Ok(())) => connection.close(0u32.into(), b"done"),
+        Ok(Ok(())) => connection.close(DONE, b"done"),
         Ok(Err(error)) => connection.close(REJECTED, error.to_string().as_bytes()),
         Err(_) => connection.close(REJECTED, b"the join took too long"),
     }
