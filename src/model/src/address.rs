@@ -26,6 +26,60 @@ pub struct Vip {
     pub attributes: AddressAttributes,
 }
 
+impl Vip {
+    /// Creates an address with default attributes.
+    pub fn new(address: IpAddr, prefix_len: u8) -> Self {
+        Self {
+            address,
+            prefix_len,
+            attributes: AddressAttributes::default(),
+        }
+    }
+
+    /// The network that contains the address.
+    pub fn network(&self) -> IpNet {
+        self.with_prefix().trunc()
+    }
+
+    fn with_prefix(&self) -> IpNet {
+        IpNet::new(self.address, self.prefix_len).unwrap_or(self.address.into())
+    }
+
+    /// Whether the kernel treats both as the same address.
+    pub fn is_same_address(&self, other: &Self) -> bool {
+        self.identity() == other.identity()
+    }
+
+    /// Returns the parts by which the kernel distinguishes the addresses of one interface.
+    pub fn identity(&self) -> AddressIdentity {
+        match self.address {
+            IpAddr::V4(_) => AddressIdentity {
+                prefix: self.with_prefix(),
+                peer: self.attributes.peer,
+            },
+            IpAddr::V6(_) => AddressIdentity {
+                prefix: self.address.into(),
+                peer: None,
+            },
+        }
+    }
+}
+
+impl From<IpNet> for Vip {
+    fn from(net: IpNet) -> Self {
+        Self::new(net.addr(), net.prefix_len())
+    }
+}
+
+/// The kernel's key for an address on an interface.
+///
+/// For IPv4, it consists of the address, prefix length and peer. IPv6 uses only the address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct AddressIdentity {
+    prefix: IpNet,
+    peer: Option<IpAddr>,
+}
+
 /// The options of `ip address add`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AddressAttributes {
@@ -42,6 +96,45 @@ pub struct AddressAttributes {
     /// Whether the kernel may select the address as a source address. With `None`, it may select an
     /// IPv4 VIP but not an IPv6 VIP.
     pub preferred: Option<bool>,
+}
+
+/// Uses the syntax of `ip address`, with a space before each option.
+impl fmt::Display for AddressAttributes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            peer,
+            label,
+            scope,
+            broadcast,
+            flags,
+            preferred,
+        } = self;
+
+        if let Some(peer) = peer {
+            write!(f, " peer {peer}")?;
+        }
+        if let Some(broadcast) = broadcast {
+            write!(f, " brd {broadcast}")?;
+        }
+        if *scope > 0 {
+            write!(f, " scope {scope}")?;
+        }
+        if let Some(label) = label {
+            write!(f, " label {label}")?;
+        }
+
+        for (keyword, flag) in FLAGS {
+            if flags & flag != 0 {
+                write!(f, " {keyword}")?;
+            }
+        }
+
+        match preferred {
+            Some(true) => f.write_str(" preferred_lft forever"),
+            Some(false) => f.write_str(" preferred_lft 0"),
+            None => Ok(()),
+        }
+    }
 }
 
 /// `IFA_F_NOPREFIXROUTE`: the kernel adds no route to the address's network.
@@ -88,99 +181,6 @@ impl fmt::Debug for Label {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Label({self})")
     }
-}
-
-/// Uses the syntax of `ip address`, with a space before each option.
-impl fmt::Display for AddressAttributes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            peer,
-            label,
-            scope,
-            broadcast,
-            flags,
-            preferred,
-        } = self;
-
-        if let Some(peer) = peer {
-            write!(f, " peer {peer}")?;
-        }
-        if let Some(broadcast) = broadcast {
-            write!(f, " brd {broadcast}")?;
-        }
-        if *scope > 0 {
-            write!(f, " scope {scope}")?;
-        }
-        if let Some(label) = label {
-            write!(f, " label {label}")?;
-        }
-
-        for (keyword, flag) in FLAGS {
-            if flags & flag != 0 {
-                write!(f, " {keyword}")?;
-            }
-        }
-
-        match preferred {
-            Some(true) => f.write_str(" preferred_lft forever"),
-            Some(false) => f.write_str(" preferred_lft 0"),
-            None => Ok(()),
-        }
-    }
-}
-
-impl From<IpNet> for Vip {
-    fn from(net: IpNet) -> Self {
-        Self::new(net.addr(), net.prefix_len())
-    }
-}
-
-impl Vip {
-    /// Creates an address with default attributes.
-    pub fn new(address: IpAddr, prefix_len: u8) -> Self {
-        Self {
-            address,
-            prefix_len,
-            attributes: AddressAttributes::default(),
-        }
-    }
-
-    /// The network that contains the address.
-    pub fn network(&self) -> IpNet {
-        self.with_prefix().trunc()
-    }
-
-    fn with_prefix(&self) -> IpNet {
-        IpNet::new(self.address, self.prefix_len).unwrap_or(self.address.into())
-    }
-
-    /// Whether the kernel treats both as the same address.
-    pub fn is_same_address(&self, other: &Self) -> bool {
-        self.identity() == other.identity()
-    }
-
-    /// Returns the parts by which the kernel distinguishes the addresses of one interface.
-    pub fn identity(&self) -> AddressIdentity {
-        match self.address {
-            IpAddr::V4(_) => AddressIdentity {
-                prefix: self.with_prefix(),
-                peer: self.attributes.peer,
-            },
-            IpAddr::V6(_) => AddressIdentity {
-                prefix: self.address.into(),
-                peer: None,
-            },
-        }
-    }
-}
-
-/// The kernel's key for an address on an interface.
-///
-/// For IPv4, it consists of the address, prefix length and peer. IPv6 uses only the address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AddressIdentity {
-    prefix: IpNet,
-    peer: Option<IpAddr>,
 }
 
 /// Identifies a network interface.

@@ -78,6 +78,37 @@ impl Change {
     }
 }
 
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AddService(key, settings) => {
+                write!(f, "add service {key} with scheduler {}", settings.scheduler)
+            }
+            Self::SetService(key, settings) => write!(
+                f,
+                "change service {key} to scheduler {}",
+                settings.scheduler
+            ),
+            Self::RemoveService(key) => write!(f, "remove service {key}"),
+            Self::AddServer(key, endpoint, server) => {
+                write!(
+                    f,
+                    "add server {endpoint} to {key} with weight {}",
+                    server.weight
+                )
+            }
+            Self::SetServer(key, endpoint, server) => {
+                write!(
+                    f,
+                    "change server {endpoint} of {key} to weight {}",
+                    server.weight
+                )
+            }
+            Self::RemoveServer(key, endpoint) => write!(f, "remove server {endpoint} of {key}"),
+        }
+    }
+}
+
 /// Replaces the settings of `service`, and gives it a layout if its scheduler is `mh`.
 ///
 /// A new layout omits the existing servers, because their order is unknown.
@@ -214,35 +245,4 @@ fn arrange_servers(
     }
 
     changes
-}
-
-impl fmt::Display for Change {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::AddService(key, settings) => {
-                write!(f, "add service {key} with scheduler {}", settings.scheduler)
-            }
-            Self::SetService(key, settings) => write!(
-                f,
-                "change service {key} to scheduler {}",
-                settings.scheduler
-            ),
-            Self::RemoveService(key) => write!(f, "remove service {key}"),
-            Self::AddServer(key, endpoint, server) => {
-                write!(
-                    f,
-                    "add server {endpoint} to {key} with weight {}",
-                    server.weight
-                )
-            }
-            Self::SetServer(key, endpoint, server) => {
-                write!(
-                    f,
-                    "change server {endpoint} of {key} to weight {}",
-                    server.weight
-                )
-            }
-            Self::RemoveServer(key, endpoint) => write!(f, "remove server {endpoint} of {key}"),
-        }
-    }
 }

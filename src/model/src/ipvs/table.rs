@@ -91,6 +91,16 @@ pub enum ServiceKey {
     Mark(NonZeroU32, Family),
 }
 
+impl ServiceKey {
+    /// The family of the service's clients.
+    pub fn family(&self) -> Family {
+        match self {
+            Self::Address(_, endpoint) => endpoint.family(),
+            Self::Mark(_, family) => *family,
+        }
+    }
+}
+
 /// A transport protocol supported by IPVS, with its IP protocol number.
 #[derive(
     Clone,
@@ -129,6 +139,22 @@ pub struct Endpoint {
     pub port: u16,
 }
 
+impl Endpoint {
+    /// The family of the address.
+    pub fn family(&self) -> Family {
+        Family::of(self.ip)
+    }
+}
+
+impl From<SocketAddr> for Endpoint {
+    fn from(address: SocketAddr) -> Self {
+        Self {
+            ip: address.ip(),
+            port: address.port(),
+        }
+    }
+}
+
 /// A virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
@@ -143,6 +169,30 @@ pub struct Service {
     /// The clients to move to other servers. The kernel does not store this, so it is set only
     /// in a desired table.
     pub eviction: Eviction,
+}
+
+impl Service {
+    /// Creates a service that accepts any [`MaglevLayout`].
+    pub fn new(settings: Settings, servers: BTreeMap<Endpoint, RealServer>) -> Self {
+        Self {
+            settings,
+            servers: Arc::new(servers),
+            layout: None,
+            eviction: Eviction::default(),
+        }
+    }
+
+    /// Returns the servers for modification. Copies them first if another service shares them.
+    pub fn servers_mut(&mut self) -> &mut BTreeMap<Endpoint, RealServer> {
+        Arc::make_mut(&mut self.servers)
+    }
+
+    /// Frees this service's copy of the servers if `other` has equal ones.
+    pub fn share_servers(&mut self, other: &Self) {
+        if self.servers == other.servers {
+            self.servers = other.servers.clone();
+        }
+    }
 }
 
 /// Determines which clients must leave the servers that take no new connections.
@@ -170,6 +220,45 @@ pub struct Eviction {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MaglevLayout(pub Vec<MaglevEntry>);
 
+impl MaglevLayout {
+    /// Appends a server, as the kernel does.
+    pub(super) fn add(&mut self, endpoint: Endpoint, weight: u32) {
+        self.0.push(MaglevEntry {
+            endpoint,
+            last_weight: weight,
+        });
+    }
+
+    /// Records a change of weight. Weight 0 leaves the layout unchanged.
+    pub(super) fn set_weight(&mut self, endpoint: Endpoint, weight: u32) {
+        if weight == 0 {
+            return;
+        }
+
+        if let Some(entry) = self.0.iter_mut().find(|entry| entry.endpoint == endpoint) {
+            entry.last_weight = weight;
+        }
+    }
+
+    pub(super) fn remove(&mut self, endpoint: Endpoint) {
+        self.0.retain(|entry| entry.endpoint != endpoint);
+    }
+
+    /// Fills in the unknown weights of a layout that was read from the kernel, from `previous`.
+    pub fn restore_weights(&mut self, previous: &Self) {
+        for entry in &mut self.0 {
+            if entry.last_weight == 0
+                && let Some(known) = previous
+                    .0
+                    .iter()
+                    .find(|known| known.endpoint == entry.endpoint)
+            {
+                entry.last_weight = known.last_weight;
+            }
+        }
+    }
+}
+
 /// A server in a [`MaglevLayout`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MaglevEntry {
@@ -191,6 +280,18 @@ pub struct Settings {
     pub one_packet: bool,
     /// Client affinity.
     pub persistence: Option<Persistence>,
+}
+
+impl Settings {
+    /// Creates settings without flags or persistence.
+    pub fn new(scheduler: &str) -> Self {
+        Self {
+            scheduler: scheduler.to_owned(),
+            flags: SchedulerFlags::default(),
+            one_packet: false,
+            persistence: None,
+        }
+    }
 }
 
 /// The flags of `ipvsadm --sched-flags`.
@@ -225,6 +326,16 @@ pub enum Granularity {
     Prefix(u8),
 }
 
+impl Granularity {
+    /// Treats every address as a separate client.
+    pub fn single_address(family: Family) -> Self {
+        match family {
+            Family::V4 => Self::Netmask(Ipv4Addr::BROADCAST),
+            Family::V6 => Self::Prefix(128),
+        }
+    }
+}
+
 /// The settings of a real server within one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RealServer {
@@ -237,6 +348,18 @@ pub struct RealServer {
     pub upper_threshold: u32,
     /// The count below which it receives them again. 0 means three quarters of `upper_threshold`.
     pub lower_threshold: u32,
+}
+
+impl RealServer {
+    /// Creates a server without connection thresholds.
+    pub fn new(forwarding: Forwarding, weight: u32) -> Self {
+        Self {
+            forwarding,
+            weight,
+            upper_threshold: 0,
+            lower_threshold: 0,
+        }
+    }
 }
 
 /// How packets are forwarded to a real server.
@@ -298,6 +421,16 @@ pub struct Traffic {
     pub bytes_out: u64,
 }
 
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, other: Self) {
+        self.connections += other.connections;
+        self.packets_in += other.packets_in;
+        self.packets_out += other.packets_out;
+        self.bytes_in += other.bytes_in;
+        self.bytes_out += other.bytes_out;
+    }
+}
+
 /// The current connections of a real server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Connections {
@@ -307,6 +440,14 @@ pub struct Connections {
     pub inactive: u32,
     /// Clients bound to it by persistence.
     pub persistent: u32,
+}
+
+impl AddAssign for Connections {
+    fn add_assign(&mut self, other: Self) {
+        self.active += other.active;
+        self.inactive += other.inactive;
+        self.persistent += other.persistent;
+    }
 }
 
 /// The counters of one configured service on one node, summed over its addresses and marks.
@@ -330,17 +471,6 @@ pub struct ServiceStats {
     pub traffic: Traffic,
     /// The current servers, sorted by endpoint. A map would take twice the memory.
     servers: Vec<ServerStats>,
-}
-
-/// The statistics of one real server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ServerStats {
-    /// The server.
-    pub endpoint: Endpoint,
-    /// Its current connections.
-    pub connections: Connections,
-    /// Its traffic since it was added.
-    pub traffic: Traffic,
 }
 
 impl ServiceStats {
@@ -368,143 +498,13 @@ impl ServiceStats {
     }
 }
 
-impl AddAssign for Traffic {
-    fn add_assign(&mut self, other: Self) {
-        self.connections += other.connections;
-        self.packets_in += other.packets_in;
-        self.packets_out += other.packets_out;
-        self.bytes_in += other.bytes_in;
-        self.bytes_out += other.bytes_out;
-    }
-}
-
-impl AddAssign for Connections {
-    fn add_assign(&mut self, other: Self) {
-        self.active += other.active;
-        self.inactive += other.inactive;
-        self.persistent += other.persistent;
-    }
-}
-
-impl ServiceKey {
-    /// The family of the service's clients.
-    pub fn family(&self) -> Family {
-        match self {
-            Self::Address(_, endpoint) => endpoint.family(),
-            Self::Mark(_, family) => *family,
-        }
-    }
-}
-
-impl Endpoint {
-    /// The family of the address.
-    pub fn family(&self) -> Family {
-        Family::of(self.ip)
-    }
-}
-
-impl From<SocketAddr> for Endpoint {
-    fn from(address: SocketAddr) -> Self {
-        Self {
-            ip: address.ip(),
-            port: address.port(),
-        }
-    }
-}
-
-impl Granularity {
-    /// Treats every address as a separate client.
-    pub fn single_address(family: Family) -> Self {
-        match family {
-            Family::V4 => Self::Netmask(Ipv4Addr::BROADCAST),
-            Family::V6 => Self::Prefix(128),
-        }
-    }
-}
-
-impl Service {
-    /// Creates a service that accepts any [`MaglevLayout`].
-    pub fn new(settings: Settings, servers: BTreeMap<Endpoint, RealServer>) -> Self {
-        Self {
-            settings,
-            servers: Arc::new(servers),
-            layout: None,
-            eviction: Eviction::default(),
-        }
-    }
-
-    /// Returns the servers for modification. Copies them first if another service shares them.
-    pub fn servers_mut(&mut self) -> &mut BTreeMap<Endpoint, RealServer> {
-        Arc::make_mut(&mut self.servers)
-    }
-
-    /// Frees this service's copy of the servers if `other` has equal ones.
-    pub fn share_servers(&mut self, other: &Self) {
-        if self.servers == other.servers {
-            self.servers = other.servers.clone();
-        }
-    }
-}
-
-impl MaglevLayout {
-    /// Appends a server, as the kernel does.
-    pub(super) fn add(&mut self, endpoint: Endpoint, weight: u32) {
-        self.0.push(MaglevEntry {
-            endpoint,
-            last_weight: weight,
-        });
-    }
-
-    /// Records a change of weight. Weight 0 leaves the layout unchanged.
-    pub(super) fn set_weight(&mut self, endpoint: Endpoint, weight: u32) {
-        if weight == 0 {
-            return;
-        }
-
-        if let Some(entry) = self.0.iter_mut().find(|entry| entry.endpoint == endpoint) {
-            entry.last_weight = weight;
-        }
-    }
-
-    pub(super) fn remove(&mut self, endpoint: Endpoint) {
-        self.0.retain(|entry| entry.endpoint != endpoint);
-    }
-
-    /// Fills in the unknown weights of a layout that was read from the kernel, from `previous`.
-    pub fn restore_weights(&mut self, previous: &Self) {
-        for entry in &mut self.0 {
-            if entry.last_weight == 0
-                && let Some(known) = previous
-                    .0
-                    .iter()
-                    .find(|known| known.endpoint == entry.endpoint)
-            {
-                entry.last_weight = known.last_weight;
-            }
-        }
-    }
-}
-
-impl Settings {
-    /// Creates settings without flags or persistence.
-    pub fn new(scheduler: &str) -> Self {
-        Self {
-            scheduler: scheduler.to_owned(),
-            flags: SchedulerFlags::default(),
-            one_packet: false,
-            persistence: None,
-        }
-    }
-}
-
-impl RealServer {
-    /// Creates a server without connection thresholds.
-    pub fn new(forwarding: Forwarding, weight: u32) -> Self {
-        Self {
-            forwarding,
-            weight,
-            upper_threshold: 0,
-            lower_threshold: 0,
-        }
-    }
+/// The statistics of one real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServerStats {
+    /// The server.
+    pub endpoint: Endpoint,
+    /// Its current connections.
+    pub connections: Connections,
+    /// Its traffic since it was added.
+    pub traffic: Traffic,
 }
