@@ -22,6 +22,8 @@ const ADVERTISEMENT: u8 = 1;
 pub(super) const HEADER_LEN: usize = 8;
 /// VRRPv2 messages end with authentication data, even if it is unused (RFC 3768 section 5.3.10).
 pub(super) const AUTH_DATA_LEN: usize = 8;
+/// The unit of VRRPv3's interval field.
+const CENTISECOND: Duration = Duration::from_millis(10);
 /// The largest interval of VRRPv3 in centiseconds, and the mask of its 12-bit field.
 const MAX_CENTISECONDS: u16 = 0x0fff;
 /// The largest value of the address count field.
@@ -167,8 +169,8 @@ impl AdvertCodec {
         let addresses = &self.addresses[..self.addresses.len().min(MAX_ADDRESSES)];
         let count = u8::try_from(addresses.len()).unwrap_or(u8::MAX);
 
-        // Enough for the header, IPv6 addresses and the authentication data of VRRPv2.
-        let mut message = Vec::with_capacity(16 * (addresses.len() + 1));
+        let max_len = HEADER_LEN + addresses.len() * size_of::<Ipv6Addr>() + AUTH_DATA_LEN;
+        let mut message = Vec::with_capacity(max_len);
         message.extend([
             self.version.number() << 4 | ADVERTISEMENT,
             self.vrid,
@@ -305,6 +307,7 @@ impl AdvertCodec {
         if actual != expected {
             return Err(Discard::Length { expected, actual });
         }
+        // A virtual router without VIPs sends a count of zero itself.
         if count == 0 && self.version == Version::V3 && !self.addresses.is_empty() {
             return Err(Discard::Empty);
         }
@@ -342,6 +345,25 @@ impl AdvertCodec {
     }
 }
 
+/// Verifies the checksum and interval of a VRRPv3 message. Returns the interval, and the mode in
+/// which the checksum is valid.
+fn check_v3(
+    message: &[u8],
+    header: &IpHeader,
+    centiseconds: u16,
+) -> Result<(Duration, ChecksumMode), Discard> {
+    let mode =
+        checksum::verify(message, header.source, header.destination).ok_or(Discard::Checksum)?;
+
+    let interval = CENTISECOND * u32::from(centiseconds);
+    // A zero interval would make the master down timer expire immediately.
+    if interval.is_zero() {
+        return Err(Discard::Interval(interval));
+    }
+
+    Ok((interval, mode))
+}
+
 fn decode_addresses(family: Family, list: &[u8]) -> Vec<IpAddr> {
     match family {
         Family::V4 => {
@@ -353,25 +375,6 @@ fn decode_addresses(family: Family, list: &[u8]) -> Vec<IpAddr> {
             addresses.iter().copied().map(IpAddr::from).collect()
         }
     }
-}
-
-/// Verifies the checksum and interval of a VRRPv3 message. Returns the interval, and the mode in
-/// which the checksum is valid.
-fn check_v3(
-    message: &[u8],
-    header: &IpHeader,
-    centiseconds: u16,
-) -> Result<(Duration, ChecksumMode), Discard> {
-    let mode =
-        checksum::verify(message, header.source, header.destination).ok_or(Discard::Checksum)?;
-
-    let interval = Duration::from_millis(10) * u32::from(centiseconds);
-    // A zero interval would make the master down timer expire immediately.
-    if interval.is_zero() {
-        return Err(Discard::Interval(interval));
-    }
-
-    Ok((interval, mode))
 }
 
 /// Returns the Auth Type field of VRRPv2 (RFC 2338 section 5.3.6).
@@ -398,7 +401,7 @@ fn seconds(interval: Duration) -> u8 {
 
 /// Converts `interval` to VRRPv3's field, clamping it to the valid range.
 fn centiseconds(interval: Duration) -> u16 {
-    u16::try_from(interval.as_millis() / 10)
+    u16::try_from(interval.as_millis() / CENTISECOND.as_millis())
         .unwrap_or(u16::MAX)
         .clamp(1, MAX_CENTISECONDS)
 }

@@ -34,6 +34,23 @@ const TTL_OFFSET: usize = 8;
 /// DSCP CS6 (network control).
 const TRAFFIC_CLASS: u8 = 0xc0;
 
+/// Derives a sequence number that exceeds all those sent before a restart.
+///
+/// The result grows by four per second, which is faster than advertisements are sent. It saturates
+/// in the year 2060.
+pub fn initial_sequence(unix_time: Duration) -> u32 {
+    const START_OF_2026: u64 = 1_767_225_600;
+    const NUMBERS_PER_SECOND: u64 = 4;
+
+    let seconds = unix_time.as_secs().saturating_sub(START_OF_2026);
+    u32::try_from(seconds.saturating_mul(NUMBERS_PER_SECOND)).unwrap_or(u32::MAX)
+}
+
+/// Reads the VRID that follows the authentication header in `payload`, without verifying it.
+pub fn vrid(payload: &[u8]) -> Option<u8> {
+    super::advert::vrid(payload.get(HEADER_LEN..)?)
+}
+
 /// Signs and verifies the advertisements of one virtual router.
 #[derive(Clone, Debug)]
 pub struct AhAuthenticator {
@@ -42,22 +59,6 @@ pub struct AhAuthenticator {
     last_sequence: u32,
     /// Sent sequence numbers are above this value.
     initial_sequence: u32,
-}
-
-/// Derives a sequence number that exceeds all those sent before a restart.
-///
-/// The result grows by four per second, which is faster than advertisements are sent. It saturates
-/// in the year 2060.
-pub fn initial_sequence(unix_time: Duration) -> u32 {
-    const START_OF_2026: u64 = 1_767_225_600;
-
-    let seconds = unix_time.as_secs().saturating_sub(START_OF_2026);
-    u32::try_from(seconds.saturating_mul(4)).unwrap_or(u32::MAX)
-}
-
-/// Reads the VRID that follows the authentication header in `payload`, without verifying it.
-pub fn vrid(payload: &[u8]) -> Option<u8> {
-    super::advert::vrid(payload.get(HEADER_LEN..)?)
 }
 
 impl AhAuthenticator {

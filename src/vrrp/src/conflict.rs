@@ -7,6 +7,7 @@
 use super::log_limiter::LogLimiter;
 use super::schedule::MAX_BURST_GAP;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::address::Mac;
 use hamesh_state::command::GroupName;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,7 +25,7 @@ pub struct Conflict {
     /// The VIP.
     pub address: IpAddr,
     /// The other host's MAC address.
-    pub mac: [u8; 6],
+    pub mac: Mac,
     /// The time of the most recent conflict.
     pub last_seen: LeaseInstant,
     /// The number of conflicts recorded for the instance.
@@ -39,7 +40,7 @@ pub struct Conflict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct AddressUser {
     address: IpAddr,
-    mac: [u8; 6],
+    mac: Mac,
 }
 
 /// Records the address conflicts of all VRRP instances, and limits the rate of responses.
@@ -57,7 +58,7 @@ impl ConflictDetector {
         now: LeaseInstant,
         instance: &GroupName,
         address: IpAddr,
-        mac: [u8; 6],
+        mac: Mac,
     ) -> bool {
         let Some(conflict) = self.conflicts.get_mut(instance) else {
             let first = Conflict {
@@ -72,18 +73,18 @@ impl ConflictDetector {
             return true;
         };
 
-        let is_new = now.since(conflict.last_seen) > MAX_BURST_GAP;
+        let follows_quiet_period = now.since(conflict.last_seen) > MAX_BURST_GAP;
         conflict.address = address;
         conflict.mac = mac;
         conflict.last_seen = now;
         conflict.count += 1;
 
-        if !is_new && now.since(conflict.announced_at) < conflict.gap {
+        if !follows_quiet_period && now.since(conflict.announced_at) < conflict.gap {
             return false;
         }
 
         conflict.announced_at = now;
-        conflict.gap = if is_new {
+        conflict.gap = if follows_quiet_period {
             INITIAL_DEFENCE_GAP
         } else {
             MAX_BURST_GAP.min(conflict.gap * 2)
@@ -92,7 +93,7 @@ impl ConflictDetector {
     }
 
     /// Returns whether to log that `mac` uses `address`. Each pair is logged at most once a day.
-    pub fn should_log(&mut self, now: LeaseInstant, address: IpAddr, mac: [u8; 6]) -> bool {
+    pub fn should_log(&mut self, now: LeaseInstant, address: IpAddr, mac: Mac) -> bool {
         self.log_limiter.allow(now, AddressUser { address, mac })
     }
 

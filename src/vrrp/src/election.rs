@@ -58,19 +58,6 @@ pub enum State {
     },
 }
 
-/// A [`State`] without its timers, for status output.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-#[expect(missing_docs, reason = "the variants are those of `State`")]
-#[display(rename_all = "UPPERCASE")]
-pub enum StateKind {
-    Init,
-    Backup,
-    Claiming,
-    Master,
-    Fault,
-}
-
 impl State {
     /// The external router that a BACKUP follows.
     pub fn followed_master(self) -> Option<IpAddr> {
@@ -107,6 +94,19 @@ impl State {
             }
         )
     }
+}
+
+/// A [`State`] without its timers, for status output.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+#[expect(missing_docs, reason = "the variants are those of `State`")]
+#[display(rename_all = "UPPERCASE")]
+pub enum StateKind {
+    Init,
+    Backup,
+    Claiming,
+    Master,
+    Fault,
 }
 
 /// The substates of BACKUP.

@@ -13,6 +13,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
 /// BACKUP in guard mode. Its deadline never expires, because keepalived runs the timer.
+/// `StartupDelay` is the only substate that neither awaits a member nor requests the lease.
 const BACKUP: State = State::Backup {
     master_down_deadline: LeaseInstant::from_parts(Duration::MAX, Duration::MAX),
     substate: BackupState::StartupDelay,

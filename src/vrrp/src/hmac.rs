@@ -28,6 +28,11 @@ const PREFIX_LEN: usize = 12;
 const DIGEST_LEN: usize = 16;
 const TRAILER_LEN: usize = PREFIX_LEN + DIGEST_LEN;
 const CHECKSUM_OFFSET: usize = 6;
+const CHECKSUM_LEN: usize = 2;
+/// The version is the upper half of an advertisement's first byte.
+const VERSION_SHIFT: u32 = 4;
+const IPV4_LEN: usize = 4;
+const IPV6_LEN: usize = 16;
 /// The size of the replay table. Only authenticated senders are entered.
 const MAX_SENDERS: usize = 16;
 
@@ -175,6 +180,24 @@ impl HmacAuthenticator {
         message
     }
 
+    /// Returns the sequence number to send: the clock, or the previous number plus one if the clock
+    /// has not advanced past it.
+    fn next_sequence(&mut self, Timestamp(now): Timestamp) -> u64 {
+        let next = match self.last_sent {
+            // Also follow a large backward step of the clock, or receivers would reject the number.
+            Some(last_sent)
+                if is_after(now, last_sent) || self.is_outside_window(now, last_sent) =>
+            {
+                now
+            }
+            Some(last_sent) => last_sent.wrapping_add(1),
+            None => now,
+        };
+
+        self.last_sent = Some(next);
+        next
+    }
+
     /// Verifies the trailer and returns the advertisement without it.
     pub fn verify<'a>(
         &mut self,
@@ -263,24 +286,6 @@ impl HmacAuthenticator {
         Ok(())
     }
 
-    /// Returns the sequence number to send: the clock, or the previous number plus one if the clock
-    /// has not advanced past it.
-    fn next_sequence(&mut self, Timestamp(now): Timestamp) -> u64 {
-        let next = match self.last_sent {
-            // Also follow a large backward step of the clock, or receivers would reject the number.
-            Some(last_sent)
-                if is_after(now, last_sent) || self.is_outside_window(now, last_sent) =>
-            {
-                now
-            }
-            Some(last_sent) => last_sent.wrapping_add(1),
-            None => now,
-        };
-
-        self.last_sent = Some(next);
-        next
-    }
-
     /// Whether the time in `sequence` differs from `now` by more than [`Settings::window`].
     fn is_outside_window(&self, now: u64, sequence: u64) -> bool {
         let offset = age_in_seconds(now, sequence).unsigned_abs();
@@ -297,8 +302,8 @@ fn split_trailer(message: &[u8], source: IpAddr) -> Option<(&[u8], &[u8; TRAILER
         return None;
     };
 
-    let address_len = if source.is_ipv6() { 16 } else { 4 };
-    let is_v2 = version_and_type >> 4 == 2;
+    let address_len = if source.is_ipv6() { IPV6_LEN } else { IPV4_LEN };
+    let is_v2 = version_and_type >> VERSION_SHIFT == 2;
     let auth_len = if is_v2 { AUTH_DATA_LEN } else { 0 };
     let advert_len = HEADER_LEN + address_len * usize::from(*count) + auth_len;
 
@@ -308,23 +313,24 @@ fn split_trailer(message: &[u8], source: IpAddr) -> Option<(&[u8], &[u8; TRAILER
 
 /// Computes the truncated HMAC. `message` ends just before the digest field.
 fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
-    let family = if source.is_ipv4() { 4 } else { 6 };
-    let version = message[0] >> 4;
+    let ip_version = if source.is_ipv4() { 4 } else { 6 };
+    let vrrp_version = message[0] >> VERSION_SHIFT;
     let vrid = message[1];
 
-    // keepalived's pseudo-header: these three bytes, a zero, and the source padded to 16 bytes.
-    let mut pseudo = [0; 20];
-    pseudo[..3].copy_from_slice(&[family, version, vrid]);
+    // keepalived's pseudo-header consists of these two parts.
+    let identifiers = [ip_version, vrrp_version, vrid, 0];
+    let mut padded_source = [0; IPV6_LEN];
     match source {
-        IpAddr::V4(source) => pseudo[4..8].copy_from_slice(&source.octets()),
-        IpAddr::V6(source) => pseudo[4..].copy_from_slice(&source.octets()),
+        IpAddr::V4(source) => padded_source[..IPV4_LEN].copy_from_slice(&source.octets()),
+        IpAddr::V6(source) => padded_source = source.octets(),
     }
 
     let mut context = Context::with_key(&hmac::Key::new(HMAC_SHA256, key));
     for part in [
-        &pseudo[..],
+        &identifiers[..],
+        &padded_source[..],
         &message[..CHECKSUM_OFFSET],
-        &[0; 2],
+        &[0; CHECKSUM_LEN],
         &message[HEADER_LEN..],
         &[0; DIGEST_LEN],
     ] {

@@ -21,6 +21,9 @@ pub const ADVERTISEMENT: u8 = 136;
 const HOP_LIMIT: u8 = 255;
 /// The position of the ICMPv6 message in a frame without IPv6 extension headers.
 const ICMP_OFFSET: usize = 54;
+/// The version field, which is the upper half of the first byte of the IPv6 header.
+const VERSION_6: u8 = 0x60;
+const VERSION_MASK: u8 = 0xf0;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const OVERRIDE_FLAG: u8 = 0x20;
 const ROUTER_FLAG: u8 = 0x80;
@@ -30,7 +33,7 @@ const TARGET_MAC_OPTION: u8 = 2;
 const NONCE_HEADER: [u8; 2] = [14, 1];
 const NONCE_OPTION_LEN: u8 = 8;
 /// The length of a frame that has a nonce option after the link-layer address.
-const TAGGED_FRAME_LEN: usize = FRAME_LEN + 8;
+const TAGGED_FRAME_LEN: usize = FRAME_LEN + NONCE_OPTION_LEN as usize;
 
 // The positions of the Ethernet and IPv6 header fields in a frame.
 const DESTINATION_MAC: Range<usize> = 0..6;
@@ -160,7 +163,7 @@ fn build_frame(
     frame[SOURCE_MAC].copy_from_slice(&mac);
     frame[FRAME_TYPE].copy_from_slice(&ETHERTYPE.to_be_bytes());
 
-    frame[IP_VERSION] = 6 << 4;
+    frame[IP_VERSION] = VERSION_6;
     frame[PAYLOAD_LEN_LOW_BYTE] = MESSAGE_LEN;
     frame[NEXT_HEADER] = PROTOCOL;
     frame[IP_HOP_LIMIT] = HOP_LIMIT;
@@ -183,7 +186,7 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let nonce_option = frame.get(FRAME_LEN..TAGGED_FRAME_LEN);
     let message = frame.get(ICMP_OFFSET..ICMP_OFFSET + TARGET.end)?;
     let is_ndp = frame[FRAME_TYPE] == ETHERTYPE.to_be_bytes()
-        && frame[IP_VERSION] >> 4 == 6
+        && frame[IP_VERSION] & VERSION_MASK == VERSION_6
         && frame[NEXT_HEADER] == PROTOCOL
         && frame[IP_HOP_LIMIT] == HOP_LIMIT
         && matches!(message[MESSAGE_TYPE], SOLICITATION | ADVERTISEMENT);

@@ -29,8 +29,10 @@ const CONFIRMATION_ROUNDS: u32 = 3;
 const FAST_SEARCH_ROUNDS: u32 = 20;
 /// After [`FAST_SEARCH_ROUNDS`], the search uses one round in this many.
 const SLOW_SEARCH_PERIOD: u32 = 4;
-/// A search round probes this many [`ProbeTargets::hosts`], and one observed sender.
+/// A search round probes this many [`ProbeTargets::hosts`].
 const HOSTS_PER_ROUND: usize = 3;
+/// A search round also probes this many observed senders.
+const SENDERS_PER_ROUND: usize = 1;
 /// The number of other hosts that are remembered from their own ARP or NDP packets.
 const MAX_OBSERVED_SENDERS: usize = 32;
 /// An advertisement this recent shows that the LAN is not split.
@@ -146,6 +148,8 @@ pub struct ReachabilityMonitor {
 }
 
 impl ReachabilityMonitor {
+    // Inputs.
+
     /// Replaces the set of peers. A peer whose address is unknown counts as not replying.
     pub fn set_peers(&mut self, peers: &BTreeMap<PeerPort, Option<IpAddr>>) {
         self.peers.retain(|port, _| peers.contains_key(port));
@@ -196,25 +200,30 @@ impl ReachabilityMonitor {
                 return;
             }
 
-            if !self.observed_senders.contains(&address) {
-                self.observed_senders.push_front(address);
-                self.observed_senders.truncate(MAX_OBSERVED_SENDERS);
-            }
-
-            if is_reply && self.silent_rounds > 0 {
-                // Refresh `local_macs`: the host may be a guest that the bridge has just learned.
-                self.scan_requested = true;
-                self.responder = Some(Probe {
-                    address,
-                    mac: Some(mac),
-                });
-            }
+            self.record_other_host(address, mac, is_reply);
         }
 
         if is_reply {
             self.ever_replied = true;
             self.replied_in_round = true;
             self.silent_rounds = 0;
+        }
+    }
+
+    /// Remembers a host that is not a peer. A reply during a search makes it the responder.
+    fn record_other_host(&mut self, address: IpAddr, mac: Mac, is_reply: bool) {
+        if !self.observed_senders.contains(&address) {
+            self.observed_senders.push_front(address);
+            self.observed_senders.truncate(MAX_OBSERVED_SENDERS);
+        }
+
+        if is_reply && self.silent_rounds > 0 {
+            // Refresh `local_macs`: the host may be a guest that the bridge has just learned.
+            self.scan_requested = true;
+            self.responder = Some(Probe {
+                address,
+                mac: Some(mac),
+            });
         }
     }
 
@@ -249,6 +258,8 @@ impl ReachabilityMonitor {
     pub fn take_scan_request(&mut self) -> bool {
         std::mem::take(&mut self.scan_requested)
     }
+
+    // Results.
 
     /// Returns this director's report for a group that it holds, or that has no holder.
     pub fn own_report(&self) -> LanReachability {
@@ -335,6 +346,8 @@ impl ReachabilityMonitor {
         self.ever_replied || !self.hosts.is_empty() || !self.observed_senders.is_empty()
     }
 
+    // Rounds.
+
     /// Whether a suspected failure is still undecided, so that the next round should start at once.
     fn is_result_pending(&self) -> bool {
         match self.silent_rounds {
@@ -402,7 +415,7 @@ impl ReachabilityMonitor {
     fn add_search_probes(&mut self, probes: &mut Vec<Probe>) {
         let queues = [
             (&mut self.hosts, HOSTS_PER_ROUND),
-            (&mut self.observed_senders, 1),
+            (&mut self.observed_senders, SENDERS_PER_ROUND),
         ];
         for (queue, limit) in queues {
             queue.retain(|host| self.peers.values().all(|peer| peer.address != Some(*host)));

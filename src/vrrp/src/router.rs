@@ -299,7 +299,10 @@ impl Router {
             external_master,
         }
     }
+}
 
+/// Candidacy and preemption.
+impl Router {
     /// Whether the router requests or holds the lease.
     fn is_candidate(&self) -> bool {
         match self.state {
@@ -330,16 +333,6 @@ impl Router {
         self.parameters.preempt && !(delayed && matches!(self.state, State::Backup { .. }))
     }
 
-    /// The time to wait after a start at `now`.
-    fn startup_delay(&self, now: LeaseInstant) -> Duration {
-        let timing = &self.parameters.timing;
-        // The clock that includes suspend is the system uptime.
-        let (uptime, _) = now.to_parts();
-        timing
-            .startup_delay
-            .max(timing.delay_after_boot.saturating_sub(uptime))
-    }
-
     /// Resets the preempt delay outside BACKUP, and expires it at its deadline.
     fn advance_preempt_delay(&mut self, now: LeaseInstant) {
         if !matches!(self.state, State::Backup { .. }) {
@@ -361,7 +354,10 @@ impl Router {
             self.preempt_delay = PreemptDelay::Running(now + delay);
         }
     }
+}
 
+/// Classification of events.
+impl Router {
     /// Converts `event` to an input. Advertisements also update counters and the preempt delay.
     fn classify(&mut self, now: LeaseInstant, event: Event) -> Input {
         match event {
@@ -409,55 +405,6 @@ impl Router {
         Input::Member(sender)
     }
 
-    /// Whether no other router can have become MASTER after the lease holder `holder`.
-    ///
-    /// `source` is the source address of the holder's advertisements, if it is known.
-    fn is_last_master(
-        &self,
-        now: LeaseInstant,
-        holder: ConfirmedHolder,
-        source: Option<IpAddr>,
-    ) -> bool {
-        // An external router may have taken over before this router began to listen.
-        if holder.age > now.since(self.listening_since) {
-            return false;
-        }
-
-        let State::Backup {
-            substate: BackupState::Following(master),
-            ..
-        } = self.state
-        else {
-            return true;
-        };
-
-        // The followed router, which appeared to be external, must be the holder itself.
-        match source {
-            Some(source) => source == master,
-            // Gossip has not delivered the holder's address yet, so identify it by its priority.
-            None => self.external_master.is_some_and(|last| {
-                last.source == master
-                    && Some(last.priority) == holder.priority
-                    && holder.age <= now.since(last.received_at)
-            }),
-        }
-    }
-
-    /// Whether this router takes precedence over the sender of `advert`.
-    ///
-    /// With equal priorities, a BACKUP does not preempt (RFC 9568 section 6.4.2), and of two
-    /// MASTERs the one with the higher address wins (section 6.4.3).
-    fn takes_precedence(&self, advert: &Advert, source: IpAddr) -> bool {
-        let Parameters {
-            priority,
-            source: local,
-            ..
-        } = self.parameters;
-        let wins_tie = source < local && matches!(self.state, State::Master(_));
-
-        advert.priority < priority || (advert.priority == priority && wins_tie)
-    }
-
     /// Classifies an advertisement from an external router, and records that router for the status.
     fn classify_external(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
         let accepted = self.parameters.legacy_peers.accepts(source);
@@ -493,6 +440,58 @@ impl Router {
         }
     }
 
+    /// Whether this router takes precedence over the sender of `advert`.
+    ///
+    /// With equal priorities, a BACKUP does not preempt (RFC 9568 section 6.4.2), and of two
+    /// MASTERs the one with the higher address wins (section 6.4.3).
+    fn takes_precedence(&self, advert: &Advert, source: IpAddr) -> bool {
+        let Parameters {
+            priority,
+            source: local,
+            ..
+        } = self.parameters;
+        let wins_tie = source < local && matches!(self.state, State::Master(_));
+
+        advert.priority < priority || (advert.priority == priority && wins_tie)
+    }
+
+    /// Whether no other router can have become MASTER after the lease holder `holder`.
+    ///
+    /// `source` is the source address of the holder's advertisements, if it is known.
+    fn is_last_master(
+        &self,
+        now: LeaseInstant,
+        holder: ConfirmedHolder,
+        source: Option<IpAddr>,
+    ) -> bool {
+        // An external router may have taken over before this router began to listen.
+        if holder.age > now.since(self.listening_since) {
+            return false;
+        }
+
+        let State::Backup {
+            substate: BackupState::Following(master),
+            ..
+        } = self.state
+        else {
+            return true;
+        };
+
+        // The followed router, which appeared to be external, must be the holder itself.
+        match source {
+            Some(source) => source == master,
+            // Gossip has not delivered the holder's address yet, so identify it by its priority.
+            None => self.external_master.is_some_and(|last| {
+                last.source == master
+                    && Some(last.priority) == holder.priority
+                    && holder.age <= now.since(last.received_at)
+            }),
+        }
+    }
+}
+
+/// The transition table, with one function per state.
+impl Router {
     /// Applies `input` to the current state. The tests have a table of all combinations.
     fn transition(&self, now: LeaseInstant, input: Input) -> Transition {
         match self.state {
@@ -627,9 +626,9 @@ impl Router {
 
         match input {
             Tick => self.send_due(now, schedule),
-            Lower(_) | Input::Announce | Resigned(_) | MemberResigned(_) => {
-                self.respond(now, schedule, input)
-            }
+            Lower(_) => self.respond_to_lower(now, schedule),
+            Input::Announce => self.announce_again(now, schedule),
+            Resigned(_) | MemberResigned(_) => self.respond_to_resign(now, schedule),
 
             // Like keepalived, yield without priority 0, to which the new MASTER would respond.
             Higher(sender) => {
@@ -691,7 +690,10 @@ impl Router {
             | Ignored => self.unchanged(),
         }
     }
+}
 
+/// The transitions, states and timers that the table is built from.
+impl Router {
     fn unchanged(&self) -> Transition {
         (self.state, vec![])
     }
@@ -699,33 +701,6 @@ impl Router {
     /// Releases a lease whose grant has raced with the withdrawal of the request.
     fn reject_grant(&self) -> Transition {
         (self.state, vec![Action::ReleaseLease])
-    }
-
-    fn enter_master(&self, now: LeaseInstant) -> Transition {
-        self.send_due(now, Schedule::start(now, &self.parameters.timing.garp))
-    }
-
-    /// Requests the lease, unless the router is already a candidate.
-    fn request_lease(&self) -> Vec<Action> {
-        if self.is_candidate() {
-            vec![]
-        } else {
-            vec![Action::RequestLease]
-        }
-    }
-
-    /// Withdraws the request for the lease, if there is one.
-    fn withdraw_request(&self) -> Vec<Action> {
-        if self.is_candidate() {
-            vec![Action::WithdrawRequest]
-        } else {
-            vec![]
-        }
-    }
-
-    /// Returns the BACKUP state that follows the external MASTER `sender`.
-    fn follow(&self, now: LeaseInstant, sender: Sender) -> State {
-        self.backup(now, sender.interval, BackupState::Following(sender.address))
     }
 
     /// Enters the election after the startup delay. If an external router could take precedence,
@@ -761,6 +736,76 @@ impl Router {
         (next, vec![Action::RequestLease])
     }
 
+    fn enter_master(&self, now: LeaseInstant) -> Transition {
+        self.send_due(now, Schedule::start(now, &self.parameters.timing.garp))
+    }
+
+    /// Reasserts MASTER against an external MASTER, which may have changed the neighbour caches.
+    fn respond_to_lower(&self, now: LeaseInstant, mut schedule: Schedule) -> Transition {
+        let Timing {
+            garp,
+            lower_prio_no_advert,
+            ..
+        } = self.parameters.timing;
+
+        if !lower_prio_no_advert {
+            schedule.advertise_soon(now);
+        }
+        schedule.announce_soon(now, garp.lower_prio_repeat, garp.lower_prio_delay);
+        self.send_due(now, schedule)
+    }
+
+    /// Advertises after another router's priority 0, so that no BACKUP takes over.
+    fn respond_to_resign(&self, now: LeaseInstant, mut schedule: Schedule) -> Transition {
+        schedule.advertise_soon(now);
+        self.send_due(now, schedule)
+    }
+
+    /// Advertises and announces, for [`Event::Announce`].
+    fn announce_again(&self, now: LeaseInstant, mut schedule: Schedule) -> Transition {
+        let garp = &self.parameters.timing.garp;
+        schedule.advertise_soon(now);
+        schedule.announce_soon(now, garp.repeat, garp.delay);
+        self.send_due(now, schedule)
+    }
+
+    /// Stays in or enters MASTER, and sends the packets that are due in `schedule`.
+    fn send_due(&self, now: LeaseInstant, mut schedule: Schedule) -> Transition {
+        let Due { advert, burst } =
+            schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
+
+        let mut actions = Vec::new();
+        if advert {
+            actions.push(Action::SendAdvert);
+        }
+        actions.extend(burst.map(Action::Announce));
+
+        (State::Master(schedule), actions)
+    }
+
+    /// Requests the lease, unless the router is already a candidate.
+    fn request_lease(&self) -> Vec<Action> {
+        if self.is_candidate() {
+            vec![]
+        } else {
+            vec![Action::RequestLease]
+        }
+    }
+
+    /// Withdraws the request for the lease, if there is one.
+    fn withdraw_request(&self) -> Vec<Action> {
+        if self.is_candidate() {
+            vec![Action::WithdrawRequest]
+        } else {
+            vec![]
+        }
+    }
+
+    /// Returns the BACKUP state that follows the external MASTER `sender`.
+    fn follow(&self, now: LeaseInstant, sender: Sender) -> State {
+        self.backup(now, sender.interval, BackupState::Following(sender.address))
+    }
+
     /// Returns a BACKUP state whose timer is the master down interval, for a MASTER that
     /// advertises every `interval`.
     fn backup(&self, now: LeaseInstant, interval: Duration, substate: BackupState) -> State {
@@ -787,6 +832,16 @@ impl Router {
         }
     }
 
+    /// The time to wait after a start at `now`.
+    fn startup_delay(&self, now: LeaseInstant) -> Duration {
+        let timing = &self.parameters.timing;
+        // The clock that includes suspend is the system uptime.
+        let (uptime, _) = now.to_parts();
+        timing
+            .startup_delay
+            .max(timing.delay_after_boot.saturating_sub(uptime))
+    }
+
     /// Limits the MASTER's advertisement `interval`; see [`MAX_INTERVAL_FACTOR`].
     fn adopted_interval(&self, interval: Duration) -> Duration {
         interval.min((self.parameters.interval * MAX_INTERVAL_FACTOR).max(MIN_INTERVAL_LIMIT))
@@ -799,42 +854,6 @@ impl Router {
             Version::V3 => interval,
         };
         base * (256 - u32::from(self.parameters.priority)) / 256
-    }
-
-    /// Reasserts MASTER by advertising, and by announcing if neighbour caches may be wrong.
-    fn respond(&self, now: LeaseInstant, mut schedule: Schedule, input: Input) -> Transition {
-        let Timing {
-            garp,
-            lower_prio_no_advert,
-            ..
-        } = self.parameters.timing;
-
-        let lower = matches!(input, Input::Lower(_));
-        if !(lower && lower_prio_no_advert) {
-            schedule.advertise_soon(now);
-        }
-
-        if lower {
-            schedule.announce_soon(now, garp.lower_prio_repeat, garp.lower_prio_delay);
-        } else if input == Input::Announce {
-            schedule.announce_soon(now, garp.repeat, garp.delay);
-        }
-
-        self.send_due(now, schedule)
-    }
-
-    /// Stays in or enters MASTER, and sends the packets that are due in `schedule`.
-    fn send_due(&self, now: LeaseInstant, mut schedule: Schedule) -> Transition {
-        let Due { advert, burst } =
-            schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
-
-        let mut actions = Vec::new();
-        if advert {
-            actions.push(Action::SendAdvert);
-        }
-        actions.extend(burst.map(Action::Announce));
-
-        (State::Master(schedule), actions)
     }
 }
 

@@ -10,12 +10,18 @@ pub const MIN_RESPONSE_GAP: Duration = Duration::from_millis(250);
 /// The limit of the exponential backoff between response bursts.
 pub const MAX_BURST_GAP: Duration = Duration::from_secs(8);
 
+/// The upper limit of [`batch_granularity`].
+const MAX_BATCH_GRANULARITY: Duration = Duration::from_millis(10);
+
+/// An interval has at least this many steps of [`batch_granularity`].
+const MIN_BATCHES_PER_INTERVAL: u32 = 10;
+
 /// Returns the granularity to which advertisement deadlines are rounded down.
 ///
 /// The rounding lets many virtual routers send in one wake-up. It makes the second advertisement of
 /// a MASTER early by up to a tenth of the interval.
 fn batch_granularity(interval: Duration) -> Duration {
-    (interval / 10).min(Duration::from_millis(10))
+    (interval / MIN_BATCHES_PER_INTERVAL).min(MAX_BATCH_GRANULARITY)
 }
 
 /// The timers from entering MASTER until leaving it.
@@ -30,7 +36,7 @@ pub struct Schedule {
     /// The earliest time for the next response burst.
     burst_holdoff: LeaseInstant,
     /// The current backoff between response bursts.
-    gap: Duration,
+    burst_gap: Duration,
 }
 
 /// A scheduled burst of announcements.
@@ -83,7 +89,7 @@ impl Schedule {
             advert_holdoff: burst_holdoff,
             burst,
             burst_holdoff,
-            gap: MIN_RESPONSE_GAP,
+            burst_gap: MIN_RESPONSE_GAP,
         }
     }
 
@@ -159,7 +165,7 @@ impl Schedule {
         let (at, gap) = if now.reached(self.burst_holdoff) {
             (now, MIN_RESPONSE_GAP)
         } else {
-            (self.burst_holdoff, MAX_BURST_GAP.min(self.gap * 2))
+            (self.burst_holdoff, MAX_BURST_GAP.min(self.burst_gap * 2))
         };
 
         let is_already_scheduled = self.burst.is_some_and(|pending| at.reached(pending.at));
@@ -177,7 +183,7 @@ impl Schedule {
 
         self.burst = Some(burst);
         self.burst_holdoff = at + gap;
-        self.gap = gap;
+        self.burst_gap = gap;
     }
 }
 
