@@ -79,7 +79,8 @@ impl Admission {
         let mut addresses = Vec::new();
         let mut keys = Vec::new();
 
-        // This node is listed first, because it is known to be running.
+        // This node is listed first, because it is known to be running. The loop does not list it
+        // again, because `certified` covers only peers.
         if self.identity.record.role == Role::Director {
             let config = self.config.borrow().clone();
             let links = config.node.address.links();

@@ -22,6 +22,8 @@ use tokio::sync::Mutex;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::sleep;
 
+/// How long before its expiry a certificate is renewed.
+const RENEWAL_MARGIN: Duration = Duration::from_secs(LIFETIME.as_secs() / 3);
 /// The renewal time is recomputed this often, because the wall clock can be stepped.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -263,8 +265,8 @@ pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
     }
 }
 
-/// The time until only a third of the certificate's lifetime remains.
+/// The time until the certificate is within [`RENEWAL_MARGIN`] of its expiry.
 fn time_until_renewal(identity: &Identity) -> Duration {
     let expiry = expires_at(&identity.credentials().certificate).unwrap_or(Duration::MAX);
-    expiry.saturating_sub(wall_now() + LIFETIME / 3)
+    expiry.saturating_sub(wall_now() + RENEWAL_MARGIN)
 }

@@ -39,6 +39,9 @@ const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time limit for a command of the grantor. It can be long enough for a slow disk, because a
 /// lost leadership fails the proposal immediately.
 const GRANTOR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A session's promise must be shorter than this, because the VIPs of a failed node are unreachable
+/// until it ends. A valid promise is only slightly longer than its lease.
+const PROMISE_LIMIT: Duration = MAX_LEASE_TTL.saturating_mul(2);
 
 /// A command from the lease thread.
 #[derive(serde::Serialize)]
@@ -141,6 +144,47 @@ impl Proposer {
         leader
     }
 
+    /// Returns the next of the other voters in round-robin order, and advances `cursor`.
+    ///
+    /// A node with an empty or outdated log does not know the voters, and tries
+    /// all connected peers.
+    fn next_voter(&self, cursor: &mut usize) -> Option<NodeId> {
+        let mut voters = self.cluster.raft.view().borrow().effective.voters();
+        if voters.is_empty() || self.cluster.mesh.log().fault.is_some() {
+            voters = PeerConnectivity::connected_peers(&self.cluster.mesh.connectivity().borrow());
+        }
+        voters.remove(&self.cluster.node);
+
+        *cursor += 1;
+        let index = cursor.checked_rem(voters.len())?;
+        voters.iter().nth(index).copied()
+    }
+
+    /// Makes one attempt to propose `command` on `target`, which may be this node.
+    async fn send(&self, target: NodeId, command: Command) -> Result<ProposalReply, ProposalError> {
+        if target == self.cluster.node {
+            return self.propose_as_leader(self.cluster.node, command).await;
+        }
+
+        let limit = self.attempt_timeout();
+        Ok(rpc::call(&self.cluster.mesh, target, Propose(command), limit).await?)
+    }
+
+    /// The time limit for one attempt.
+    ///
+    /// It grows while this node's disk is slow, because the voters' disks are probably slow too.
+    fn attempt_timeout(&self) -> Duration {
+        let disk = self.cluster.raft.disk_health();
+        if disk.fault.is_some() {
+            ATTEMPT_TIMEOUT
+        } else {
+            ATTEMPT_TIMEOUT + disk.write_time * WRITES_PER_COMMIT
+        }
+    }
+}
+
+/// Submitting the commands of the lease thread.
+impl Proposer {
     /// Submits the lease thread's commands until the queue is closed.
     ///
     /// Failures are only logged, because that thread repeats its commands.
@@ -206,45 +250,10 @@ impl Proposer {
             _ => tracing::debug!(?command, "proposing as leader"),
         }
     }
+}
 
-    /// Returns the next of the other voters in round-robin order, and advances `cursor`.
-    ///
-    /// A node with an empty or outdated log does not know the voters, and tries
-    /// all connected peers.
-    fn next_voter(&self, cursor: &mut usize) -> Option<NodeId> {
-        let mut voters = self.cluster.raft.view().borrow().effective.voters();
-        if voters.is_empty() || self.cluster.mesh.log().fault.is_some() {
-            voters = PeerConnectivity::connected_peers(&self.cluster.mesh.connectivity().borrow());
-        }
-        voters.remove(&self.cluster.node);
-
-        *cursor += 1;
-        let index = cursor.checked_rem(voters.len())?;
-        voters.iter().nth(index).copied()
-    }
-
-    /// Makes one attempt to propose `command` on `target`, which may be this node.
-    async fn send(&self, target: NodeId, command: Command) -> Result<ProposalReply, ProposalError> {
-        if target == self.cluster.node {
-            return self.propose_as_leader(self.cluster.node, command).await;
-        }
-
-        let limit = self.attempt_timeout();
-        Ok(rpc::call(&self.cluster.mesh, target, Propose(command), limit).await?)
-    }
-
-    /// The time limit for one attempt.
-    ///
-    /// It grows while this node's disk is slow, because the voters' disks are probably slow too.
-    fn attempt_timeout(&self) -> Duration {
-        let disk = self.cluster.raft.disk_health();
-        if disk.fault.is_some() {
-            ATTEMPT_TIMEOUT
-        } else {
-            ATTEMPT_TIMEOUT + disk.write_time * WRITES_PER_COMMIT
-        }
-    }
-
+/// Receiving proposals, and authorising them on the leader.
+impl Proposer {
     /// Handles a proposal from the member `origin`.
     ///
     /// If this node is not the leader, it forwards the proposal, because `origin` may have no
@@ -302,24 +311,27 @@ impl Proposer {
             return Ok(ProposalReply::Refused(reason));
         }
 
-        let command = lock(&self.grantor).assign_successors(command);
+        let command = lock(&self.grantor).assign_next_holders(command);
         let proposal = self.cluster.raft.propose_under(leadership, command);
-        match timeout(self.attempt_timeout(), proposal).await {
+        let Ok(result) = timeout(self.attempt_timeout(), proposal).await else {
+            return Err(ProposalError::Timeout);
+        };
+
+        match result {
             // A rejoining node discards its log when it receives this outcome. That is safe only if
             // the node had left the Raft membership before the entry was proposed.
-            Ok(Ok(Applied {
+            Ok(Applied {
                 outcome: Outcome::Rejoining(..),
                 ..
-            })) if !is_demoted(&view, origin) => {
+            }) if !is_demoted(&view, origin) => {
                 Err(ProposalError::NotDemoted(state.node_name(origin)))
             }
-            Ok(Ok(applied)) => Ok(ProposalReply::Applied(applied.outcome)),
-            Ok(Err(ProposeError::NotLeader(leader))) => Ok(ProposalReply::NotLeader(leader)),
-            Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => {
+            Ok(applied) => Ok(ProposalReply::Applied(applied.outcome)),
+            Err(ProposeError::NotLeader(leader)) => Ok(ProposalReply::NotLeader(leader)),
+            Err(error @ ProposeError::NeedsNewerFormat(_)) => {
                 Ok(ProposalReply::Refused(error.to_string()))
             }
-            Ok(Err(error)) => Err(error.into()),
-            Err(_) => Err(ProposalError::Timeout),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -381,10 +393,8 @@ impl Proposer {
             | Command::Rejoin { node, .. }
             | Command::AnnounceStop { node, .. }
             | Command::ReplaceKey { node, .. } => *node == origin,
-            // The promise is limited, because the VIPs of a failed node are unreachable
-            // until it ends.
             Command::OpenSession { node, promise, .. } => {
-                *node == origin && *promise < MAX_LEASE_TTL * 2
+                *node == origin && *promise < PROMISE_LIMIT
             }
             Command::CloseSession { sid, .. }
             | Command::ShortenLease { sid, .. }

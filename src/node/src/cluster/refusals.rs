@@ -159,12 +159,12 @@ impl RefusalJudge {
                 expected, listing, ..
             } if is_director => judge_other_log(local, expected, listing, &refusal.reason),
             HandshakeRefusal::OtherLog { .. }
-            | HandshakeRefusal::Formats { .. }
+            | HandshakeRefusal::FormatMismatch { .. }
             | HandshakeRefusal::Cluster { .. }
             | HandshakeRefusal::WrongCertificate
             | HandshakeRefusal::Unknown
-            | HandshakeRefusal::Key(_)
-            | HandshakeRefusal::Role { .. }
+            | HandshakeRefusal::KeyMismatch(_)
+            | HandshakeRefusal::RoleMismatch { .. }
             | HandshakeRefusal::FormerSoleVoter { .. }
             | HandshakeRefusal::Certificate(_) => None,
         }

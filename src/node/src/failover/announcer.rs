@@ -15,6 +15,52 @@ pub(super) struct Announcer {
     queues: BTreeMap<QueueId, Queue>,
 }
 
+impl Announcer {
+    /// Queues a burst for `announcement`.
+    pub(super) fn push(&mut self, announcement: Announcement) {
+        let is_paced = !announcement.interval.is_zero();
+        let id = if is_paced {
+            QueueId::Paced(announcement.queue.clone())
+        } else {
+            QueueId::Unpaced
+        };
+        let queue = self.queues.entry(id).or_default();
+
+        let burst = Burst {
+            announcement,
+            next_address: 0,
+            consecutive_drops: 0,
+        };
+        if is_paced {
+            // A paced queue could otherwise grow without bound.
+            queue.replace(burst);
+        } else {
+            queue.first_rounds.push_back(burst);
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.queues
+            .values()
+            .filter_map(Queue::next_deadline)
+            .reduce(LeaseInstant::earlier)
+    }
+
+    /// Sends one packet from each queue that is due. `send` returns false if the packet was
+    /// dropped.
+    pub(super) fn poll(
+        &mut self,
+        now: LeaseInstant,
+        mut send: impl FnMut(&Announcement, IpAddr) -> bool,
+    ) {
+        for queue in self.queues.values_mut() {
+            if now.reached(queue.ready_at) {
+                queue.send_next(now, &mut send);
+            }
+        }
+    }
+}
+
 /// Selects the queue of a burst.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum QueueId {
@@ -35,14 +81,6 @@ struct Queue {
     later_rounds: VecDeque<Burst>,
     /// The end of the pause after the previous packet.
     ready_at: LeaseInstant,
-}
-
-/// An announcement and its progress. `announcement.rounds` counts the remaining rounds.
-struct Burst {
-    announcement: Announcement,
-    /// An index into `announcement.addresses`.
-    next_address: usize,
-    consecutive_drops: usize,
 }
 
 impl Queue {
@@ -104,6 +142,14 @@ impl Queue {
     }
 }
 
+/// An announcement and its progress. `announcement.rounds` counts the remaining rounds.
+struct Burst {
+    announcement: Announcement,
+    /// An index into `announcement.addresses`.
+    next_address: usize,
+    consecutive_drops: usize,
+}
+
 impl Burst {
     /// Removes the burst for the same addresses from `waiting`, and returns its position. `self`
     /// keeps the higher of the two round counts.
@@ -114,52 +160,6 @@ impl Burst {
         let replaced = waiting.remove(position)?;
         self.announcement.rounds = self.announcement.rounds.max(replaced.announcement.rounds);
         Some(position)
-    }
-}
-
-impl Announcer {
-    /// Queues a burst for `announcement`.
-    pub(super) fn push(&mut self, announcement: Announcement) {
-        let is_paced = !announcement.interval.is_zero();
-        let id = if is_paced {
-            QueueId::Paced(announcement.queue.clone())
-        } else {
-            QueueId::Unpaced
-        };
-        let queue = self.queues.entry(id).or_default();
-
-        let burst = Burst {
-            announcement,
-            next_address: 0,
-            consecutive_drops: 0,
-        };
-        if is_paced {
-            // A paced queue could otherwise grow without bound.
-            queue.replace(burst);
-        } else {
-            queue.first_rounds.push_back(burst);
-        }
-    }
-
-    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.queues
-            .values()
-            .filter_map(Queue::next_deadline)
-            .reduce(LeaseInstant::earlier)
-    }
-
-    /// Sends one packet from each queue that is due. `send` returns false if the packet was
-    /// dropped.
-    pub(super) fn poll(
-        &mut self,
-        now: LeaseInstant,
-        mut send: impl FnMut(&Announcement, IpAddr) -> bool,
-    ) {
-        for queue in self.queues.values_mut() {
-            if now.reached(queue.ready_at) {
-                queue.send_next(now, &mut send);
-            }
-        }
     }
 }
 

@@ -122,13 +122,13 @@ impl EventLoop {
 
         loop {
             self.do_work();
-            if self.timeout(lease_now()).is_zero() {
+            if self.sleep_time(lease_now()).is_zero() {
                 // The QUIC endpoint and the packet readers are tasks of this thread.
                 tokio::task::yield_now().await;
             }
 
             let now = lease_now();
-            let timeout = self.timeout(now);
+            let timeout = self.sleep_time(now);
             tokio::select! {
                 biased;
                 Some(datagram) = self.datagrams.recv() => self.on_datagram(&datagram),
@@ -141,6 +141,7 @@ impl EventLoop {
                     None => return,
                 },
                 Some(()) = OptionFuture::from(self.executor.as_mut().map(Executor::receive)) => {}
+                // Even a sleep of zero can wait for the next tick of the timer.
                 () = std::future::ready(()), if timeout.is_zero() => {}
                 () = sleep(timeout) => {}
             }
@@ -172,7 +173,7 @@ impl EventLoop {
     /// How long the loop may sleep if no input arrives.
     ///
     /// The next heartbeat to the supervisor bounds this, which is often enough to feed a watchdog.
-    fn timeout(&self, now: LeaseInstant) -> Duration {
+    fn sleep_time(&self, now: LeaseInstant) -> Duration {
         let mut timeout = self.reports.timeout(now);
         if let Some(deadline) = self.leases.next_deadline() {
             timeout = timeout.min(now.until(deadline));
@@ -196,12 +197,6 @@ impl EventLoop {
         self.executor
             .as_ref()
             .is_some_and(|executor| executor.director().holder().is_closing_gate())
-    }
-
-    fn send_to_director(&mut self, event: Event) {
-        if let Some(executor) = &mut self.executor {
-            executor.handle_event(event);
-        }
     }
 
     fn on_datagram(&mut self, datagram: &Datagram) {
@@ -284,6 +279,12 @@ impl EventLoop {
             Command::Status(reply) => drop(reply.send(self.status())),
             Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
             Command::Stop(reply) => self.stop(reply),
+        }
+    }
+
+    fn send_to_director(&mut self, event: Event) {
+        if let Some(executor) = &mut self.executor {
+            executor.handle_event(event);
         }
     }
 

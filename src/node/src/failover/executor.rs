@@ -67,8 +67,8 @@ pub(super) struct Outputs {
 pub(super) struct Executor {
     director: Director,
     tie_breaker: TieBreakerDriver,
-    /// True if the last time slice ended before the director was idle.
-    preempted: bool,
+    /// True before the first time slice, and if the last one ended before the director was idle.
+    has_pending_actions: bool,
     budget: CpuBudget,
 
     gate_driver: GateDriver,
@@ -131,7 +131,7 @@ impl Executor {
         let mut executor = Self {
             director: Director::new(lease_now(), wall_now(), setup),
             tie_breaker,
-            preempted: true,
+            has_pending_actions: true,
             budget: CpuBudget::default(),
             gate_driver: GateDriver::new(host.gate, host.record_file)
                 .map_err(FailoverError::io("monitor the gate"))?,
@@ -228,7 +228,10 @@ impl Executor {
         self.stop_reply = Some(reply);
         self.handle_event(Event::Stop);
     }
+}
 
+/// Time slices and the CPU budget.
+impl Executor {
     /// The time until [`Self::run_slice`] has work to do. The CPU budget never postpones lease
     /// work.
     pub(super) fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
@@ -244,7 +247,7 @@ impl Executor {
         let work = if !pause.is_zero() {
             // Packets may arrive during a pause, so its end is a deadline too.
             Some(pause)
-        } else if self.preempted {
+        } else if self.has_pending_actions {
             earliest([Some(now), self.announcer.next_deadline()])
         } else {
             earliest([
@@ -260,9 +263,13 @@ impl Executor {
         work.into_iter().chain(lease_work).min()
     }
 
+    fn is_throttled(&self, now: LeaseInstant) -> bool {
+        !self.budget.required_pause(now).is_zero()
+    }
+
     /// Waits for one input from the kernel or the LAN. Cancel safe.
     pub(super) async fn receive(&mut self) {
-        let throttled = !self.budget.required_pause(lease_now()).is_zero();
+        let throttled = self.is_throttled(lease_now());
         tokio::select! {
             biased;
             () = self.gate_driver.maintain() => {}
@@ -276,10 +283,14 @@ impl Executor {
     fn handle_response(&mut self, response: Response) {
         match response {
             Response::Event(event) => self.director.handle_event(event),
-            Response::Opened(id, name, sockets) if self.opening.get(&name) == Some(&id) => {
-                self.replace_sockets(name, Some(sockets));
+            Response::Opened {
+                id,
+                interface,
+                sockets,
+            } if self.opening.get(&interface) == Some(&id) => {
+                self.replace_sockets(interface, Some(sockets));
             }
-            Response::Opened(_, _, sockets) => sockets.close(),
+            Response::Opened { sockets, .. } => sockets.close(),
         }
     }
 
@@ -296,8 +307,7 @@ impl Executor {
         }
 
         let started = lease_now();
-        let is_throttled = !self.budget.required_pause(started).is_zero();
-        if is_throttled && !is_due(started, self.director.lease_deadline()) {
+        if self.is_throttled(started) && !is_due(started, self.director.lease_deadline()) {
             return;
         }
 
@@ -310,14 +320,14 @@ impl Executor {
 
         let end = started + TIME_SLICE;
         let mut now = started;
-        self.preempted = false;
-        while !self.preempted {
-            let Some(action) = self.director.poll_action(now, wall_now()) else {
-                break;
-            };
+        self.has_pending_actions = false;
+        while let Some(action) = self.director.poll_action(now, wall_now()) {
             self.perform(action, leases, reports);
             now = lease_now();
-            self.preempted = now.reached(end);
+            if now.reached(end) {
+                self.has_pending_actions = true;
+                break;
+            }
         }
         self.transmitter.flush();
 
@@ -341,7 +351,10 @@ impl Executor {
             now = lease_now();
         }
     }
+}
 
+/// The director's actions.
+impl Executor {
     fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
         // Batched advertisements must leave before a later action, such as closing the gate.
         if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
@@ -350,7 +363,7 @@ impl Executor {
 
         match action {
             Action::Fence(op) => self.fence(op),
-            Action::Start(id, operation) => self.start(id, operation),
+            Action::Start(id, operation) => self.start_operation(id, operation),
             Action::DisableServices(groups) => {
                 for group in groups {
                     self.outputs.lvs.disable(group);
@@ -430,7 +443,7 @@ impl Executor {
     }
 
     /// Hands `operation` to the IPVS or the netlink thread. It ends with an [`Event::Completed`].
-    fn start(&mut self, id: OperationId, operation: Operation) {
+    fn start_operation(&mut self, id: OperationId, operation: Operation) {
         let lvs = self.outputs.lvs.clone();
         match operation {
             Operation::EnableServices(groups) => self.complete_after(id, lvs.enable(groups)),

@@ -39,7 +39,7 @@ pub enum GateStatus {
 /// Owns the gate and the lease record on the lease thread.
 pub(super) struct GateDriver {
     /// `None` after a clean stop, or if fault injection has disabled the gate.
-    gate: Option<MonitoredGate>,
+    monitored: Option<MonitoredGate>,
     status: GateStatus,
     record: RecordFile,
     /// The deadline of the last successful [`FenceOp::Arm`].
@@ -75,7 +75,7 @@ impl GateDriver {
         };
 
         Ok(Self {
-            gate: gate.map(MonitoredGate::new).transpose()?,
+            monitored: gate.map(MonitoredGate::new).transpose()?,
             status,
             record,
             armed_until: LeaseInstant::default(),
@@ -99,6 +99,8 @@ impl GateDriver {
     }
 
     /// Performs `op`. Blocks until the kernel has applied it.
+    ///
+    /// The kill points let tests crash the process between the steps of a sequence.
     pub(super) fn apply(&mut self, op: &FenceOp) -> Result<(), HostError> {
         match op {
             FenceOp::WriteRecord(record) => {
@@ -131,7 +133,10 @@ impl GateDriver {
             }
             FenceOp::RefreshInterfaces => self.update(Gate::interfaces_changed)?,
             FenceOp::SetNoAccept(addresses) => self.update(|gate| gate.set_no_accept(addresses))?,
-            FenceOp::SetLocalnode(addresses, directors) => {
+            FenceOp::SetLocalnode {
+                addresses,
+                directors,
+            } => {
                 self.update(|gate| gate.set_localnode(addresses, directors))?;
             }
         }
@@ -155,7 +160,7 @@ impl GateDriver {
         &mut self,
         change: impl FnOnce(&mut Gate) -> Result<(), GateError>,
     ) -> Result<(), HostError> {
-        match &mut self.gate {
+        match &mut self.monitored {
             Some(monitored) => change(&mut monitored.gate).map_err(HostError::new),
             None => Ok(()),
         }
@@ -166,7 +171,7 @@ impl GateDriver {
     /// Before Linux 5.16 the gate cannot filter these packets, so the lease is
     /// checked here instead.
     pub(super) fn may_announce(&self, address: IpAddr) -> bool {
-        match &self.gate {
+        match &self.monitored {
             Some(MonitoredGate { gate, .. }) => {
                 gate.fences_packet_sockets()
                     || is_open(gate.held(), self.armed_until, lease_now(), address)
@@ -177,14 +182,14 @@ impl GateDriver {
 
     /// The advertisements of a guarded keepalived that the gate has observed, if they are readable.
     pub(super) fn keepalived_adverts(&mut self) -> Option<Vec<ObservedAdvertisement>> {
-        let adverts = self.gate.as_mut()?.gate.observed_advertisements();
+        let adverts = self.monitored.as_mut()?.gate.observed_advertisements();
         adverts
             .inspect_err(|error| tracing::warn!(%error, "cannot read keepalived's advertisements"))
             .ok()
     }
 
     pub(super) fn take_gate(&mut self) -> Option<Gate> {
-        self.gate.take().map(|monitored| monitored.gate)
+        self.monitored.take().map(|monitored| monitored.gate)
     }
 
     /// Waits for one external change that affects the gate, and handles it. Cancel safe.
@@ -194,7 +199,7 @@ impl GateDriver {
             clock_step,
             ruleset,
             repair_at,
-        }) = &mut self.gate
+        }) = &mut self.monitored
         else {
             return std::future::pending().await;
         };
@@ -276,13 +281,6 @@ fn repair(gate: &mut Gate) -> Option<Instant> {
     None
 }
 
-fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
-    holds
-        .iter()
-        .flat_map(|hold| hold.definitions.clone())
-        .collect()
-}
-
 /// Whether `address` belongs to a `held` group, and the lease that ends at `deadline` is valid.
 fn is_open(
     held: &[GroupDefinition],
@@ -291,6 +289,13 @@ fn is_open(
     address: IpAddr,
 ) -> bool {
     !now.reached(deadline) && held.iter().any(|group| group.addresses.contains(&address))
+}
+
+fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
+    holds
+        .iter()
+        .flat_map(|hold| hold.definitions.clone())
+        .collect()
 }
 
 /// The interfaces, endpoints and marks that the gate needs in order to guard all of `configs`.

@@ -83,13 +83,14 @@ pub async fn recover(
     let exit = spawn_lease_thread(async move || thread.run(prepared_sender).await)?;
 
     match prepared.await {
-        Ok(inputs) => Ok(Recovered {
+        Ok(inputs_sender) => Ok(Recovered {
             failover,
-            inputs,
+            inputs_sender,
             exit,
             link_states,
             scan_requests,
         }),
+        // The thread has ended before the host was prepared.
         Err(_) => Err(exit.await.unwrap_or(FailoverError::Stopped)),
     }
 }
@@ -105,7 +106,9 @@ struct LeaseThread {
 }
 
 impl LeaseThread {
-    /// Prepares the host, requests its inputs through `prepared`, and runs the event loop.
+    /// Prepares the host, waits for the inputs, and runs the event loop.
+    ///
+    /// Once the host is prepared, `prepared` receives the channel on which to send the inputs.
     async fn run(
         self,
         prepared: oneshot::Sender<oneshot::Sender<LeaseInputs>>,
@@ -168,7 +171,7 @@ fn spawn_lease_thread(
 /// A lease thread that has prepared the host and is waiting for Raft to start.
 pub struct Recovered {
     failover: Failover,
-    inputs: oneshot::Sender<LeaseInputs>,
+    inputs_sender: oneshot::Sender<LeaseInputs>,
     exit: oneshot::Receiver<FailoverError>,
     link_states: mpsc::UnboundedReceiver<LinkStateUpdate>,
     scan_requests: Arc<Notify>,
@@ -201,7 +204,7 @@ impl Recovered {
             self.failover.clone(),
         ));
 
-        self.inputs.send(inputs).ok();
+        self.inputs_sender.send(inputs).ok();
         let exited = async move { self.exit.await.unwrap_or(FailoverError::Stopped) };
         (self.failover, exited)
     }
@@ -241,20 +244,10 @@ async fn forward_peer_links(gossip: Gossip, failover: Failover) {
         forwarded = links;
 
         // With a thousand instances, each pass costs milliseconds here and on the lease thread.
-        let count: usize = forwarded.groups.values().map(BTreeMap::len).sum();
+        let count: usize = forwarded.instances.values().map(BTreeMap::len).sum();
         let pause = PAUSE_PER_PEER_LINK.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         sleep(pause.min(MAX_PEER_LINKS_PAUSE)).await;
     }
-}
-
-/// Controls the lease thread. The thread shares no lock with the callers of these methods.
-#[derive(Clone)]
-pub struct Failover {
-    commands: mpsc::UnboundedSender<Command>,
-    interface_states: watch::Receiver<BTreeMap<String, bool>>,
-    lease_peers: watch::Receiver<BTreeSet<NodeId>>,
-    takeover: watch::Receiver<Option<ClusterEpoch>>,
-    status_cache: Arc<Mutex<StatusCache>>,
 }
 
 /// The result of [`Failover::refresh_status`].
@@ -296,6 +289,16 @@ impl StatusCache {
         let instances = u32::try_from(self.status.director.instances.len()).unwrap_or(u32::MAX);
         self.requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances
     }
+}
+
+/// Controls the lease thread. The thread shares no lock with the callers of these methods.
+#[derive(Clone)]
+pub struct Failover {
+    commands: mpsc::UnboundedSender<Command>,
+    interface_states: watch::Receiver<BTreeMap<String, bool>>,
+    lease_peers: watch::Receiver<BTreeSet<NodeId>>,
+    takeover: watch::Receiver<Option<ClusterEpoch>>,
+    status_cache: Arc<Mutex<StatusCache>>,
 }
 
 impl Failover {

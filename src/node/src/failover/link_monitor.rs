@@ -40,33 +40,45 @@ pub(super) async fn run(
         let lookup = tracker.look_up(set, affected).await;
 
         let timeout = tracker.timeout(&lookup);
-        // A new watch set or a timeout needs a lookup of all interfaces, as an overrun does.
-        let first = tokio::select! {
+        let wakeup = tokio::select! {
             biased;
-            changed = watched.changed() => changed.ok().map(|()| LinkChange::Overrun),
-            () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
-                Some(LinkChange::Overrun)
-            }
-            change = monitor.next() => change,
-        };
-        let Some(first) = first else {
-            tracing::debug!("link monitor stopped");
-            return;
+            changed = watched.changed() => changed.map_or(Wakeup::Closed, |()| Wakeup::Refresh),
+            () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => Wakeup::Refresh,
+            change = monitor.next() => change.map_or(Wakeup::Closed, Wakeup::Notification),
         };
 
+        let mut changes = Vec::new();
+        let mut needs_all = lookup.is_err();
+        match wakeup {
+            Wakeup::Notification(change) => changes.push(change),
+            Wakeup::Refresh => needs_all = true,
+            Wakeup::Closed => {
+                tracing::debug!("link monitor stopped");
+                return;
+            }
+        }
+
         sleep(EVENT_BATCH_WINDOW).await;
-        let mut changes = vec![first];
         while let Some(change) = monitor.next().now_or_never().flatten() {
             changes.push(change);
         }
 
         tracker.report_removals(&changes);
-        affected = if lookup.is_err() {
+        affected = if needs_all {
             Affected::All
         } else {
             tracker.affected_by(&changes)
         };
     }
+}
+
+/// The reason for which [`run`] stops waiting.
+enum Wakeup {
+    Notification(LinkChange),
+    /// The watch set has changed, or a debounce delay or the retry interval has ended.
+    Refresh,
+    /// The netlink subscription or the channel of the watch set has closed.
+    Closed,
 }
 
 /// The interfaces to look up.

@@ -39,7 +39,11 @@ pub(super) enum Response {
     Event(Event),
     /// The new sockets of the named interface. It precedes the completion
     /// of an [`Operation::OpenLink`].
-    Opened(OperationId, String, LinkSockets),
+    Opened {
+        id: OperationId,
+        interface: String,
+        sockets: LinkSockets,
+    },
 }
 
 /// The handle of the thread. No method waits for the kernel, and no request is dropped.
@@ -243,7 +247,7 @@ impl Worker {
             Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
             Operation::RestoreAddresses(set, lifetime) => {
                 for placement in &set.placements {
-                    if let Err(error) = self.restore(placement.clone(), lifetime).await {
+                    if let Err(error) = self.restore_addresses(placement.clone(), lifetime).await {
                         tracing::error!(%error, "cannot restore deleted addresses");
                     }
                 }
@@ -266,7 +270,11 @@ impl Worker {
                 let _runtime = self.lease_runtime.enter();
                 let sockets = LinkSockets::open(&interface, &spec, self.guard_mode)?;
                 self.responses
-                    .send(Response::Opened(id, interface.name, sockets))
+                    .send(Response::Opened {
+                        id,
+                        interface: interface.name,
+                        sockets,
+                    })
                     .ok();
             }
             // The executor sends these to the IPVS thread.
@@ -276,26 +284,10 @@ impl Worker {
         }
         Ok(())
     }
+}
 
-    /// Attempts every removal, and returns the first failure.
-    async fn remove_addresses(&mut self, set: &AddressSet) -> Result<(), KernelError> {
-        let mut result = Ok(());
-        for routing in &set.routing {
-            let removed = Routes::new(self.links.clone()).remove(routing).await;
-            result = result.and(removed);
-        }
-
-        for placement in &set.placements {
-            self.refresh.exclude(placement);
-            let removed = self
-                .addresses
-                .remove(&placement.interface, &placement.vips)
-                .await;
-            result = result.and(removed);
-        }
-        result
-    }
-
+/// Changes of addresses and routes.
+impl Worker {
     /// Adds the addresses of a claim.
     ///
     /// If the kernel rejects all of them, this fails. Otherwise an event reports the rejected ones.
@@ -324,6 +316,62 @@ impl Worker {
         }
         self.report_rejections(addresses, rejections);
         Ok(())
+    }
+
+    /// Attempts every removal, and returns the first failure.
+    async fn remove_addresses(&mut self, set: &AddressSet) -> Result<(), KernelError> {
+        let mut result = Ok(());
+        for routing in &set.routing {
+            let removed = Routes::new(self.links.clone()).remove(routing).await;
+            result = result.and(removed);
+        }
+
+        for placement in &set.placements {
+            self.refresh.exclude(placement);
+            let removed = self
+                .addresses
+                .remove(&placement.interface, &placement.vips)
+                .await;
+            result = result.and(removed);
+        }
+        result
+    }
+
+    /// Adds the addresses of `placement` that are missing, except those that the kernel rejects.
+    async fn restore_addresses(
+        &self,
+        placement: Placement,
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
+        let Placement {
+            interface,
+            mut vips,
+        } = placement;
+        let assigned: BTreeSet<_> = self
+            .addresses
+            .list(&interface)
+            .await?
+            .iter()
+            .map(|address| address.vip.identity())
+            .collect();
+        vips.retain(|vip| {
+            !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address)
+        });
+
+        let Some(first) = vips.first() else {
+            return Ok(());
+        };
+
+        tracing::warn!(
+            interface = interface.name,
+            count = vips.len(),
+            %first,
+            "restoring deleted addresses"
+        );
+        self.addresses
+            .set(&interface, &vips, lifetime)
+            .await
+            .map(drop)
     }
 
     /// Renews the lifetime of the addresses in `placement`.
@@ -375,39 +423,6 @@ impl Worker {
                 tracing::error!(%error, "route or rule not added");
             }
         }
-    }
-
-    /// Adds the addresses of `placement` that are missing, except those that the kernel rejects.
-    async fn restore(&self, placement: Placement, lifetime: Duration) -> Result<(), KernelError> {
-        let Placement {
-            interface,
-            mut vips,
-        } = placement;
-        let assigned: BTreeSet<_> = self
-            .addresses
-            .list(&interface)
-            .await?
-            .iter()
-            .map(|address| address.vip.identity())
-            .collect();
-        vips.retain(|vip| {
-            !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address)
-        });
-
-        let Some(first) = vips.first() else {
-            return Ok(());
-        };
-
-        tracing::warn!(
-            interface = interface.name,
-            count = vips.len(),
-            %first,
-            "restoring deleted addresses"
-        );
-        self.addresses
-            .set(&interface, &vips, lifetime)
-            .await
-            .map(drop)
     }
 }
 

@@ -33,7 +33,7 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(200);
 /// The time after that pause until the next scan, if none is requested.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The most addresses in one list that is published by gossip.
-const MAX_SHARED: usize = 16;
+const MAX_SHARED_ADDRESSES: usize = 16;
 /// The most hosts to probe on one LAN.
 const MAX_TARGETS: usize = 48;
 
@@ -133,7 +133,7 @@ impl Scanner {
                 gateways(tables, interface),
                 neighbours(tables, index, &excluded_macs),
             ];
-            let found_locally = interleave(&kernel_lists, MAX_SHARED, is_usable);
+            let found_locally = interleave(&kernel_lists, MAX_SHARED_ADDRESSES, is_usable);
 
             // Interface names differ between nodes, so gossip names a LAN after an instance on it.
             if let Some(&instance) = instances.first() {
@@ -164,7 +164,7 @@ impl LocalHost<'_> {
     /// The addresses of this machine that the other nodes may probe.
     fn shared_addresses(&self) -> Vec<IpAddr> {
         let addresses = self.addresses.iter().map(|own| own.address).collect();
-        interleave(&[addresses], MAX_SHARED, |address| {
+        interleave(&[addresses], MAX_SHARED_ADDRESSES, |address| {
             !self.vips.contains(address)
         })
     }
@@ -218,9 +218,10 @@ impl PeerFacts {
     }
 
     /// The addresses of the other nodes that are in a subnet of `interface`.
-    fn addresses_on(&self, interface: &str, own: &[OwnAddress]) -> Vec<IpAddr> {
+    fn addresses_on(&self, interface: &str, own_addresses: &[OwnAddress]) -> Vec<IpAddr> {
         let is_on_link = |host: &IpAddr| {
-            own.iter()
+            own_addresses
+                .iter()
                 .any(|own| own.interface == interface && own.subnet.contains(host))
         };
         let lists = self.0.iter().filter_map(|facts| ADDRESSES.read(facts));
@@ -285,17 +286,13 @@ fn interleave(
     selected
 }
 
-/// The neighbours of `interface` and of its virtual MAC devices, with the most likely to reply
-/// first.
-fn neighbours(tables: &NeighbourTables, interface: u32, excluded: &BTreeSet<Mac>) -> Vec<IpAddr> {
-    let is_virtual_mac = |index| {
-        let device = tables.devices.get(&index);
-        device.is_some_and(|device| device.is_macvlan && device.parent == Some(interface))
-    };
+/// The neighbours of the device `index` and of its virtual MAC devices, with the most likely to
+/// reply first.
+fn neighbours(tables: &NeighbourTables, index: u32, excluded: &BTreeSet<Mac>) -> Vec<IpAddr> {
     let mut entries: Vec<_> = tables
         .neighbours
         .iter()
-        .filter(|entry| entry.device == interface || is_virtual_mac(entry.device))
+        .filter(|entry| entry.device == index || is_macvlan_on(tables, entry.device, index))
         .filter(|entry| !excluded.contains(&entry.mac))
         .collect();
 
@@ -305,6 +302,12 @@ fn neighbours(tables: &NeighbourTables, interface: u32, excluded: &BTreeSet<Mac>
         .into_iter()
         .filter_map(|entry| entry.address)
         .collect()
+}
+
+/// Whether the device `index` is a macvlan on the device `parent`.
+fn is_macvlan_on(tables: &NeighbourTables, index: u32, parent: u32) -> bool {
+    let device = tables.devices.get(&index);
+    device.is_some_and(|device| device.is_macvlan && device.parent == Some(parent))
 }
 
 /// Ranks neighbour entries. The host of a lesser entry is more likely to reply.
@@ -328,21 +331,21 @@ impl Freshness {
     }
 }
 
-/// The MACs of this machine, and of the guests on the bridge of `interface`.
+/// The MACs of this machine, and of the guests on the bridge of the device `index`.
 ///
 /// A veth or tap port leads to a guest unless another director has been seen behind it. Such ports
 /// are recorded in `uplinks`, because the bridge forgets a director that is unreachable.
 fn local_macs(
     tables: &NeighbourTables,
-    interface: u32,
+    index: u32,
     director_macs: &BTreeSet<Mac>,
     uplinks: &mut BTreeSet<u32>,
 ) -> BTreeSet<Mac> {
     let bridge = tables
         .devices
-        .get(&interface)
+        .get(&index)
         .and_then(|device| device.parent)
-        .unwrap_or(interface);
+        .unwrap_or(index);
     let entries = tables.forwarding.iter().filter(|entry| {
         tables
             .devices

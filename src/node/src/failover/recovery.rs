@@ -33,8 +33,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How often to retry the gate's lock. A child of a killed daemon still holds that lock between its
-/// fork and its exec.
+/// How many times to retry the gate's lock. A child of a killed daemon still holds that lock
+/// between its fork and its exec.
 const LOCK_RETRIES: u32 = 20;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_ADDRESS_LIST_FILE_LEN: usize = 64 << 20;
@@ -48,12 +48,6 @@ pub(super) struct PreparedHost {
     pub(super) record_file: RecordFile,
     pub(super) address_list_file: AddressListFile,
     pub(super) links: Vec<OpenLink>,
-}
-
-/// The gate of this process; see the fields of the same name in [`PreparedHost`].
-struct PreparedGate {
-    gate: Option<Gate>,
-    resumed: Option<LeaseRecord>,
 }
 
 /// A configured interface that exists, and its sockets.
@@ -120,7 +114,7 @@ pub(super) async fn prepare_host(
     static_network::add_missing(&config.statics, &links, &addresses).await;
 
     let specs = link_specs(config);
-    let existing = find_links(config, &specs, &links).await?;
+    let existing_links = find_links(config, &specs, &links).await?;
 
     let PreparedGate { gate, resumed } = prepare_gate(config, record, &links, &addresses).await?;
     match &resumed {
@@ -139,7 +133,7 @@ pub(super) async fn prepare_host(
 
     let leftovers = Leftovers::new(config, resumed.as_ref());
     let mut open_links = Vec::new();
-    for (name, link) in existing {
+    for (name, link) in existing_links {
         if !config.node.guard {
             leftovers
                 .remove_stale_addresses(&addresses, name, &link.interface)
@@ -161,31 +155,6 @@ pub(super) async fn prepare_host(
         record_file,
         address_list_file: AddressListFile(directory.join("address-lists")),
         links: open_links,
-    })
-}
-
-/// Adopts or installs the gate, and checks that it supports guard mode if that is configured.
-async fn prepare_gate(
-    config: &Config,
-    record: Option<LeaseRecord>,
-    links: &Links,
-    addresses: &Addresses,
-) -> Result<PreparedGate, FailoverError> {
-    if fault_injection::gate_disabled() {
-        tracing::error!("gate disabled by fault injection");
-        return Ok(PreparedGate {
-            gate: None,
-            resumed: None,
-        });
-    }
-
-    let (mut gate, resumed) = take_over_gate(config, record, links, addresses).await?;
-    if config.node.guard {
-        gate = require_egress_hook(gate)?;
-    }
-    Ok(PreparedGate {
-        gate: Some(gate),
-        resumed,
     })
 }
 
@@ -312,6 +281,37 @@ impl<'a> Leftovers<'a> {
     }
 }
 
+/// The gate of this process; see the fields of the same name in [`PreparedHost`].
+struct PreparedGate {
+    gate: Option<Gate>,
+    resumed: Option<LeaseRecord>,
+}
+
+/// Adopts or installs the gate, and checks that it supports guard mode if that is configured.
+async fn prepare_gate(
+    config: &Config,
+    record: Option<LeaseRecord>,
+    links: &Links,
+    addresses: &Addresses,
+) -> Result<PreparedGate, FailoverError> {
+    if fault_injection::gate_disabled() {
+        tracing::error!("gate disabled by fault injection");
+        return Ok(PreparedGate {
+            gate: None,
+            resumed: None,
+        });
+    }
+
+    let (mut gate, resumed) = take_over_gate(config, record, links, addresses).await?;
+    if config.node.guard {
+        gate = require_egress_hook(gate)?;
+    }
+    Ok(PreparedGate {
+        gate: Some(gate),
+        resumed,
+    })
+}
+
 /// Adopts the existing gate and returns its record if the session can be resumed. Otherwise
 /// installs a closed gate.
 async fn take_over_gate(
@@ -360,19 +360,26 @@ async fn take_over_gate(
     Ok((ruleset.install(id, &definitions, &gate_config)?, None))
 }
 
+/// The result of [`close_gate`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CloseOutcome {
+    /// A closed gate was installed.
+    Closed,
+    /// A running daemon owns the gate, so nothing was changed.
+    OwnedByDaemon,
+}
+
 /// Installs a closed gate before keepalived starts. A guard that starts later takes the gate over.
-///
-/// Returns false, and changes nothing, if a running daemon already owns the gate.
-pub fn close_gate(config: &Config) -> Result<bool, FailoverError> {
+pub fn close_gate(config: &Config) -> Result<CloseOutcome, FailoverError> {
     let ruleset = match Gate::acquire() {
-        Err(GateError::Locked | GateError::Owned(_)) => return Ok(false),
+        Err(GateError::Locked | GateError::Owned(_)) => return Ok(CloseOutcome::OwnedByDaemon),
         ruleset => ruleset?,
     };
 
     let id = gate_id(ruleset.existing_gate())?;
     let gate = ruleset.install(id, &config.definitions(), &gate_config(&[config]))?;
     require_egress_hook(gate)?;
-    Ok(true)
+    Ok(CloseOutcome::Closed)
 }
 
 /// Removes `gate` and fails if it cannot filter packet sockets, which guard mode needs.

@@ -28,9 +28,10 @@ const MAX_PACKET_LEN: usize = 65_535;
 const ADVERT_BATCH_WINDOW: Duration = Duration::from_millis(1);
 /// Like [`ADVERT_BATCH_WINDOW`], for ARP and NDP.
 const NEIGHBOUR_BATCH_WINDOW: Duration = Duration::from_millis(10);
-/// A reader that gets this many packets within twice [`FLOOD_PAUSE`] pauses, and lets the kernel
+/// A reader that gets this many packets within [`FLOOD_WINDOW`] pauses, and lets the kernel
 /// drop the excess.
 const FLOOD_THRESHOLD: u32 = 256;
+const FLOOD_WINDOW: Duration = Duration::from_millis(2);
 const FLOOD_PAUSE: Duration = Duration::from_millis(1);
 /// The pause after a failed read. Every read fails while an interface is down.
 const ERROR_PAUSE: Duration = Duration::from_millis(200);
@@ -149,15 +150,6 @@ impl Reader {
         }
     }
 
-    /// Sleeps for `window` if the socket was also found empty less than `window` ago, so that the
-    /// next packets share a wake-up. After an isolated packet, a pause would only add a wake-up.
-    async fn pause_if_busy(&mut self, window: Duration) {
-        if self.idle_since.elapsed() < window {
-            sleep(window).await;
-        }
-        self.idle_since = Instant::now();
-    }
-
     async fn read_adverts(mut self, socket: Arc<VrrpSocket>, encapsulation: Encapsulation) {
         let has_ah = matches!(encapsulation, Encapsulation::Ah);
         let mut buffer = vec![0; MAX_PACKET_LEN];
@@ -210,6 +202,15 @@ impl Reader {
         }
     }
 
+    /// Sleeps for `window` if the socket was also found empty less than `window` ago, so that the
+    /// next packets share a wake-up. After an isolated packet, a pause would only add a wake-up.
+    async fn pause_if_busy(&mut self, window: Duration) {
+        if self.idle_since.elapsed() < window {
+            sleep(window).await;
+        }
+        self.idle_since = Instant::now();
+    }
+
     /// Queues a packet, or counts it as dropped. After a read error, pauses instead.
     async fn enqueue(&mut self, packet: io::Result<Event>) {
         match packet {
@@ -236,7 +237,7 @@ impl Reader {
             return;
         }
 
-        if self.window_start.elapsed() < FLOOD_PAUSE * 2 {
+        if self.window_start.elapsed() < FLOOD_WINDOW {
             sleep(FLOOD_PAUSE).await;
         } else {
             // On a slow CPU the socket may never be empty, and renewals run on this thread.

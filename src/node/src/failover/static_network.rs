@@ -145,10 +145,12 @@ async fn remove_obsolete(old: &StaticConfig, new: &StaticConfig) -> Result<(), F
             obsolete.retain(|vip| !kept.contains(vip));
         }
 
-        if let Ok(Some(link)) = links.get(name, &[]).await {
-            let removed = addresses.remove_static(&link.interface, &obsolete).await;
-            result = result.and(removed);
-        }
+        let removed = match links.get(name, &[]).await {
+            Ok(Some(link)) => addresses.remove_static(&link.interface, &obsolete).await,
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+        result = result.and(removed);
     }
     Ok(result?)
 }

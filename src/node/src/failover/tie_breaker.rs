@@ -41,6 +41,16 @@ pub(super) struct Parts<'a> {
     pub(super) transmitter: &'a Transmitter,
 }
 
+impl Parts<'_> {
+    /// Whether this node serves a VIP or could take one over.
+    ///
+    /// A drained node takes over too, so that the operator can undrain it.
+    fn can_serve(self) -> bool {
+        self.lan.is_serving()
+            || (self.lan.has_available_instance() && self.leases.has_working_disk())
+    }
+}
+
 /// Runs the [`TieBreaker`] state machine while the replicated state has an active tie-breaker.
 pub(super) struct TieBreakerDriver {
     node: NodeId,
@@ -49,14 +59,14 @@ pub(super) struct TieBreakerDriver {
     config: Arc<Config>,
     view: Option<ClusterView>,
     /// The running state machine. `None` unless the cluster is a pair with a tie-breaker.
-    active: Option<Active>,
+    active: Option<ActiveTieBreaker>,
     file: MandateFile,
     /// Publishes the epoch that the daemon must begin in order to take over from the peer.
     takeover: watch::Sender<Option<ClusterEpoch>>,
 }
 
 /// The state machine, and the two hosts that it monitors.
-struct Active {
+struct ActiveTieBreaker {
     machine: TieBreaker,
     /// The address of the tie-breaker.
     address: IpAddr,
@@ -116,7 +126,7 @@ impl TieBreakerDriver {
             let now = lease_now();
             let mandate = self.initial_mandate(now, previous.as_ref());
             let machine = TieBreaker::new(now, conditions, mandate);
-            self.active = Some(Active {
+            self.active = Some(ActiveTieBreaker {
                 machine,
                 address,
                 peer,
@@ -162,16 +172,12 @@ impl TieBreakerDriver {
         let epoch = view.state.cluster.as_ref()?.epoch;
         let last_token = view.state.token_at(view.applied).0;
 
-        // A drained node takes over too, so that the operator can undrain it.
-        let could_take_over =
-            || parts.lan.has_available_instance() && parts.leases.has_working_disk();
-
         Some(Conditions {
             epoch,
             next_epoch: takeover_epoch(epoch, last_token, wall_now(), self.node, peer),
             has_lower_id: self.node < peer,
             is_sole_voter: view.effective.is_quorum(&[self.node].into()),
-            can_serve: parts.lan.is_serving() || could_take_over(),
+            can_serve: parts.can_serve(),
             ttl: self.config.lease.ttl,
             promise: self.config.longest_promise(&view.state),
         })
@@ -226,7 +232,7 @@ impl TieBreakerDriver {
     /// Handles an ARP or NDP packet, which may be a beacon of the peer, a sign that the peer serves
     /// a VIP, or the tie-breaker's answer to a probe.
     pub(super) fn on_neighbour(&mut self, lan: LanView<'_>, packet: &NeighbourPacket) {
-        let Some(Active {
+        let Some(ActiveTieBreaker {
             machine,
             address,
             port: Some(port),
@@ -315,7 +321,7 @@ impl TieBreakerDriver {
     fn publish(&mut self, parts: Parts<'_>) {
         let machine = self.active.as_ref().map(|active| &active.machine);
         if let Some(mandate) = machine.and_then(TieBreaker::stored_mandate) {
-            self.file.write(mandate);
+            self.file.update(mandate);
         }
         if let Some(deadline) = machine.and_then(TieBreaker::promises_until) {
             parts.leases.limit_promises(deadline);
@@ -369,19 +375,19 @@ impl MandateFile {
     }
 
     /// Stores `mandate` if it has changed.
-    fn write(&mut self, mandate: Mandate) {
+    fn update(&mut self, mandate: Mandate) {
         if self.mandate == Some(mandate) {
             return;
         }
         self.mandate = Some(mandate);
 
         // After a failure, the next process merely has to wait for a mandate, as after a boot.
-        if let Err(error) = self.replace(mandate) {
+        if let Err(error) = self.write_file(mandate) {
             tracing::debug!(%error, "cannot store the mandate");
         }
     }
 
-    fn replace(&self, mandate: Mandate) -> io::Result<()> {
+    fn write_file(&self, mandate: Mandate) -> io::Result<()> {
         let stored = StoredMandate {
             boot_id: self.boot_id.clone(),
             mandate,

@@ -67,12 +67,10 @@ pub async fn choose_tie_breaker(
     let own_addresses = spawn_blocking(|| Disk.interface_addresses())
         .await
         .map_err(io::Error::from)?;
-    if vips.contains(&address)
-        || members.ips.contains(&address)
-        || own_addresses
-            .iter()
-            .any(|own| own.address.addr() == address)
-    {
+    let is_local = own_addresses
+        .iter()
+        .any(|own| own.address.addr() == address);
+    if is_local || vips.contains(&address) || members.ips.contains(&address) {
         return Err(TieBreakerError::OwnAddress(address));
     }
 
@@ -123,10 +121,10 @@ async fn find_gateway(
         .map_err(io::Error::other)?;
 
     for gateway in tables.gateways {
-        let is_on_lan = instances.iter().any(|instance| {
+        let is_on_vip_interface = instances.iter().any(|instance| {
             instance.interface == gateway.device && instance.family == Family::of(gateway.address)
         });
-        if is_on_lan && !vips.contains(&gateway.address) {
+        if is_on_vip_interface && !vips.contains(&gateway.address) {
             return Ok(gateway.address);
         }
     }

@@ -108,14 +108,14 @@ pub(super) async fn check_host(
     Extension(peer): Extension<Peer>,
     request: Request,
 ) -> Result<Request, ApiError> {
-    let is_private = match peer {
+    let is_local_plaintext = match peer {
         Peer::Unix(_) => true,
         Peer::Tcp { loopback, tls, .. } => loopback && !tls,
     };
 
     // Browsers always send the header, but the checks of load balancers may not.
     let host = request.headers().get(HOST);
-    if is_private && host.is_some_and(|host| may_be_public_name(host.as_bytes())) {
+    if is_local_plaintext && host.is_some_and(|host| may_be_public_name(host.as_bytes())) {
         let reason =
             "the Host header must be an IP address, or a name without a dot such as localhost";
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));

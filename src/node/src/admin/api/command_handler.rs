@@ -46,6 +46,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
 /// The longest lifetime of a join token.
 const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
+/// The fewest voters that keep their quorum when one of them stops.
+const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Requests a reload from the daemon, which replies with a summary of the changes.
 pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + Sync>>>;
@@ -205,7 +207,10 @@ impl CommandHandler {
             } => self.override_server(service, server, setting).await,
         }
     }
+}
 
+/// Join tokens and certificates.
+impl CommandHandler {
     /// Creates a join token that admits `count` nodes, and returns its encoded form.
     async fn create_token(
         &self,
@@ -306,7 +311,10 @@ impl CommandHandler {
             open.len()
         ))
     }
+}
 
+/// Reloads, restarts and upgrades.
+impl CommandHandler {
     async fn reload(&self) -> Result<String, AdminError> {
         let (request, reply) = oneshot::channel();
         self.reloads
@@ -357,7 +365,10 @@ impl CommandHandler {
             "the cluster now uses format level {level}; older versions can no longer run in it"
         ))
     }
+}
 
+/// VIPs and real servers.
+impl CommandHandler {
     /// Pins the group of `vip` to the node `to`, and waits until that node holds it.
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
         let node = self.find_node(to)?;
@@ -397,26 +408,77 @@ impl CommandHandler {
         Ok(format!("{vip} is unpinned; priorities apply again"))
     }
 
-    /// Fails if `check` finds a risk in taking `node` out of service.
-    ///
-    /// Without a quorum the status is out of date, so the check is skipped. The command's proposal
-    /// then fails for lack of a quorum instead.
-    async fn ensure_safe(
-        &self,
-        node: &str,
-        check: fn(&Status, &str) -> Result<(), Risk>,
-    ) -> Result<(), AdminError> {
-        let status = self.collector.collect(ServerDetail::Counts).await;
-        if !status.cluster.quorum {
-            return Ok(());
+    /// Returns the group whose lease moves the VIP `name`, and rejects anycast VIPs. A member of a
+    /// sync group resolves to that group.
+    fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
+        let state = self.cluster.state();
+        let config = self.config.borrow().clone();
+        let vip = public_name(name);
+
+        let is_configured_as_anycast = config
+            .instances
+            .get(vip)
+            .is_some_and(|vip| vip.mode == VipMode::Anycast);
+        if is_configured_as_anycast || state.anycast_groups(vip).next().is_some() {
+            return Err(AdminError::NotMovable(vip.to_owned()));
         }
 
-        check(&status, node).map_err(|risk| AdminError::Unsafe {
-            node: node.to_owned(),
-            risk,
-        })
+        let group = config.group_of(name).to_owned();
+        if !state.groups.contains_key(&group) {
+            let names: BTreeSet<_> = state
+                .groups
+                .keys()
+                .map(|group| public_name(group))
+                .collect();
+            return Err(NotFound::new("VIP group", name, names.into_iter()).into());
+        }
+
+        Ok(group)
     }
 
+    /// Overrides the weight or state of a real server. A `setting` of `None` clears the override.
+    async fn override_server(
+        &self,
+        service: String,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result<String, AdminError> {
+        let effect = match setting {
+            Some(RealServerOverride::Weight(weight)) if weight > MAX_WEIGHT => {
+                return Err(AdminError::WeightOutOfRange(weight));
+            }
+            Some(RealServerOverride::Weight(weight)) => &format!("has weight {weight}"),
+            Some(RealServerOverride::Drain) => "receives no new connections",
+            Some(RealServerOverride::Disable) => "is disabled",
+            None => "is enabled",
+        };
+
+        let config = self.config.borrow().clone();
+        let Some(servers) = config
+            .services
+            .get(&service)
+            .map(|service| &service.servers)
+        else {
+            return Err(NotFound::new("service", service, config.services.keys()).into());
+        };
+        if !servers.iter().any(|known| known.address == server) {
+            let addresses = servers.iter().map(|known| known.address);
+            return Err(NotFound::new("server", server, addresses).into());
+        }
+
+        let output = format!("server {server} of {service} {effect}");
+        self.propose(Command::OverrideRealServer {
+            service,
+            server,
+            setting,
+        })
+        .await?;
+        Ok(output)
+    }
+}
+
+/// Members and the tie-breaker.
+impl CommandHandler {
     /// Marks a node as drained, and waits until its VIPs and the leadership have moved away.
     async fn drain_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
@@ -430,14 +492,10 @@ impl CommandHandler {
         })
         .await?;
 
-        let is_drained = |view: &ClusterView, status: &RaftStatus| {
-            let voters = view.effective.voters();
-            let is_needed_for_quorum = voters.len() <= 2 && voters.contains(&node);
-            held_groups(&view.state, node).is_empty()
-                && status.leader != Some(node)
-                && !is_needed_for_quorum
-        };
-        if self.wait_until(is_drained).await {
+        let is_drained = self
+            .wait_until(|view, status| is_drain_complete(view, status, node))
+            .await;
+        if is_drained {
             return Ok(format!(
                 "{name} is drained: it holds no VIP and is not the leader"
             ));
@@ -473,16 +531,6 @@ impl CommandHandler {
         } else {
             Ok(format!("{name} is in service"))
         }
-    }
-
-    /// Connects to a member that has moved to `address`, and gives it this node's address.
-    async fn connect_node(&self, address: SocketAddr) -> Result<String, AdminError> {
-        let local_address = self.config.borrow().node.address.clone();
-        let name = self
-            .relocations
-            .connect(&self.cluster.mesh, address, &local_address)
-            .await?;
-        Ok(format!("connected to {name} at {address}"))
     }
 
     /// Removes a stopped node from the cluster, and waits until it has left the Raft membership.
@@ -534,6 +582,36 @@ impl CommandHandler {
         ))
     }
 
+    /// Fails if `check` finds a risk in taking `node` out of service.
+    ///
+    /// Without a quorum the status is out of date, so the check is skipped. The command's proposal
+    /// then fails for lack of a quorum instead.
+    async fn ensure_safe(
+        &self,
+        node: &str,
+        check: fn(&Status, &str) -> Result<(), Risk>,
+    ) -> Result<(), AdminError> {
+        let status = self.collector.collect(ServerDetail::Counts).await;
+        if !status.cluster.quorum {
+            return Ok(());
+        }
+
+        check(&status, node).map_err(|risk| AdminError::Unsafe {
+            node: node.to_owned(),
+            risk,
+        })
+    }
+
+    /// Connects to a member that has moved to `address`, and gives it this node's address.
+    async fn connect_node(&self, address: SocketAddr) -> Result<String, AdminError> {
+        let local_address = self.config.borrow().node.address.clone();
+        let name = self
+            .relocations
+            .connect(&self.cluster.mesh, address, &local_address)
+            .await?;
+        Ok(format!("connected to {name} at {address}"))
+    }
+
     /// Makes `requested` the tie-breaker, or the default choice if it is `None`.
     async fn set_tie_breaker(
         &self,
@@ -577,47 +655,10 @@ impl CommandHandler {
             .await;
         Ok(())
     }
+}
 
-    /// Overrides the weight or state of a real server. A `setting` of `None` clears the override.
-    async fn override_server(
-        &self,
-        service: String,
-        server: SocketAddr,
-        setting: Option<RealServerOverride>,
-    ) -> Result<String, AdminError> {
-        let effect = match setting {
-            Some(RealServerOverride::Weight(weight)) if weight > MAX_WEIGHT => {
-                return Err(AdminError::WeightOutOfRange(weight));
-            }
-            Some(RealServerOverride::Weight(weight)) => &format!("has weight {weight}"),
-            Some(RealServerOverride::Drain) => "receives no new connections",
-            Some(RealServerOverride::Disable) => "is disabled",
-            None => "is enabled",
-        };
-
-        let config = self.config.borrow().clone();
-        let Some(servers) = config
-            .services
-            .get(&service)
-            .map(|service| &service.servers)
-        else {
-            return Err(NotFound::new("service", service, config.services.keys()).into());
-        };
-        if !servers.iter().any(|known| known.address == server) {
-            let addresses = servers.iter().map(|known| known.address);
-            return Err(NotFound::new("server", server, addresses).into());
-        }
-
-        let output = format!("server {server} of {service} {effect}");
-        self.propose(Command::OverrideRealServer {
-            service,
-            server,
-            setting,
-        })
-        .await?;
-        Ok(output)
-    }
-
+/// Steps that the commands share.
+impl CommandHandler {
     /// Waits until `condition` holds for the local Raft state. Returns false on a timeout.
     async fn wait_until(&self, condition: impl Fn(&ClusterView, &RaftStatus) -> bool) -> bool {
         let mut views = self.cluster.raft.view();
@@ -639,18 +680,19 @@ impl CommandHandler {
             }
         };
 
-        // Replacing a holder that cannot follow the log takes up to two lease durations.
-        let lease = self
-            .cluster
-            .state()
-            .sessions
-            .values()
-            .map(|session| session.ttl)
-            .max()
-            .unwrap_or_default();
-        timeout(BASE_COMPLETION_TIMEOUT + lease * 2, satisfied)
+        timeout(self.completion_timeout(), satisfied)
             .await
             .unwrap_or(false)
+    }
+
+    /// How long a committed command may take to have its effect.
+    fn completion_timeout(&self) -> Duration {
+        let state = self.cluster.state();
+        let leases = state.sessions.values().map(|session| session.ttl);
+        let longest_lease = leases.max().unwrap_or_default();
+
+        // Replacing a holder that cannot follow the log takes up to two lease durations.
+        BASE_COMPLETION_TIMEOUT + longest_lease * 2
     }
 
     async fn propose(&self, command: Command) -> Result<(), ProposalError> {
@@ -667,34 +709,6 @@ impl CommandHandler {
             .member_named(name)
             .ok_or_else(|| NotFound::new("node", name, names).into())
     }
-
-    /// Returns the group whose lease moves the VIP `name`, and rejects anycast VIPs. A member of a
-    /// sync group resolves to that group.
-    fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
-        let state = self.cluster.state();
-        let config = self.config.borrow().clone();
-        let vip = public_name(name);
-
-        let is_configured_as_anycast = config
-            .instances
-            .get(vip)
-            .is_some_and(|vip| vip.mode == VipMode::Anycast);
-        if is_configured_as_anycast || state.anycast_groups(vip).next().is_some() {
-            return Err(AdminError::NotMovable(vip.to_owned()));
-        }
-
-        let group = config.group_of(name).to_owned();
-        if !state.groups.contains_key(&group) {
-            let names: BTreeSet<_> = state
-                .groups
-                .keys()
-                .map(|group| public_name(group))
-                .collect();
-            return Err(NotFound::new("VIP group", name, names.into_iter()).into());
-        }
-
-        Ok(group)
-    }
 }
 
 /// Collects the members' own IP and MAC addresses, which cannot serve as a tie-breaker.
@@ -706,7 +720,7 @@ fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
             .extend(member.address.listen().map(|listen| listen.ip()));
     }
 
-    for peers in snapshot.peer_links().groups.values() {
+    for peers in snapshot.peer_links().instances.values() {
         for link in peers.values() {
             members.ips.extend(link.address);
             members.ips.extend(link.probe_address);
@@ -715,6 +729,16 @@ fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
     }
 
     members
+}
+
+/// Whether `node` holds no VIP, is not the leader, and can stop without ending the quorum.
+fn is_drain_complete(view: &ClusterView, status: &RaftStatus, node: NodeId) -> bool {
+    let voters = view.effective.voters();
+    let is_needed_for_quorum = voters.len() < MIN_REDUNDANT_VOTERS && voters.contains(&node);
+
+    held_groups(&view.state, node).is_empty()
+        && status.leader != Some(node)
+        && !is_needed_for_quorum
 }
 
 /// The names of the groups that `node` holds, as they are shown to operators.

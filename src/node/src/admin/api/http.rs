@@ -129,12 +129,12 @@ impl HttpServer {
     }
 }
 
-/// Accepts connections until `shutdown` changes, and runs `serve` in a task for each.
+/// Accepts connections until `shutdown` changes, and runs `serve_connection` in a task for each.
 async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static>(
     mut listener: L,
     limits: Limits,
     mut shutdown: watch::Receiver<()>,
-    serve: impl Fn(L::Io, L::Addr, Connection) -> F,
+    serve_connection: impl Fn(L::Io, L::Addr, Connection) -> F,
 ) {
     let mut tasks = JoinSet::new();
     let mut oldest_first = Vec::new();
@@ -144,14 +144,14 @@ async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static
             accepted = listener.accept() => accepted,
             _ = shutdown.changed() => break,
         };
-        free_slot(&mut tasks, &mut oldest_first, limits).await;
+        wait_for_slot(&mut tasks, &mut oldest_first, limits).await;
 
         let exemptions = watch::Sender::new(());
         let connection = Connection {
             exemptions: exemptions.clone(),
             shutdown: shutdown.clone(),
         };
-        let served = serve(stream, address, connection);
+        let served = serve_connection(stream, address, connection);
         let task = tasks.spawn(limit_lifetime(served, limits, exemptions.clone()));
         oldest_first.push(Slot {
             accepted: Instant::now(),
@@ -167,7 +167,7 @@ async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static
 }
 
 /// Waits until there is room for another connection, and evicts the oldest one if necessary.
-async fn free_slot(tasks: &mut JoinSet<()>, oldest_first: &mut Vec<Slot>, limits: Limits) {
+async fn wait_for_slot(tasks: &mut JoinSet<()>, oldest_first: &mut Vec<Slot>, limits: Limits) {
     loop {
         // Forget the connections that have ended.
         while tasks.try_join_next().is_some() {}

@@ -140,10 +140,7 @@ async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
         };
 
         let cpu_before = thread_cpu_time();
-        // In a task of its own, a panic fails only this page.
-        let Ok(rendered) = tokio::spawn(render).await else {
-            continue;
-        };
+        let rendered = render.await;
         budget.spend(thread_cpu_time().saturating_sub(cpu_before));
 
         let page = rendered.map(|bytes| sending.insert(bytes));

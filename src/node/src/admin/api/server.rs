@@ -141,6 +141,24 @@ fn serve_admin(
     Ok((server, socket_keeper))
 }
 
+/// Obtains the admin socket from the supervisor, which removes it again when the returned
+/// connection is closed.
+fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), ListenError> {
+    let bind = || {
+        let (descriptor, connection) = privsep::request_descriptor(&Request::BindAdminSocket)?;
+        let listener = std::os::unix::net::UnixListener::from(descriptor);
+        listener.set_nonblocking(true)?;
+        Ok((UnixListener::from_std(listener)?, connection))
+    };
+    bind().map_err(|error| ListenError::Admin(socket.to_owned(), error))
+}
+
+/// Identifies the client of the admin socket by its user ID.
+fn identify_user(stream: UnixStream) -> io::Result<(Box<dyn Transport>, Peer)> {
+    let peer = Peer::Unix(stream.peer_cred()?.uid().into());
+    Ok((Box::new(stream), peer))
+}
+
 /// Serves `address` on a new thread. Returns `None` where [`bind_tcp`] does.
 fn serve_tcp(address: SocketAddr, shared: &SharedState) -> Result<Option<HttpServer>, ListenError> {
     // The thread's own task never ends, so its runtime stays available for the listener.
@@ -163,10 +181,28 @@ fn serve_tcp(address: SocketAddr, shared: &SharedState) -> Result<Option<HttpSer
     Ok(Some(server))
 }
 
-/// Identifies the client of the admin socket by its user ID.
-fn identify_user(stream: UnixStream) -> io::Result<(Box<dyn Transport>, Peer)> {
-    let peer = Peer::Unix(stream.peer_cred()?.uid().into());
-    Ok((Box::new(stream), peer))
+/// Binds the TCP listener. Returns `None` instead of an error if the default address is taken.
+///
+/// The operator may not even know that hamesh listens there, so that failure must not keep the
+/// daemon from serving its VIPs.
+fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
+    let listener = std::net::TcpListener::bind(address).and_then(|listener| {
+        listener.set_nonblocking(true)?;
+        TcpListener::from_std(listener)
+    });
+
+    match listener {
+        Ok(listener) => Ok(Some(listener)),
+        Err(error) if address == DEFAULT_API_ADDRESS => {
+            tracing::warn!(
+                %address,
+                %error,
+                "no dashboard, metrics or API over TCP; free the port or set admin.listen"
+            );
+            Ok(None)
+        }
+        Err(error) => Err(ListenError::Tcp(address, error)),
+    }
 }
 
 /// Prepares a connection from `address`, with a TLS handshake if there is a `certificate`.
@@ -223,42 +259,6 @@ pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(
 
     std::net::TcpListener::bind(address).map_err(|error| ListenError::Tcp(configured, error))?;
     Ok(())
-}
-
-/// Obtains the admin socket from the supervisor, which removes it again when the returned
-/// connection is closed.
-fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), ListenError> {
-    let bind = || {
-        let (descriptor, connection) = privsep::request_descriptor(&Request::BindAdminSocket)?;
-        let listener = std::os::unix::net::UnixListener::from(descriptor);
-        listener.set_nonblocking(true)?;
-        Ok((UnixListener::from_std(listener)?, connection))
-    };
-    bind().map_err(|error| ListenError::Admin(socket.to_owned(), error))
-}
-
-/// Binds the TCP listener. Returns `None` instead of an error if the default address is taken.
-///
-/// The operator may not even know that hamesh listens there, so that failure must not keep the
-/// daemon from serving its VIPs.
-fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
-    let listener = std::net::TcpListener::bind(address).and_then(|listener| {
-        listener.set_nonblocking(true)?;
-        TcpListener::from_std(listener)
-    });
-
-    match listener {
-        Ok(listener) => Ok(Some(listener)),
-        Err(error) if address == DEFAULT_API_ADDRESS => {
-            tracing::warn!(
-                %address,
-                %error,
-                "no dashboard, metrics or API over TCP; free the port or set admin.listen"
-            );
-            Ok(None)
-        }
-        Err(error) => Err(ListenError::Tcp(address, error)),
-    }
 }
 
 #[cfg(test)]

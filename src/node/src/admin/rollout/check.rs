@@ -17,6 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// How many advertisement intervals a new instance waits for a MASTER (RFC 9568 section 6.1).
+const MASTER_DOWN_INTERVALS: u32 = 3;
+/// How many times the lease's TTL is allowed for the old lease to expire.
+const LEASE_EXPIRY_TTLS: u32 = 2;
+
 /// Predicts what installing `checked` would change on this director.
 ///
 /// `director` and `trackers` describe the running configuration, `old`.
@@ -47,13 +52,7 @@ pub async fn check_node(
         .collect();
 
     let failing_services = service_errors.into_iter().map(|(name, reason)| {
-        let is_served = match old.services.get(&name) {
-            Some(running) => running
-                .vip
-                .as_deref()
-                .is_none_or(|vip| served.contains_key(vip)),
-            None => false,
-        };
+        let is_served = is_service_served(old, &served, &name);
         (name, ServiceFailure { is_served, reason })
     });
 
@@ -81,6 +80,17 @@ pub async fn check_node(
         detection_time: detection_time(old, new),
         vips,
     }
+}
+
+/// Whether the service `name` exists in `old`, and has no VIP or one that is `served`.
+fn is_service_served(old: &Config, served: &BTreeMap<&str, &InstanceConfig>, name: &str) -> bool {
+    let Some(service) = old.services.get(name) else {
+        return false;
+    };
+    service
+        .vip
+        .as_deref()
+        .is_none_or(|vip| served.contains_key(vip))
 }
 
 /// Predicts the priority or FAULT of each instance.
@@ -201,10 +211,10 @@ fn find_interruptions(
 ) -> BTreeMap<IpAddr, Duration> {
     let delays = lease_delays(old, served, new);
 
-    let mut holders = BTreeMap::new();
+    let mut old_groups = BTreeMap::new();
     for (name, instance) in served {
         for net in instance.all_addresses() {
-            holders.insert(net.addr(), instance.group_name(name));
+            old_groups.insert(net.addr(), instance.group_name(name));
         }
     }
 
@@ -212,13 +222,13 @@ fn find_interruptions(
     for (name, instance) in &new.instances {
         let group = instance.group_name(name);
         for address in instance.definition().addresses {
-            let Some(holder) = holders.get(&address) else {
+            let Some(old_group) = old_groups.get(&address) else {
                 continue;
             };
 
             if let Some(delay) = delays.get(group) {
                 interrupted.insert(address, *delay);
-            } else if *holder != group {
+            } else if *old_group != group {
                 interrupted.insert(address, Duration::ZERO);
             }
         }
@@ -271,8 +281,7 @@ fn listening_time(instance: &InstanceConfig) -> Duration {
 
 /// Estimates the longest time until the VIPs are served again after `new` is installed.
 ///
-/// A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may
-/// have to expire first.
+/// A new instance waits for a MASTER, and the old lease may have to expire first.
 fn takeover_time(old: &Config, new: &Config) -> Duration {
     let interval = new
         .instances
@@ -287,7 +296,7 @@ fn takeover_time(old: &Config, new: &Config) -> Duration {
         .max()
         .unwrap_or_default();
 
-    interval * 3 + withdrawal + new.lease.ttl * 2
+    interval * MASTER_DOWN_INTERVALS + withdrawal + new.lease.ttl * LEASE_EXPIRY_TTLS
 }
 
 /// The longest time until a script or check that `new` adds or changes has failed often enough to

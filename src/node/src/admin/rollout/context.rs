@@ -71,7 +71,7 @@ impl Rollout {
         }
     }
 
-    /// Answers the request of another member.
+    /// Answers the request of another member. Takes an `Arc`, because it runs as a task of its own.
     pub async fn respond(
         self: Arc<Self>,
         from: NodeId,
@@ -86,12 +86,15 @@ impl Rollout {
         from: NodeId,
         request: RolloutRequest,
     ) -> Result<RolloutReply, HandlerError> {
-        Ok(match request {
+        let is_for_directors = matches!(
+            request,
             RolloutRequest::Check(_) | RolloutRequest::Stage(_) | RolloutRequest::Stored(_)
-                if !self.is_director(from) =>
-            {
-                return Err(format!("{} is not a director", self.state().node_name(from)).into());
-            }
+        );
+        if is_for_directors && !self.is_director(from) {
+            return Err(format!("{} is not a director", self.state().node_name(from)).into());
+        }
+
+        Ok(match request {
             RolloutRequest::Check(CheckText(text)) => RolloutReply::Check(self.check(text).await?),
             RolloutRequest::Stage(StageText(text)) => {
                 lock(&self.reconciler).stage(text);

@@ -182,6 +182,7 @@ impl Rollout {
         let number = new.previous + u64::from(new.local.is_some()) + 1;
         let message = format!("{} applied revision {number}", new.author);
 
+        // The command creates the revision, so any status shows that it has been applied.
         self.commit(Command::StartTrial(Box::new(new)), number, |_| true)
             .await?;
         self.record("config_applied", Severity::Info, EVENT_SUBJECT, message);
@@ -252,7 +253,7 @@ impl Rollout {
             view.state
                 .revisions
                 .get(revision)
-                .is_some_and(|new| is_applied(&new.status))
+                .is_some_and(|stored| is_applied(&stored.status))
         });
         // The command is committed even if this node lags.
         timeout(QUORUM_TIMEOUT, applied).await.ok();
@@ -322,11 +323,11 @@ impl Rollout {
         &self,
         directors: &[NodeId],
         request: C,
-        timeout: Duration,
+        limit: Duration,
     ) -> BTreeMap<NodeId, Result<C::Reply, String>> {
         let calls = directors
             .iter()
-            .map(|node| self.call(*node, request.clone(), timeout));
+            .map(|node| self.call(*node, request.clone(), limit));
         let replies = join_all(calls).await;
 
         let results = replies

@@ -92,26 +92,10 @@ impl Baseline {
         config: &Config,
         director: &DirectorStatus,
     ) -> Option<String> {
-        let is_served = |vip: &String| {
-            director
-                .instances
-                .get(vip)
-                .is_some_and(|instance| instance.gate_open)
-        };
-        // With `alpha`, a new server is down until its checks have passed.
-        let starts_down = |name: &String| {
-            config
-                .services
-                .get(name)
-                .is_none_or(|service| service.servers.iter().any(|server| server.alpha))
-        };
-
         let failed = services(inputs).into_iter().find(|service| {
-            let has_failed = !service.quorum && service.server_counts.down > 0;
-            has_failed
-                && self.working_services.contains(&service.name)
-                && service.vip.as_ref().is_none_or(is_served)
-                && !starts_down(&service.name)
+            self.has_lost_quorum(service)
+                && is_served(service, director)
+                && !service_starts_down(config, &service.name)
         })?;
 
         Some(format!(
@@ -119,6 +103,30 @@ impl Baseline {
             failed.name
         ))
     }
+
+    /// Whether `service` worked at the baseline, and now has too many servers that are down.
+    fn has_lost_quorum(&self, service: &ServiceStatus) -> bool {
+        self.working_services.contains(&service.name)
+            && !service.quorum
+            && service.server_counts.down > 0
+    }
+}
+
+/// Whether this director serves `service`. Every director serves a service that has no VIP.
+fn is_served(service: &ServiceStatus, director: &DirectorStatus) -> bool {
+    let Some(vip) = &service.vip else {
+        return true;
+    };
+
+    let instance = director.instances.get(vip);
+    instance.is_some_and(|instance| instance.gate_open)
+}
+
+/// Whether the service `name` has a server with `alpha`, which is down until its checks have
+/// passed. Also true for a service that is no longer configured.
+fn service_starts_down(config: &Config, name: &str) -> bool {
+    let service = config.services.get(name);
+    service.is_none_or(|service| service.servers.iter().any(|server| server.alpha))
 }
 
 fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
@@ -131,13 +139,13 @@ fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
 /// Whether `mac` belongs to another director.
 ///
 /// For a new instance, a member is reported as a conflicting host until gossip has delivered its
-/// link state for that instance. This function therefore searches the links of all groups.
+/// link state for that instance. This function therefore searches the links of all instances.
 fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
     let facts = live_facts(&inputs.cluster.gossip.facts().borrow());
     let links = peer_links(&facts);
 
     links
-        .groups
+        .instances
         .values()
         .flat_map(BTreeMap::values)
         .any(|link| link.mac == Some(mac))
@@ -156,24 +164,13 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
         );
     }
 
-    // A script with `init_fail` is down until it has run often enough.
-    let starts_down = |target: &TrackTarget| {
-        let TrackTarget::Script(name) = target else {
-            return false;
-        };
-        config
-            .scripts
-            .get(name)
-            .is_some_and(|script| script.init_fail)
-    };
-
     for (name, instance) in &config.instances {
         if instance.priority.is_none() {
             faults.insert(config.group_of(name), "it has no priority".to_owned());
         }
 
         for (track, status) in instance.track.iter().zip(trackers.status(name)) {
-            if status.fault && !starts_down(&track.target) {
+            if status.fault && !tracker_starts_down(config, &track.target) {
                 faults.insert(
                     config.group_of(name),
                     format!("{} is {}", status.object, status.state),
@@ -187,4 +184,14 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
         .keys()
         .filter_map(|name| Some((name.clone(), faults.get(config.group_of(name))?.clone())))
         .collect()
+}
+
+/// Whether `target` is a script with `init_fail`, which is down until it has run often enough.
+fn tracker_starts_down(config: &Config, target: &TrackTarget) -> bool {
+    let TrackTarget::Script(name) = target else {
+        return false;
+    };
+
+    let script = config.scripts.get(name);
+    script.is_some_and(|script| script.init_fail)
 }

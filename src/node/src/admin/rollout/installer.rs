@@ -159,13 +159,13 @@ impl Installer<'_> {
             }
             Task::Run(job) => {
                 let number = job.revision;
-                let operation = match job.purpose {
+                let verb = match job.purpose {
                     Purpose::Try | Purpose::Adopt => "install",
                     Purpose::Restore(_) => "undo",
                 };
 
-                let result = self.run(job).await;
-                result.map_err(|error| describe_failure(operation, number, &error))
+                let result = self.run_job(job).await;
+                result.map_err(|error| describe_failure(verb, number, &error))
             }
         }
     }
@@ -189,7 +189,7 @@ impl Installer<'_> {
     }
 
     /// Performs the operations of `job` in order, and reports the result to the reconciler.
-    async fn run(&self, mut job: Job) -> Result<(), String> {
+    async fn run_job(&self, mut job: Job) -> Result<(), String> {
         if job.purpose == Purpose::Try {
             *lock(&self.rollout.baseline) = Some(Baseline::take(&self.rollout.inputs));
         }
@@ -226,6 +226,11 @@ impl Installer<'_> {
                 self.record("config_installed", message);
             }
         }
+    }
+
+    fn record(&self, code: &str, message: String) {
+        let node = self.rollout.inputs.history.node_name();
+        self.rollout.record(code, Severity::Info, node, message);
     }
 
     /// Performs one operation. Returns a summary of the changes if it was a reload.
@@ -271,13 +276,8 @@ impl Installer<'_> {
         self.rollout.store.send_replace(Arc::new(store));
         Ok(())
     }
-
-    fn record(&self, code: &str, message: String) {
-        let node = self.rollout.inputs.history.node_name();
-        self.rollout.record(code, Severity::Info, node, message);
-    }
 }
 
-fn describe_failure(operation: &str, revision: u64, error: &str) -> String {
-    format!("cannot {operation} configuration revision {revision}: {error}")
+fn describe_failure(verb: &str, revision: u64, error: &str) -> String {
+    format!("cannot {verb} configuration revision {revision}: {error}")
 }

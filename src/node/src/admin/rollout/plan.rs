@@ -44,13 +44,13 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// `priority_names` has the pairs of VIP and node name from the text. `is_return` is true if
-    /// the text has been in effect before.
+    /// `priority_names` has the pairs of VIP and node name from the text. `has_run_before` is
+    /// true if the text has been in effect before.
     pub(super) fn new(
         state: &State,
         checks: &Checks,
         priority_names: &[(String, String)],
-        is_return: bool,
+        has_run_before: bool,
     ) -> Self {
         let mut plan = Self::default();
         for (node, member) in &state.members {
@@ -74,7 +74,7 @@ impl Plan {
         }
 
         plan.forecast_conflicts(checks);
-        plan.forecast_outages(checks, is_return);
+        plan.forecast_outages(checks, has_run_before);
         plan.forecast_services(state, checks);
 
         let vips = group_by_vip(checks);
@@ -101,49 +101,10 @@ impl Plan {
         self.errors.is_empty() && (force || self.risks.is_empty())
     }
 
-    fn check_priority_names(
-        &mut self,
-        state: &State,
-        priority_names: &[(String, String)],
-        vips: &VipChecks<'_>,
-    ) {
-        for (vip, name) in priority_names {
-            if state.member_named(name).is_some() {
-                continue;
-            }
-
-            let message = format!("vip.{vip}.priority names {name}, which is not a member");
-            // The name of a node that is about to join takes nothing away from the others.
-            let demoted = vips
-                .get(vip)
-                .into_iter()
-                .flatten()
-                .find(|(_, new)| new.had_priority && new.priority.is_none());
-            match demoted {
-                Some((node, _)) => {
-                    let director = state.node_name(*node);
-                    self.risks
-                        .push(format!("{message}. {director} would lose its priority"));
-                }
-                None => self.warnings.push(message),
-            }
-        }
-    }
-
-    fn forecast_sync_groups(&mut self, checks: &Checks) {
-        let added: BTreeSet<_> = valid(checks)
-            .flat_map(|(_, check)| &check.added_sync_groups)
-            .collect();
-
-        for group in added {
-            self.risks.push(format!(
-                "sync.{group} is new, so a rollback would need a restart of its holder"
-            ));
-        }
-    }
-
     fn forecast_conflicts(&mut self, checks: &Checks) {
-        let in_use: BTreeMap<_, _> = valid(checks).flat_map(|(_, check)| &check.in_use).collect();
+        let in_use: BTreeMap<_, _> = successful_checks(checks)
+            .flat_map(|(_, check)| &check.in_use)
+            .collect();
 
         for (address, mac) in in_use {
             self.risks.push(format!(
@@ -155,9 +116,9 @@ impl Plan {
 
     /// A return to an earlier text needs no `--force` for these, because the operator may be ending
     /// an incident.
-    fn forecast_outages(&mut self, checks: &Checks, is_return: bool) {
+    fn forecast_outages(&mut self, checks: &Checks, has_run_before: bool) {
         let mut outages = Vec::new();
-        let dropped: BTreeSet<_> = valid(checks)
+        let dropped: BTreeSet<_> = successful_checks(checks)
             .flat_map(|(_, check)| &check.dropped)
             .collect();
         if !dropped.is_empty() {
@@ -168,7 +129,8 @@ impl Plan {
         }
 
         let mut by_seconds = BTreeMap::<u64, BTreeSet<&IpAddr>>::new();
-        for (address, delay) in valid(checks).flat_map(|(_, check)| &check.interrupted) {
+        for (address, delay) in successful_checks(checks).flat_map(|(_, check)| &check.interrupted)
+        {
             by_seconds
                 .entry(delay.as_secs())
                 .or_default()
@@ -189,7 +151,7 @@ impl Plan {
             }
         }
 
-        if is_return {
+        if has_run_before {
             self.warnings.extend(outages);
         } else {
             self.risks.extend(outages);
@@ -197,18 +159,14 @@ impl Plan {
     }
 
     fn forecast_services(&mut self, state: &State, checks: &Checks) {
-        for (node, check) in valid(checks) {
+        for (node, check) in successful_checks(checks) {
             for (name, failure) in &check.failing_services {
-                let list = if failure.is_served {
-                    &mut self.risks
-                } else {
-                    &mut self.warnings
-                };
                 let director = state.node_name(node);
-                list.push(format!(
+                let message = format!(
                     "service.{name} would have no healthy server on {director}: {}",
                     failure.reason
-                ));
+                );
+                self.add_unserved(failure.is_served, message);
             }
         }
     }
@@ -219,7 +177,7 @@ impl Plan {
             if let Some(fault) = &check.fault {
                 self.warnings
                     .push(format!("vip.{vip} would be in FAULT on {name}: {fault}"));
-            } else if check.had_priority && check.priority.is_none() {
+            } else if loses_priority(check) {
                 self.warnings
                     .push(format!("{name} could no longer hold vip.{vip}"));
             }
@@ -243,12 +201,7 @@ impl Plan {
 
         if !is_announced {
             let is_served = directors.iter().any(|(_, check)| check.is_served);
-            let list = if is_served {
-                &mut self.risks
-            } else {
-                &mut self.warnings
-            };
-            list.push(format!("no director would announce vip.{vip}"));
+            self.add_unserved(is_served, format!("no director would announce vip.{vip}"));
         }
     }
 
@@ -278,6 +231,56 @@ impl Plan {
                     name(next)
                 ));
             }
+        }
+    }
+
+    fn check_priority_names(
+        &mut self,
+        state: &State,
+        priority_names: &[(String, String)],
+        vips: &VipChecks<'_>,
+    ) {
+        for (vip, name) in priority_names {
+            if state.member_named(name).is_some() {
+                continue;
+            }
+
+            let message = format!("vip.{vip}.priority names {name}, which is not a member");
+            // The name of a node that is about to join takes nothing away from the others.
+            let demoted = vips
+                .get(vip)
+                .into_iter()
+                .flatten()
+                .find(|(_, check)| loses_priority(check));
+            match demoted {
+                Some((node, _)) => {
+                    let director = state.node_name(*node);
+                    self.risks
+                        .push(format!("{message}. {director} would lose its priority"));
+                }
+                None => self.warnings.push(message),
+            }
+        }
+    }
+
+    fn forecast_sync_groups(&mut self, checks: &Checks) {
+        let added: BTreeSet<_> = successful_checks(checks)
+            .flat_map(|(_, check)| &check.added_sync_groups)
+            .collect();
+
+        for group in added {
+            self.risks.push(format!(
+                "sync.{group} is new, so a rollback would need a restart of its holder"
+            ));
+        }
+    }
+
+    /// Reports a VIP or service that would not be served. That is a risk only if it is served now.
+    fn add_unserved(&mut self, is_served: bool, message: String) {
+        if is_served {
+            self.risks.push(message);
+        } else {
+            self.warnings.push(message);
         }
     }
 }
@@ -315,16 +318,23 @@ fn next_holder(state: &State, directors: &[(NodeId, &VipCheck)]) -> Option<NodeI
     successor.or(holder).map(|director| director.node)
 }
 
+fn loses_priority(check: &VipCheck) -> bool {
+    check.had_priority && check.priority.is_none()
+}
+
 /// Returns the conditions that the checked text must meet once it is installed.
 pub fn define_trial(checks: &Checks, confirm_within: Option<Duration>) -> Trial {
-    let served: BTreeSet<_> = valid(checks)
+    let served: BTreeSet<_> = successful_checks(checks)
         .flat_map(|(_, check)| &check.vips)
         .filter(|(_, vip)| vip.is_served)
         .map(|(name, _)| name.clone())
         .collect();
 
-    let longest =
-        |time: fn(&NodeCheck) -> Duration| valid(checks).map(|(_, check)| time(check)).max();
+    let longest = |time: fn(&NodeCheck) -> Duration| {
+        successful_checks(checks)
+            .map(|(_, check)| time(check))
+            .max()
+    };
     let takeover_time = longest(|check| check.takeover_time).unwrap_or_default();
     let detection_time = longest(|check| check.detection_time).unwrap_or_default();
 
@@ -339,7 +349,7 @@ pub fn define_trial(checks: &Checks, confirm_within: Option<Duration>) -> Trial 
 
 fn group_by_vip(checks: &Checks) -> VipChecks<'_> {
     let mut vips = VipChecks::new();
-    for (node, check) in valid(checks) {
+    for (node, check) in successful_checks(checks) {
         for (name, vip) in &check.vips {
             vips.entry(name).or_default().push((node, vip));
         }
@@ -348,7 +358,7 @@ fn group_by_vip(checks: &Checks) -> VipChecks<'_> {
     vips
 }
 
-fn valid(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeCheck)> {
+fn successful_checks(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeCheck)> {
     checks
         .iter()
         .filter_map(|(node, check)| Some((*node, check.as_ref().ok()?)))
@@ -440,12 +450,12 @@ mod tests {
             interrupted,
             ..NodeCheck::default()
         };
-        let plan = |is_return| {
+        let plan = |has_run_before| {
             Plan::new(
                 &State::default(),
                 &[(NodeId(1), Ok(check.clone()))].into(),
                 &[],
-                is_return,
+                has_run_before,
             )
         };
 

@@ -170,24 +170,19 @@ async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
 ///
 /// Returns the services whose tested servers all fail, by name, each with its first failure.
 pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, String> {
-    let mut changed = Vec::new();
-    for (name, service) in &new.services {
-        let is_local = service
-            .vip
-            .as_ref()
-            .is_none_or(|vip| new.local_instance(vip).is_some());
-        let keeps_server = old
-            .services
-            .get(name)
-            .is_some_and(|running| has_common_server(running, service));
+    let changed: Vec<_> = new
+        .services
+        .iter()
+        .filter(|(name, service)| needs_test(old, new, name, service))
+        .take(MAX_SERVICES)
+        .collect();
 
-        // With `min_up`, failed servers stay in the pool.
-        if is_local && !keeps_server && service.min_up == 0 && changed.len() < MAX_SERVICES {
-            changed.push((name, service));
-        }
-    }
-
-    let failures = join_all(changed.iter().map(|(_, service)| test_service(service))).await;
+    let failures = join_all(
+        changed
+            .iter()
+            .map(|(_, service)| find_service_failure(service)),
+    )
+    .await;
 
     let mut failing = BTreeMap::new();
     for ((name, _), failure) in changed.into_iter().zip(failures) {
@@ -196,6 +191,21 @@ pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, Strin
         }
     }
     failing
+}
+
+/// Whether `service` would run on this node, and could be left without a real server.
+fn needs_test(old: &Config, new: &Config, name: &str, service: &ServiceConfig) -> bool {
+    let is_local = service
+        .vip
+        .as_ref()
+        .is_none_or(|vip| new.local_instance(vip).is_some());
+    let keeps_server = old
+        .services
+        .get(name)
+        .is_some_and(|running| has_common_server(running, service));
+
+    // With `min_up`, failed servers stay in the pool.
+    is_local && !keeps_server && service.min_up == 0
 }
 
 /// Whether both versions of a service have a real server with the same address and checks.
@@ -212,9 +222,9 @@ fn has_common_server(old: &ServiceConfig, new: &ServiceConfig) -> bool {
 }
 
 /// Returns the failure of the first real server, if all tested servers of `service` fail.
-async fn test_service(service: &ServiceConfig) -> Option<String> {
+async fn find_service_failure(service: &ServiceConfig) -> Option<String> {
     let servers = service.servers.iter().take(MAX_SERVERS_PER_SERVICE);
-    let results = join_all(servers.map(test_server)).await;
+    let results = join_all(servers.map(find_server_failure)).await;
 
     // A server that passes has the result `None`, which ends the collection.
     let failures = results.into_iter().collect::<Option<Vec<_>>>()?;
@@ -222,7 +232,7 @@ async fn test_service(service: &ServiceConfig) -> Option<String> {
 }
 
 /// Runs the network checks of `server`, and returns the first failure.
-async fn test_server(server: &RealServerConfig) -> Option<String> {
+async fn find_server_failure(server: &RealServerConfig) -> Option<String> {
     let mut checks = Vec::new();
     for check in server.checks.iter() {
         if check.probe.uses_port() || check.probe == Probe::Ping {

@@ -120,13 +120,6 @@ pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
         .map_err(|error| StoreError::Replace(file.path.clone(), error))
 }
 
-/// Reads `cluster.toml` from disk, and decodes it as the configuration loader does. Blocks.
-fn read_cluster_file(file: &ClusterFile) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    privsep::open_file(&file.path)?.read_to_end(&mut bytes)?;
-    Ok(SourceFile::decode(&file.path, &bytes).text)
-}
-
 /// Saves `text` as this node's `cluster.toml`. Blocks.
 ///
 /// On a director, the supervisor replaces the file. A witness may write only to its data directory,
@@ -136,22 +129,24 @@ pub fn write_cluster_file(
     text: &str,
     revisions: &Revisions,
 ) -> Result<(), StoreError> {
-    let is_witness = config.node.role == Role::Witness;
-    let Some(file) = &config.cluster_file else {
-        return if is_witness {
-            Ok(())
-        } else {
-            Err(StoreError::NoClusterFile)
-        };
-    };
-
-    let replace_error = |error| StoreError::Replace(file.path.clone(), error);
-    let previous = read_cluster_file(file).map_err(replace_error)?;
-
-    if is_witness {
-        let path = witness_copy(&config.node, &previous);
-        return Ok(write_atomically(&path, text.as_bytes(), FILE_MODE)?);
+    match (&config.cluster_file, config.node.role) {
+        (Some(file), Role::Director) => replace_cluster_file(file, text, revisions),
+        (Some(file), Role::Witness) => {
+            let path = witness_copy(&config.node, &read_cluster_file(file)?);
+            Ok(write_atomically(&path, text.as_bytes(), FILE_MODE)?)
+        }
+        (None, Role::Director) => Err(StoreError::NoClusterFile),
+        (None, Role::Witness) => Ok(()),
     }
+}
+
+/// Requests the supervisor to replace a director's `file`, unless it already contains `text`.
+fn replace_cluster_file(
+    file: &ClusterFile,
+    text: &str,
+    revisions: &Revisions,
+) -> Result<(), StoreError> {
+    let previous = read_cluster_file(file)?;
     if previous == text {
         return Ok(());
     }
@@ -165,7 +160,18 @@ pub fn write_cluster_file(
     };
     privsep::call_blocking::<()>(&request)
         .map(drop)
-        .map_err(replace_error)
+        .map_err(|error| StoreError::Replace(file.path.clone(), error))
+}
+
+/// Reads the `cluster.toml` that is about to be replaced, and decodes it as the configuration
+/// loader does. Blocks.
+fn read_cluster_file(file: &ClusterFile) -> Result<String, StoreError> {
+    let mut bytes = Vec::new();
+    privsep::open_file(&file.path)
+        .and_then(|mut opened| opened.read_to_end(&mut bytes))
+        .map_err(|error| StoreError::Replace(file.path.clone(), error))?;
+
+    Ok(SourceFile::decode(&file.path, &bytes).text)
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ impl StatusCollector {
     pub async fn collect(&self, detail: ServerDetail) -> Status {
         let snapshot = self.snapshot().await;
         let services = self.services(detail);
-        let problems = self.problems(&snapshot, &services);
+        let problems = self.collect_problems(&snapshot, &services);
         let builder = StatusBuilder::new(self, &snapshot, &problems);
 
         Status {
@@ -97,28 +97,11 @@ impl StatusCollector {
         }
     }
 
-    fn collect_metrics(&self, snapshot: &Snapshot) -> LocalMetrics {
-        LocalMetrics {
-            node_certificate_expiry: expires_at(&self.identity.credentials().certificate)
-                .unwrap_or_default(),
-            ca_certificate_expiry: self.identity.credentials().ca_expiry(),
-            ipvs_repairs: self.lvs.status().repaired,
-            disk: self.cluster.raft.disk_health(),
-            reload_rejected: *self.reload_rejected.borrow(),
-            check_durations: self
-                .health
-                .as_ref()
-                .map(HealthChecker::durations)
-                .unwrap_or_default(),
-            failover: snapshot.failover.clone(),
-        }
-    }
-
     /// Explains who holds `vip` and why. Returns `None` if no node has a VIP of this name.
     pub async fn explain(&self, vip: &str) -> Option<Explanation> {
         let snapshot = self.snapshot().await;
         let name = snapshot.vip_names().into_iter().find(|name| *name == vip)?;
-        let problems = self.problems(&snapshot, &self.services(ServerDetail::Counts));
+        let problems = self.collect_problems(&snapshot, &self.services(ServerDetail::Counts));
         let builder = StatusBuilder::new(self, &snapshot, &problems);
 
         Some(explain(
@@ -128,17 +111,6 @@ impl StatusCollector {
             &self.history,
             builder.vip(name),
         ))
-    }
-
-    /// Returns the service `name` with the real servers that `query` selects, if this node has it.
-    pub fn service_page(&self, name: &str, query: &ServerQuery) -> Option<ServicePage> {
-        let names = self.node_names();
-        match &self.health {
-            Some(health) => health.service_page(name, query, &names),
-            None => self
-                .idle_monitor()
-                .service_page(name, query, &names, &self.lvs.status().stats),
-        }
     }
 
     /// Checks that this node has a quorum, and that every VIP has a holder or an external MASTER.
@@ -152,7 +124,7 @@ impl StatusCollector {
         }
 
         let unserved = self
-            .problems(&snapshot, &[])
+            .collect_problems(&snapshot, &[])
             .into_iter()
             .find(|problem| problem.code == NO_HOLDER);
         match unserved {
@@ -183,6 +155,37 @@ impl StatusCollector {
         .with_power(self.power.status())
     }
 
+    fn collect_metrics(&self, snapshot: &Snapshot) -> LocalMetrics {
+        LocalMetrics {
+            node_certificate_expiry: expires_at(&self.identity.credentials().certificate)
+                .unwrap_or_default(),
+            ca_certificate_expiry: self.identity.credentials().ca_expiry(),
+            ipvs_repairs: self.lvs.status().repaired,
+            disk: self.cluster.raft.disk_health(),
+            reload_rejected: *self.reload_rejected.borrow(),
+            check_durations: self
+                .health
+                .as_ref()
+                .map(HealthChecker::durations)
+                .unwrap_or_default(),
+            failover: snapshot.failover.clone(),
+        }
+    }
+}
+
+/// The services and their real servers.
+impl StatusCollector {
+    /// Returns the service `name` with the real servers that `query` selects, if this node has it.
+    pub fn service_page(&self, name: &str, query: &ServerQuery) -> Option<ServicePage> {
+        let names = self.node_names();
+        match &self.health {
+            Some(health) => health.service_page(name, query, &names),
+            None => self
+                .idle_monitor()
+                .service_page(name, query, &names, &self.lvs.status().stats),
+        }
+    }
+
     fn services(&self, detail: ServerDetail) -> Vec<ServiceStatus> {
         let names = self.node_names();
         match &self.health {
@@ -208,7 +211,10 @@ impl StatusCollector {
             .map(|(node, member)| (*node, member.name.clone()))
             .collect()
     }
+}
 
+/// The problems of this node, its peers and the cluster.
+impl StatusCollector {
     /// Finds the problems of this node that are also sent to its peers.
     pub(super) fn check_node(&self, snapshot: &Snapshot) -> ProblemSet {
         let mut problems = ProblemSet::default();
@@ -259,20 +265,20 @@ impl StatusCollector {
     }
 
     /// The problems of the cluster and of all reachable nodes, the most severe first.
-    fn problems(&self, snapshot: &Snapshot, services: &[ServiceStatus]) -> Vec<Problem> {
+    fn collect_problems(&self, snapshot: &Snapshot, services: &[ServiceStatus]) -> Vec<Problem> {
         let mut problems = self.collect_own_problems(snapshot);
         self.add_peer_problems(snapshot, &mut problems);
 
-        let mut cluster = ProblemSet::default();
-        diagnosis::check_cluster(snapshot, &self.identity, &mut cluster);
+        let mut cluster_wide = ProblemSet::default();
+        diagnosis::check_cluster(snapshot, &self.identity, &mut cluster_wide);
         diagnosis::check_vips(
             snapshot,
             &Standings::new(snapshot, &problems),
             &problems,
-            &mut cluster,
+            &mut cluster_wide,
         );
-        diagnosis::check_services(snapshot, services, &mut cluster);
-        problems.extend(cluster.problems(None));
+        diagnosis::check_services(snapshot, services, &mut cluster_wide);
+        problems.extend(cluster_wide.problems(None));
 
         problems.sort_by_key(|problem| (Reverse(problem.severity), problem.node.clone()));
         problems
@@ -335,7 +341,7 @@ impl StatusCollector {
 
 /// Builds the entries of the cluster, the nodes and the VIPs.
 struct StatusBuilder<'a> {
-    sources: &'a StatusCollector,
+    collector: &'a StatusCollector,
     snapshot: &'a Snapshot,
     standings: Standings<'a>,
     problems: &'a [Problem],
@@ -343,7 +349,11 @@ struct StatusBuilder<'a> {
 }
 
 impl<'a> StatusBuilder<'a> {
-    fn new(sources: &'a StatusCollector, snapshot: &'a Snapshot, problems: &'a [Problem]) -> Self {
+    fn new(
+        collector: &'a StatusCollector,
+        snapshot: &'a Snapshot,
+        problems: &'a [Problem],
+    ) -> Self {
         let mut problems_by_vip = BTreeMap::<_, Vec<_>>::new();
         for problem in problems {
             for vip in &problem.vips {
@@ -355,7 +365,7 @@ impl<'a> StatusBuilder<'a> {
         }
 
         Self {
-            sources,
+            collector,
             snapshot,
             standings: Standings::new(snapshot, problems),
             problems,
@@ -365,7 +375,7 @@ impl<'a> StatusBuilder<'a> {
 
     fn cluster(&self) -> ClusterStatus {
         let snapshot = self.snapshot;
-        let record = &self.sources.identity.record;
+        let record = &self.collector.identity.record;
         let level = snapshot.state.format_level();
 
         ClusterStatus {
@@ -413,7 +423,7 @@ impl<'a> StatusBuilder<'a> {
             address: if id == snapshot.local {
                 first_link.listen
             } else {
-                self.sources.cluster.mesh.address_of(first_link)
+                self.collector.cluster.mesh.address_of(first_link)
             },
             links: links
                 .map(|link| LinkStatus {
@@ -491,10 +501,10 @@ impl<'a> StatusBuilder<'a> {
         };
 
         let holders = snapshot.node_names(&snapshot.holders(name));
-        let holder = if mode == VipMode::Anycast {
-            None
-        } else {
-            holders.first().cloned()
+        let (holder, announced_by) = match mode {
+            VipMode::Vrrp => (holders.first().cloned(), Vec::new()),
+            VipMode::Routed => (holders.first().cloned(), holders),
+            VipMode::Anycast => (None, holders),
         };
 
         let standbys = self
@@ -511,11 +521,7 @@ impl<'a> StatusBuilder<'a> {
                 VipState::Running(local.vrrp.state.kind())
             }),
             holder,
-            announced_by: if mode == VipMode::Vrrp {
-                Vec::new()
-            } else {
-                holders
-            },
+            announced_by,
             external_master: local.and_then(|local| local.vrrp.state.followed_master()),
             pinned: group
                 .and_then(|group| group.pinned)
@@ -529,7 +535,7 @@ impl<'a> StatusBuilder<'a> {
                 .flat_map(|definition| definition.addresses.iter().copied())
                 .collect(),
             vrid,
-            track: self.sources.trackers.status(name),
+            track: self.collector.trackers.status(name),
             candidates,
             health: if snapshot.quorum {
                 Health::of(self.problems_of(name))
@@ -623,7 +629,7 @@ impl<'a> StatusBuilder<'a> {
 
     /// The time of the transfer that led to `grant`, or that left `group` without one.
     fn last_change(&self, group: &str, grant: Option<&Grant>) -> Option<DateTime<Utc>> {
-        let event = self.sources.history.last_transfer(group)?;
+        let event = self.collector.history.last_transfer(group)?;
         let transfer = event.transfer.as_ref()?;
 
         // The history can lag behind the replicated state.

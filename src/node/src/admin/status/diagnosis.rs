@@ -4,7 +4,7 @@
 //! [`ProblemSet`]. Those up to [`check_director`] concern the local node, whose problems are also
 //! sent to its peers. Every node derives the others itself.
 
-use super::problem_kind::{NoTakeover, ProblemKind, ProblemSet};
+use super::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle};
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use crate::admin::status::report::Guarantee;
@@ -77,7 +77,7 @@ fn check_quorum(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 
     let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
-    let dead_link = find_dead_link(snapshot);
+    let dead_link = find_down_interface(snapshot);
     if let Some(voter) = snapshot.absent_sole_voter
         && dead_link.is_none()
     {
@@ -145,11 +145,10 @@ fn check_lease_port(snapshot: &Snapshot, problems: &mut ProblemSet) {
 fn check_links(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let connected = &snapshot.reachable & &snapshot.failover.lease_peers;
     for (index, address) in snapshot.config.node.address.listen().enumerate() {
-        let is_down = |node: &&NodeId| {
-            let links = snapshot.links.get(*node).map_or(&[][..], Vec::as_slice);
-            links.len() > 1 && links.get(index).is_some_and(|link| !link.up)
-        };
-        let nodes = snapshot.node_names(connected.iter().filter(is_down));
+        let affected = connected
+            .iter()
+            .filter(|node| is_redundant_link_down(snapshot, **node, index));
+        let nodes = snapshot.node_names(affected);
         if !nodes.is_empty() {
             problems.add(ProblemKind::LinkDown {
                 number: index + 1,
@@ -160,9 +159,17 @@ fn check_links(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 }
 
+/// Whether there are several links to `node`, and the one at `index` is down.
+fn is_redundant_link_down(snapshot: &Snapshot, node: NodeId, index: usize) -> bool {
+    let Some(links) = snapshot.links.get(&node) else {
+        return false;
+    };
+    links.len() > 1 && links.get(index).is_some_and(|link| !link.up)
+}
+
 /// Returns a VIP's interface that is down, if the node reaches no other member. The node's own
 /// connection is then the likely cause.
-fn find_dead_link(snapshot: &Snapshot) -> Option<String> {
+fn find_down_interface(snapshot: &Snapshot) -> Option<String> {
     if snapshot.reachable.len() > 1 {
         return None;
     }
@@ -257,11 +264,11 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) 
 
     if snapshot.waits_for_peer() && snapshot.log_fault.is_none() {
         let cause = if !status.is_answering {
-            NoTakeover::TieBreakerSilent
+            TakeoverObstacle::TieBreakerSilent
         } else if status.is_peer_active {
-            NoTakeover::PeerActive
+            TakeoverObstacle::PeerActive
         } else {
-            NoTakeover::NotReady
+            TakeoverObstacle::NotReady
         };
         problems.add(ProblemKind::NoTakeover {
             peer: state.node_name(peer),
@@ -373,14 +380,12 @@ fn instance_problems(
     instance: &InstanceStatus,
 ) -> Vec<ProblemKind> {
     let now = lease_now();
+    let holder = snapshot.state.holder_node(&snapshot.group_of(name));
     let mut problems = Vec::new();
 
     // The end of a lease cannot be committed without a quorum, so the state still names this node
     // as the holder. Only this problem records when service stopped.
-    if !snapshot.quorum
-        && !instance.gate_open
-        && snapshot.state.holder_node(&snapshot.group_of(name)) == Some(snapshot.local)
-    {
+    if !snapshot.quorum && !instance.gate_open && holder == Some(snapshot.local) {
         problems.push(ProblemKind::LeaseExpired);
     }
 
@@ -389,7 +394,7 @@ fn instance_problems(
 
     // A standby that requests a held lease has missed the holder's advertisements. That does not
     // apply in guard mode, where a node requests the lease whenever its keepalived is MASTER.
-    if let Some(holder) = snapshot.state.holder_node(&snapshot.group_of(name))
+    if let Some(holder) = holder
         && holder != snapshot.local
         && snapshot.quorum
         && !snapshot.config.node.guard
@@ -554,6 +559,17 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: 
         problems.add(ProblemKind::RevisionPending(revision.number));
     }
 
+    check_upgrade(snapshot, problems);
+
+    let ca_expiry = identity.credentials().ca_expiry();
+    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
+        problems.add(ProblemKind::CaExpiring(ca_expiry));
+    }
+}
+
+/// Adds the members that support a newer format than the cluster uses.
+fn check_upgrade(snapshot: &Snapshot, problems: &mut ProblemSet) {
+    let state = &snapshot.state;
     let level = state.format_level();
     let upgraded = snapshot
         .levels
@@ -564,11 +580,6 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: 
     // A node that has just joined has not applied the cluster's level yet.
     if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
         problems.add(ProblemKind::UpgradeNotFinalized { level, upgraded });
-    }
-
-    let ca_expiry = identity.credentials().ca_expiry();
-    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
-        problems.add(ProblemKind::CaExpiring(ca_expiry));
     }
 }
 
@@ -764,23 +775,25 @@ fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<ProblemKind> {
     None
 }
 
+/// Whether the local node does not serve `vip`, and has a degraded path or no working interface.
+fn is_cut_off_standby(snapshot: &Snapshot, vip: &str) -> bool {
+    let Some(instance) = snapshot.failover.director.instances.get(vip) else {
+        return false;
+    };
+    !instance.gate_open && (instance.path_degraded || instance.interface != InterfaceStatus::Up)
+}
+
 /// Adds the services that have failed real servers.
 pub(super) fn check_services(
     snapshot: &Snapshot,
     services: &[ServiceStatus],
     problems: &mut ProblemSet,
 ) {
-    // The checks of a standby that has lost its own network path say nothing about the service.
-    let is_cut_off = |vip: &String| {
-        let instance = snapshot.failover.director.instances.get(vip);
-        instance.is_some_and(|instance| {
-            !instance.gate_open
-                && (instance.path_degraded || instance.interface != InterfaceStatus::Up)
-        })
-    };
-
     for service in services {
-        if service.vip.as_ref().is_some_and(is_cut_off) {
+        // The checks of a standby that has lost its own network path say nothing about the service.
+        if let Some(vip) = &service.vip
+            && is_cut_off_standby(snapshot, vip)
+        {
             continue;
         }
 

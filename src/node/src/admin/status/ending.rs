@@ -63,6 +63,7 @@ impl Ending {
             ProblemKind::LinkDown { number, nodes, .. } => {
                 Self::of_members(snapshot, nodes, |node| {
                     let links = snapshot.links.get(&node);
+                    // Links are numbered from 1.
                     let link = links.and_then(|links| links.get(number - 1));
                     link.is_some_and(|link| link.up)
                 })
@@ -77,6 +78,7 @@ impl Ending {
                 config.interface == *name && config.family == *family
             }),
             ProblemKind::Tracker(failed) => {
+                // The diagnosis reports every failing tracker, so any result is a recovery.
                 let mut tracks = vips.iter().flat_map(|vip| tracks_of(vip));
                 match tracks.find(|track| track.object == failed.object) {
                     Some(track) => Self::resolved_if(track.state != TrackState::Unknown),

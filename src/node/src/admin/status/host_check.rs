@@ -215,6 +215,7 @@ async fn check_vip_copies(
         } else if !placement.devices.contains(&device.as_str()) {
             findings.insert(HostFinding::VipOnOtherDevice { vip, device });
         } else if !config.node.guard {
+            // In guard mode, keepalived is expected to add the VIP to this device.
             findings.insert(HostFinding::ForeignVip { vip, device });
         }
     }

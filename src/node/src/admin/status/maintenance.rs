@@ -5,6 +5,10 @@ use crate::cluster::history::summarize_names;
 use hamesh_config::VipMode;
 use hamesh_state::command::Role;
 
+/// A small cluster has a single voter, which hands its vote to another director when it is drained.
+/// There are this many voters during that handover.
+const VOTERS_DURING_HANDOVER: usize = 2;
+
 /// What the cluster would lose without the node.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Risk {
@@ -34,18 +38,8 @@ pub fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
         vip.holder.as_deref() == Some(name) && vip.standbys.is_empty()
     })?;
 
-    // A drained director is listed as an announcer while it withdraws, but does not count as one.
-    let remains = |holder: &String| {
-        status
-            .nodes
-            .iter()
-            .any(|node| node.name == *holder && is_available_without(node, name))
-    };
     require_none(status, Risk::LastAnnouncer, |vip| {
-        let announcers = &vip.announced_by;
-        vip.mode == VipMode::Anycast
-            && announcers.iter().any(|node| node == name)
-            && !announcers.iter().any(remains)
+        is_last_announcer(status, vip, name)
     })?;
 
     require_none(status, Risk::LastStandby, |vip| {
@@ -64,9 +58,7 @@ fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
     }
 
     let is_available = |node: &NodeStatus| is_available_without(node, name);
-    // A small cluster has a single voter, which hands its vote to another director when it is
-    // drained. There are two voters during that handover.
-    if voters.len() <= 2 {
+    if voters.len() <= VOTERS_DURING_HANDOVER {
         let has_successor = status
             .nodes
             .iter()
@@ -79,7 +71,8 @@ fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
     }
 
     let available = voters.iter().filter(|voter| is_available(voter)).count();
-    if available * 2 <= voters.len() {
+    let majority = voters.len() / 2 + 1;
+    if available < majority {
         let unavailable = voters
             .iter()
             .filter(|voter| voter.name != name && !is_available(voter))
@@ -89,6 +82,20 @@ fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
     }
 
     Ok(())
+}
+
+/// Whether the node `name` announces the anycast `vip`, and no other announcer stays in service.
+fn is_last_announcer(status: &Status, vip: &VipStatus, name: &str) -> bool {
+    let announcers = &vip.announced_by;
+    if vip.mode != VipMode::Anycast || !announcers.iter().any(|node| node == name) {
+        return false;
+    }
+
+    // A drained director is listed as an announcer while it withdraws, but does not count as one.
+    !status
+        .nodes
+        .iter()
+        .any(|node| announcers.contains(&node.name) && is_available_without(node, name))
 }
 
 /// Whether `node` is connected on both ports and follows the Raft log.
@@ -143,7 +150,7 @@ fn require_none(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::report::fixtures::{anycast_trio, healthy_trio};
+    use hamesh_testing::status::{anycast_trio, healthy_trio};
 
     const LB1: usize = 0;
     const LB3: usize = 2;
@@ -168,7 +175,7 @@ mod tests {
             |node| node.drained = true,
         ];
         for fault in faults {
-            let mut status = healthy_trio();
+            let mut status: Status = healthy_trio();
             fault(&mut status.nodes[LB3]);
             assert_eq!(
                 check_drain(&status, "lb2"),
@@ -182,7 +189,7 @@ mod tests {
 
     #[test]
     fn only_voter_needs_another_director() {
-        let mut status = healthy_trio();
+        let mut status: Status = healthy_trio();
         status.nodes.pop();
         status.nodes[LB1].voter = false;
         assert_eq!(check_drain(&status, "lb2"), Ok(()));
@@ -192,7 +199,7 @@ mod tests {
 
     #[test]
     fn last_standby_and_holder_without_one_cannot_be_drained() {
-        let mut status = healthy_trio();
+        let mut status: Status = healthy_trio();
         status.vips[0].standbys.pop();
         assert_eq!(check_drain(&status, "lb1"), Err(Risk::LastStandby(web())));
         assert_eq!(
@@ -212,7 +219,7 @@ mod tests {
             Err(Risk::LastAnnouncer(web()))
         );
         assert_eq!(check_drain(&anycast_trio(&["lb1"]), "lb2"), Ok(()));
-        let mut withdrawing = anycast_trio(&["lb1", "lb3"]);
+        let mut withdrawing: Status = anycast_trio(&["lb1", "lb3"]);
         withdrawing.nodes[LB1].voter = false;
         withdrawing.nodes[LB3].drained = true;
         assert_eq!(
@@ -232,7 +239,7 @@ mod tests {
 
     #[test]
     fn director_is_removed_only_if_a_standby_remains_or_it_was_drained() {
-        let mut status = healthy_trio();
+        let mut status: Status = healthy_trio();
         assert_eq!(check_removal(&status, "lb3"), Ok(()));
         status.vips[0].standbys.clear();
         assert_eq!(check_removal(&status, "lb3"), Err(Risk::LastStandby(web())));

@@ -35,6 +35,8 @@ const FIRST_START_TIME: Duration = Duration::from_secs(30);
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// A timer that fires this late shows that the process did not run.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
+/// A pause is recorded only if it lasts for one part in this many of the lease's TTL.
+const PAUSE_TTL_DIVISOR: u32 = 2;
 
 /// Samples the node every second and after each relevant change, until the task is aborted.
 ///
@@ -54,7 +56,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut connectivity = mesh.connectivity();
     let mut interfaces = failover.interface_states();
 
-    let mut tracker = ProblemTracker::default();
+    let mut known_problems = ProblemTracker::default();
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
     let mut lag = LagTracker::default();
 
@@ -74,12 +76,14 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         let find_ending = |occurrence: &Occurrence| {
             Ending::find(occurrence, &snapshot, |vip| collector.trackers.status(vip))
         };
-        for event in tracker.update(now, time, history.node_name(), &problems, find_ending) {
+        for event in known_problems.update(now, time, history.node_name(), &problems, find_ending) {
             history.record(event);
         }
         for event in interruptions.update(now, time, sample_leases(&snapshot)) {
             history.record(event);
         }
+
+        // A reload must be able to free the snapshot's configuration during the sleep.
         drop(snapshot);
         history.set_problems(problems.problems(Some(history.node_name())).collect());
 
@@ -93,7 +97,8 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
 
         // A sample that is much too late shows that the process was not scheduled.
         let pause = lease_now().since(now).saturating_sub(SAMPLE_INTERVAL);
-        if pause >= MIN_PAUSE.max(config.borrow().lease.ttl / 2) {
+        let threshold = MIN_PAUSE.max(config.borrow().lease.ttl / PAUSE_TTL_DIVISOR);
+        if pause >= threshold {
             history.record(describe_pause(history.node_name(), pause));
         }
     }

@@ -21,6 +21,8 @@ const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// started. This covers VRRP's default interval.
 const LISTENING_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A router counts as advertising for this many advertisement intervals after its last packet.
+const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
 
 /// Why a forced recovery is refused.
 #[derive(Debug, thiserror::Error)]
@@ -109,7 +111,8 @@ fn is_advertised(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> 
     // has restarted without a quorum takes the other members for external routers.
     let config = snapshot.config.instances.get(name);
     let interval = config.map(|config| config.interval).unwrap_or_default();
-    let mut senders = instance.external_masters.within(lease_now(), interval * 3);
+    let timeout = interval * ADVERT_TIMEOUT_INTERVALS;
+    let mut senders = instance.external_masters.within(lease_now(), timeout);
     senders.next().is_some()
 }
 

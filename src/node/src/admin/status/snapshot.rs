@@ -88,13 +88,7 @@ impl Snapshot {
         reachable.insert(local);
         let leader = raft.leader.filter(|leader| reachable.contains(leader));
         reachable.retain(|node| state.members.contains_key(node));
-        let lagging = reachable
-            .iter()
-            .filter_map(|node| facts.get(node))
-            .filter_map(|facts| LAGGING.read(&facts.values))
-            .flatten()
-            .copied()
-            .collect();
+        let lagging = find_lagging(&reachable, &facts);
 
         let mut participating = PeerConnectivity::participating_peers(&connectivity);
         if log_fault.is_none() {
@@ -120,7 +114,7 @@ impl Snapshot {
             leader,
             quorum: (leader.is_some() || has_lease) && has_majority && log_fault.is_none(),
             voters: effective.voters(),
-            lagging: reachable.intersection(&lagging).copied().collect(),
+            lagging,
             reachable,
             participating,
             absent_sole_voter,
@@ -164,20 +158,14 @@ impl Snapshot {
         }
     }
 
-    /// The link states of the live directors.
-    pub fn peer_links(&self) -> &PeerLinks {
-        self.peer_links
-            .get_or_init(|| peer_links(&live_facts(&self.facts)))
-    }
-
     /// Whether a majority of the voters is connected on the mesh port and follows the log, even if
     /// they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
-        let waits_for_peer = self.waits_for_peer() && self.reachable.len() == 1;
+        let waits_alone = self.waits_for_peer() && self.reachable.len() == 1;
         let is_majority = self
             .membership
             .is_quorum(&(&self.participating - &self.lagging));
-        is_majority && !waits_for_peer && self.absent_sole_voter.is_none()
+        is_majority && !waits_alone && self.absent_sole_voter.is_none()
     }
 
     /// Whether a majority of the voters is connected on the lease port.
@@ -223,6 +211,15 @@ impl Snapshot {
             .map(|node| self.state.node_name(*node))
             .collect()
     }
+}
+
+/// The VIPs and their leases.
+impl Snapshot {
+    /// The link states of the live directors.
+    pub fn peer_links(&self) -> &PeerLinks {
+        self.peer_links
+            .get_or_init(|| peer_links(&live_facts(&self.facts)))
+    }
 
     /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups
     /// are not VIPs.
@@ -231,7 +228,7 @@ impl Snapshot {
             .config
             .instances
             .keys()
-            .chain(self.peer_links().groups.keys());
+            .chain(self.peer_links().instances.keys());
         let mut names: BTreeSet<_> = known.map(String::as_str).collect();
         let sync_groups: BTreeSet<_> = names
             .iter()
@@ -346,6 +343,21 @@ impl MeshStatus {
             log_fault: mesh.log().fault,
         }
     }
+}
+
+/// Returns the `reachable` members that any reachable member reports as lagging.
+fn find_lagging(
+    reachable: &BTreeSet<NodeId>,
+    facts: &BTreeMap<NodeId, NodeFacts>,
+) -> BTreeSet<NodeId> {
+    reachable
+        .iter()
+        .filter_map(|node| facts.get(node))
+        .filter_map(|facts| LAGGING.read(&facts.values))
+        .flatten()
+        .copied()
+        .filter(|node| reachable.contains(node))
+        .collect()
 }
 
 /// Returns the voter, if there is only one according to the latest known membership.

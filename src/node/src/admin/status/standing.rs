@@ -187,26 +187,12 @@ impl<'a> Standings<'a> {
     ) -> Standing<'a> {
         let snapshot = self.snapshot;
         let state = &snapshot.state;
-        let has_session = state.has_live_session(id);
 
         if state.holder_node(group) == Some(id) {
             return Standing::Holder;
-        } else if member.role == Role::Witness {
-            return Standing::Witness;
-        } else if !snapshot.reachable.contains(&id) && !snapshot.quorum {
-            return Standing::Unknown;
-        } else if !snapshot.reachable.contains(&id) && !has_session {
-            return Standing::Unreachable;
-        } else if let Some(reason) = self.blocked.get(member.name.as_str()) {
-            return Standing::CannotRenew(reason);
-        } else if let Some(reason) = self.faults.get(&(vip, &member.name)) {
-            return Standing::Fault(reason);
-        } else if member.drained {
-            return Standing::Drained;
-        } else if snapshot.lagging.contains(&id) {
-            return Standing::Lagging;
-        } else if !has_session {
-            return Standing::NoSession;
+        }
+        if let Some(standing) = self.find_obstacle(vip, id, member) {
+            return standing;
         }
 
         let Some(sid) = state.candidate_on(group, id) else {
@@ -230,6 +216,34 @@ impl<'a> Standings<'a> {
         match snapshot.ineligible_reason(group, sid) {
             Some(reason) => Standing::Refused(reason),
             None => Standing::Standby,
+        }
+    }
+
+    /// The first condition that keeps the member `id` from holding `vip`, whether or not it is a
+    /// candidate.
+    fn find_obstacle(&self, vip: &str, id: NodeId, member: &Member) -> Option<Standing<'a>> {
+        let snapshot = self.snapshot;
+        let is_reachable = snapshot.reachable.contains(&id);
+        let has_session = snapshot.state.has_live_session(id);
+
+        if member.role == Role::Witness {
+            Some(Standing::Witness)
+        } else if !is_reachable && !snapshot.quorum {
+            Some(Standing::Unknown)
+        } else if !is_reachable && !has_session {
+            Some(Standing::Unreachable)
+        } else if let Some(reason) = self.blocked.get(member.name.as_str()) {
+            Some(Standing::CannotRenew(reason))
+        } else if let Some(reason) = self.faults.get(&(vip, &member.name)) {
+            Some(Standing::Fault(reason))
+        } else if member.drained {
+            Some(Standing::Drained)
+        } else if snapshot.lagging.contains(&id) {
+            Some(Standing::Lagging)
+        } else if !has_session {
+            Some(Standing::NoSession)
+        } else {
+            None
         }
     }
 }

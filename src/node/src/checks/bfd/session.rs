@@ -11,6 +11,10 @@ use std::time::Duration;
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
 /// One percent of the transmit interval, in the units in which the jitter is drawn.
 const JITTER_PERCENT: u32 = 1000;
+/// The largest reduction of the transmit interval (section 6.8.7).
+const MAX_JITTER: u32 = 25 * JITTER_PERCENT;
+/// The smallest reduction if the multiplier is 1, where a single late packet ends the session.
+const MIN_SINGLE_PACKET_JITTER: u32 = 10 * JITTER_PERCENT;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
@@ -116,39 +120,7 @@ impl Session {
         };
 
         self.update_path_state(now);
-        self.poll_transmit(now, must_reply)
-    }
-
-    /// Returns the packet to send now, if any, and schedules the next one.
-    fn poll_transmit(&mut self, now: LeaseInstant, must_reply: bool) -> Option<Packet> {
-        let tx_interval = self.effective_intervals().min_tx.max(self.remote.min_rx);
-
-        // Changed contents and replies to a poll are sent immediately (section 6.8.7).
-        let changed = self
-            .last_sent
-            .is_some_and(|last_sent| last_sent != self.packet());
-        let periodic = self.may_send() && (changed || now.reached(self.next_tx));
-        if must_reply || periodic {
-            let packet = self.packet();
-            self.last_sent = Some(packet);
-            self.tx_interval = tx_interval;
-            self.next_tx = now + self.jittered_interval();
-
-            // A packet must not have both the Poll and the Final bit (section 6.5).
-            return Some(Packet {
-                poll: self.polling && !must_reply,
-                is_final: must_reply,
-                ..packet
-            });
-        }
-
-        if tx_interval < self.tx_interval {
-            // A shorter interval also applies to the packet already scheduled (section 6.8.3).
-            self.tx_interval = tx_interval;
-            self.next_tx = self.next_tx.earlier(now + self.jittered_interval());
-        }
-
-        None
+        self.next_packet(now, must_reply)
     }
 
     /// When [`Event::Tick`] is due.
@@ -288,6 +260,38 @@ impl Session {
         }
     }
 
+    /// Returns the packet to send now, if any, and schedules the next one.
+    fn next_packet(&mut self, now: LeaseInstant, must_reply: bool) -> Option<Packet> {
+        let tx_interval = self.effective_intervals().min_tx.max(self.remote.min_rx);
+
+        // Changed contents and replies to a poll are sent immediately (section 6.8.7).
+        let changed = self
+            .last_sent
+            .is_some_and(|last_sent| last_sent != self.packet());
+        let is_due = self.may_send() && (changed || now.reached(self.next_tx));
+        if must_reply || is_due {
+            let packet = self.packet();
+            self.last_sent = Some(packet);
+            self.tx_interval = tx_interval;
+            self.next_tx = now + self.jittered_interval();
+
+            // A packet must not have both the Poll and the Final bit (section 6.5).
+            return Some(Packet {
+                poll: self.polling && !must_reply,
+                is_final: must_reply,
+                ..packet
+            });
+        }
+
+        if tx_interval < self.tx_interval {
+            // A shorter interval also applies to the packet already scheduled (section 6.8.3).
+            self.tx_interval = tx_interval;
+            self.next_tx = self.next_tx.earlier(now + self.jittered_interval());
+        }
+
+        None
+    }
+
     /// Whether section 6.8.7 permits periodic packets.
     fn may_send(&self) -> bool {
         let awaits_remote = self.config.passive && self.remote.my_discriminator == 0;
@@ -312,15 +316,13 @@ impl Session {
     }
 
     /// Returns the transmit interval, reduced by a random jitter (section 6.8.7).
-    ///
-    /// The jitter is 0 to 25 %, or 10 to 25 % if the multiplier is 1.
     fn jittered_interval(&mut self) -> Duration {
         let min_jitter = if self.config.multiplier == 1 {
-            10 * JITTER_PERCENT
+            MIN_SINGLE_PACKET_JITTER
         } else {
             0
         };
-        let jitter = self.rng.u32(min_jitter..=25 * JITTER_PERCENT);
+        let jitter = self.rng.u32(min_jitter..=MAX_JITTER);
         self.tx_interval
             .saturating_sub(self.tx_interval * jitter / (100 * JITTER_PERCENT))
     }

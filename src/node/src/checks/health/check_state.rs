@@ -7,13 +7,15 @@ use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, Weigh
 use std::sync::Arc;
 use std::time::Duration;
 
+const FULL_WEIGHT_PERCENT: u8 = 100;
+
 /// The local state of one target. Times are relative to the start of the monitor.
 #[derive(Clone, Debug)]
 pub(super) struct CheckState {
     check: Arc<Check>,
     /// The state according to `rise` and `fall` alone. [`Self::state`] also considers loss.
-    state: Option<TargetState>,
-    /// The number of consecutive results that differ from `state`.
+    streak_state: Option<TargetState>,
+    /// The number of consecutive results that differ from `streak_state`.
     streak: u8,
     /// When the running probe started, or `None` between probes.
     probe_started: Option<Duration>,
@@ -43,7 +45,7 @@ impl CheckState {
     pub(super) fn new(check: Arc<Check>, first_probe: Duration) -> Self {
         Self {
             check,
-            state: None,
+            streak_state: None,
             streak: 0,
             probe_started: None,
             next_probe: first_probe,
@@ -65,7 +67,7 @@ impl CheckState {
         if self.excessive_loss().is_some() {
             Some(TargetState::Down)
         } else {
-            self.state
+            self.streak_state
         }
     }
 
@@ -105,7 +107,7 @@ impl CheckState {
     pub(super) fn weight(&self) -> ObservedWeight {
         let percent = match self.check.slow {
             Some(slow) if self.is_slow => slow.weight_percent,
-            Some(_) | None => 100,
+            Some(_) | None => FULL_WEIGHT_PERCENT,
         };
 
         ObservedWeight {
@@ -163,7 +165,7 @@ impl CheckState {
 
     /// Whether the target is down, and its latest successes count towards `rise`.
     pub(super) fn is_rising(&self) -> bool {
-        self.state == Some(TargetState::Down) && self.streak > 0
+        self.streak_state == Some(TargetState::Down) && self.streak > 0
     }
 
     pub(super) fn start_probe(&mut self, now: Duration) {
@@ -208,6 +210,7 @@ impl CheckState {
             self.down_reason.clone_from(&self.last_error);
         }
 
+        // This probe has run, so `was_always_skipped` has changed if it was true.
         old_state != self.state() || old_weight != self.weight() || always_skipped
     }
 
@@ -232,40 +235,6 @@ impl CheckState {
         result
     }
 
-    /// Adds a result to `history`, and sets the error if a success cannot outweigh the recent loss.
-    fn record_loss(&mut self, observed: TargetState) {
-        self.history = self.history << 1 | u128::from(observed == TargetState::Down);
-        self.result_count = self.result_count.saturating_add(1);
-
-        if let Some(Loss { failures, window }) = self.excessive_loss()
-            && observed == TargetState::Up
-        {
-            self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
-        }
-    }
-
-    /// Changes the state after `rise` or `fall` consecutive results that differ from it.
-    fn record_streak(&mut self, observed: TargetState) {
-        if self.state == Some(observed) {
-            self.streak = 0;
-        } else {
-            self.streak += 1;
-        }
-
-        let required = if observed == TargetState::Down {
-            self.check.fall
-        } else if self.state.is_none() {
-            // The first success counts at once.
-            1
-        } else {
-            self.check.rise
-        };
-        if self.streak >= required {
-            self.state = Some(observed);
-            self.streak = 0;
-        }
-    }
-
     /// Marks the target as slow after `fall` slow successes, and as fast after `rise` fast ones.
     fn record_speed(&mut self, is_slow: bool) {
         if is_slow == self.is_slow {
@@ -282,6 +251,40 @@ impl CheckState {
         if self.slow_streak >= required {
             self.is_slow = is_slow;
             self.slow_streak = 0;
+        }
+    }
+
+    /// Adds a result to `history`, and sets the error if a success cannot outweigh the recent loss.
+    fn record_loss(&mut self, observed: TargetState) {
+        self.history = self.history << 1 | u128::from(observed == TargetState::Down);
+        self.result_count = self.result_count.saturating_add(1);
+
+        if let Some(Loss { failures, window }) = self.excessive_loss()
+            && observed == TargetState::Up
+        {
+            self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
+        }
+    }
+
+    /// Changes the state after `rise` or `fall` consecutive results that differ from it.
+    fn record_streak(&mut self, observed: TargetState) {
+        if self.streak_state == Some(observed) {
+            self.streak = 0;
+        } else {
+            self.streak += 1;
+        }
+
+        let required = if observed == TargetState::Down {
+            self.check.fall
+        } else if self.streak_state.is_none() {
+            // The first success counts at once.
+            1
+        } else {
+            self.check.rise
+        };
+        if self.streak >= required {
+            self.streak_state = Some(observed);
+            self.streak = 0;
         }
     }
 

@@ -33,9 +33,17 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// and starting them together would inflate their response times and the number of open sockets.
 const PROBE_BATCH_SIZE: usize = 32;
 
-/// The durations of all probes since the start, by check type and result (`up`, `down` or
-/// `skipped`).
-pub type CheckDurations = BTreeMap<[&'static str; 2], Histogram>;
+/// The durations of all probes since the start.
+pub type CheckDurations = BTreeMap<CheckOutcome, Histogram>;
+
+/// The labels under which the duration of a probe is recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckOutcome {
+    /// The name of the probe's type.
+    pub check_type: &'static str,
+    /// `up`, `down` or `skipped`.
+    pub result: &'static str,
+}
 
 struct CompletedProbe {
     id: TargetId,
@@ -218,6 +226,18 @@ impl Driver {
         }
     }
 
+    fn record_duration(&self, check_type: &'static str, report: &CheckReport) {
+        let result = match report.result {
+            CheckResult::Up(_) => "up",
+            CheckResult::Down(_) => "down",
+            CheckResult::Skipped(_) => "skipped",
+        };
+        lock(&self.durations)
+            .entry(CheckOutcome { check_type, result })
+            .or_default()
+            .record(report.elapsed);
+    }
+
     /// Passes a new configuration to the monitor, and then the cluster state that depends on it.
     async fn apply_config(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {
         // A monitor without services has not received the changes of the facts.
@@ -231,18 +251,6 @@ impl Driver {
     async fn apply_facts(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {
         let live = live_facts(&facts.borrow_and_update());
         self.dispatch(Event::Gossip(live)).await;
-    }
-
-    fn record_duration(&self, check_type: &'static str, report: &CheckReport) {
-        let result = match report.result {
-            CheckResult::Up(_) => "up",
-            CheckResult::Down(_) => "down",
-            CheckResult::Skipped(_) => "skipped",
-        };
-        lock(&self.durations)
-            .entry([check_type, result])
-            .or_default()
-            .record(report.elapsed);
     }
 
     /// Passes the overrides and this node's instances from the replicated state to the monitor.
@@ -289,25 +297,6 @@ impl Driver {
         self.dispatch(Event::BfdSessions(results.collect())).await;
     }
 
-    /// Whether this director records the events of the services of `vip`, so that only one does.
-    ///
-    /// That director is the VIP's holder, whose view of the real servers is in effect. Among the
-    /// holders of an anycast VIP, it is the one with the lowest ID. Without a holder, it is the
-    /// director with the lowest ID that has a lease session.
-    fn is_responsible_for(&self, vip: Option<&str>) -> bool {
-        let state = self.handles.view.borrow().state.clone();
-        let holder = vip.and_then(|vip| {
-            anycast_holders(&state, vip)
-                .into_iter()
-                .min()
-                .or(state.holder_node(self.config.group_of(vip)))
-        });
-
-        let responsible =
-            holder.or_else(|| state.sessions.values().map(|session| session.node).min());
-        responsible.is_none_or(|node| node == self.handles.node)
-    }
-
     /// Passes `event` to the monitor, and performs the resulting actions in order.
     async fn dispatch(&mut self, event: Event) {
         let actions = lock(&self.monitor).handle(lease_now(), event);
@@ -331,6 +320,25 @@ impl Driver {
         }
 
         lock(&self.monitor).finish_event(lease_now());
+    }
+
+    /// Whether this director records the events of the services of `vip`, so that only one does.
+    ///
+    /// That director is the VIP's holder, whose view of the real servers is in effect. Among the
+    /// holders of an anycast VIP, it is the one with the lowest ID. Without a holder, it is the
+    /// director with the lowest ID that has a lease session.
+    fn is_responsible_for(&self, vip: Option<&str>) -> bool {
+        let state = self.handles.view.borrow().state.clone();
+        let holder = vip.and_then(|vip| {
+            anycast_holders(&state, vip)
+                .into_iter()
+                .min()
+                .or(state.holder_node(self.config.group_of(vip)))
+        });
+
+        let responsible =
+            holder.or_else(|| state.sessions.values().map(|session| session.node).min());
+        responsible.is_none_or(|node| node == self.handles.node)
     }
 
     fn report_path(&self, instance: InstanceName, degraded: bool) {

@@ -8,6 +8,18 @@
 //! The targets of an anycast VIP are probed by all its directors, and the majority decides.
 //!
 //! [`HealthMonitor`] is the sans-I/O state machine, and [`HealthChecker`] runs it on a thread.
+//!
+//! # The path of a check result
+//!
+//! 1. `monitor` schedules a check, and `checker` runs it through [`probe`].
+//! 2. `check_state` applies `rise` and `fall`. A changed state is published by gossip.
+//! 3. `verdict` combines it with the results of the other directors. If a check fails only here,
+//!    `cross_check` tests whether the server or this director's path has failed.
+//! 4. `policy` derives the weights of the service's real servers.
+//! 5. [`crate::host::lvs`] applies the difference to the kernel's table, if this node holds the VIP.
+//!
+//! Steps 3 to 5 visit only the services that use the changed target; `catalog` is the index for
+//! that. A reload evaluates all services, and a periodic audit compares the whole table.
 
 mod catalog;
 mod check_state;

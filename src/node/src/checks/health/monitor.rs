@@ -5,8 +5,6 @@
 //! *evaluation* then visits only those, so its cost does not depend on the number of other
 //! services. It combines the local and the peers' results into a [`Verdict`] for each target, and
 //! passes the verdicts to each service's [`ServicePolicy`], which returns the IPVS entries.
-//!
-//! The methods from [`HealthMonitor::status`] onwards only read this state, for the operator.
 
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
 use super::check_state::CheckState;
@@ -223,8 +221,8 @@ struct EvaluationState {
     first_deadline: Option<Duration>,
     /// The earliest time of the next evaluation that is not urgent.
     not_before: Duration,
-    /// The time of the latest event, if it caused an evaluation.
-    started: Option<Duration>,
+    /// When the latest event began, if it caused an evaluation.
+    running_since: Option<Duration>,
 }
 
 /// The gossiped counter that shows the other directors that this one's checks are running.
@@ -380,7 +378,7 @@ impl HealthMonitor {
 
         let may_evaluate = urgent || self.desired.is_none() || now >= self.evaluation.not_before;
         let evaluate = self.evaluation.is_needed && may_evaluate;
-        self.evaluation.started = evaluate.then_some(now);
+        self.evaluation.running_since = evaluate.then_some(now);
         if evaluate {
             self.evaluate(now, &mut actions);
         }
@@ -390,30 +388,19 @@ impl HealthMonitor {
         actions
     }
 
-    /// Returns the final "down" notifications of the services that have `omega`.
-    fn shutdown_notifications(&self) -> Vec<Action> {
-        self.catalog
-            .services()
-            .zip(&self.policies)
-            .filter(|(service, _)| service.config.omega)
-            .flat_map(|(service, policy)| policy.service_removed(service.name, service.config))
-            .map(Action::Notify)
-            .collect()
-    }
-
     /// Reports that [`Self::handle`] has returned and its actions are done.
     ///
     /// An evaluation is followed by a pause of at least its own duration. If thousands of servers
     /// change, it can take longer than the usual interval. Without the pause, every single result
     /// would then cause another evaluation.
     pub fn finish_event(&mut self, now: LeaseInstant) {
-        if let Some(started) = self.evaluation.started.take() {
-            let now = now.since(self.started);
-            self.evaluation.not_before = self
-                .evaluation
-                .not_before
-                .max(now + now.saturating_sub(started));
-        }
+        let Some(running_since) = self.evaluation.running_since.take() else {
+            return;
+        };
+
+        let now = now.since(self.started);
+        let pause = now.saturating_sub(running_since);
+        self.evaluation.not_before = self.evaluation.not_before.max(now + pause);
     }
 
     /// When the next [`Event::Tick`] is due. A monitor without services needs no periodic ticks.
@@ -432,6 +419,25 @@ impl HealthMonitor {
         Some(self.started + deadlines.into_iter().flatten().min()?)
     }
 
+    /// Increments the heartbeat when it is due, and publishes it while there are services.
+    fn publish_heartbeat(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        if now >= self.heartbeat.due {
+            self.heartbeat.count += 1;
+            self.heartbeat.due = now + HEARTBEAT_INTERVAL;
+        }
+
+        // A node without a heartbeat is not chosen as an observer.
+        let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat.count);
+        if heartbeat != self.heartbeat.published {
+            self.heartbeat.published = heartbeat;
+            let value = heartbeat.map(|count| count.to_string());
+            actions.push(Action::Publish(HEARTBEAT_KEY.to_owned(), value));
+        }
+    }
+}
+
+/// Applies the inputs, and marks the targets and services that they affect.
+impl HealthMonitor {
     /// Replaces the services, and returns the notifications for removed services and servers.
     ///
     /// A server whose check was modified keeps its state until the new check has a result.
@@ -499,18 +505,6 @@ impl HealthMonitor {
         [removed_servers, removed_services].concat()
     }
 
-    /// Has the next evaluation visit `target` and the services that use it.
-    fn mark_target(&mut self, target: TargetIndex) {
-        self.evaluation.changed.targets.insert(target);
-        self.evaluation.is_needed = true;
-    }
-
-    /// Has the next evaluation decide again which targets this director probes.
-    fn mark_assignment(&mut self) {
-        self.evaluation.changed.assignment = true;
-        self.evaluation.is_needed = true;
-    }
-
     /// Applies the results and cross-check messages in the gossip facts of the live `nodes`.
     fn update_peers(&mut self, now: Duration, mut nodes: BTreeMap<NodeId, Arc<Facts>>) {
         nodes.remove(&self.node);
@@ -536,6 +530,17 @@ impl HealthMonitor {
         if first_deadline.is_some_and(|deadline| now >= deadline) {
             self.evaluation.is_needed = true;
         }
+    }
+
+    /// Returns the final "down" notifications of the services that have `omega`.
+    fn shutdown_notifications(&self) -> Vec<Action> {
+        self.catalog
+            .services()
+            .zip(&self.policies)
+            .filter(|(service, _)| service.config.omega)
+            .flat_map(|(service, policy)| policy.service_removed(service.name, service.config))
+            .map(Action::Notify)
+            .collect()
     }
 
     fn expire_peers(&mut self, now: Duration) {
@@ -615,6 +620,21 @@ impl HealthMonitor {
         }
     }
 
+    /// Has the next evaluation visit `target` and the services that use it.
+    fn mark_target(&mut self, target: TargetIndex) {
+        self.evaluation.changed.targets.insert(target);
+        self.evaluation.is_needed = true;
+    }
+
+    /// Has the next evaluation decide again which targets this director probes.
+    fn mark_assignment(&mut self) {
+        self.evaluation.changed.assignment = true;
+        self.evaluation.is_needed = true;
+    }
+}
+
+/// The evaluation of the marked targets and services.
+impl HealthMonitor {
     /// Derives the actions that follow from the changed inputs.
     fn evaluate(&mut self, now: Duration, actions: &mut Vec<Action>) {
         self.evaluation.is_needed = false;
@@ -939,20 +959,34 @@ impl HealthMonitor {
             actions.push(Action::ServicesReady(instance));
         }
     }
+}
 
-    /// Increments the heartbeat when it is due, and publishes it while there are services.
-    fn publish_heartbeat(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        if now >= self.heartbeat.due {
-            self.heartbeat.count += 1;
-            self.heartbeat.due = now + HEARTBEAT_INTERVAL;
-        }
+/// Starts this director's probes, and records their results.
+impl HealthMonitor {
+    /// Starts the probes that are due. A BFD check needs no I/O, and completes at once.
+    fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        while let Some(&ScheduledProbe { due, target }) = self.local.schedule.first()
+            && due <= now
+        {
+            self.local.schedule.pop_first();
+            let Some(check) = &mut self.local.states[target] else {
+                continue;
+            };
+            if check.next_probe() != Some(due) {
+                continue;
+            }
 
-        // A node without a heartbeat is not chosen as an observer.
-        let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat.count);
-        if heartbeat != self.heartbeat.published {
-            self.heartbeat.published = heartbeat;
-            let value = heartbeat.map(|count| count.to_string());
-            actions.push(Action::Publish(HEARTBEAT_KEY.to_owned(), value));
+            check.start_probe(now);
+            let entry = &self.catalog.targets()[target];
+            if let Probe::Bfd(name) = &entry.target.check.probe {
+                let result = match self.local.bfd_sessions.get(name) {
+                    Some(result) => result.clone(),
+                    None => CheckResult::Skipped("the BFD session is starting".to_owned()),
+                };
+                self.record_bfd_result(now, target, result);
+            } else {
+                actions.push(Action::RunCheck(entry.id, entry.target.clone()));
+            }
         }
     }
 
@@ -1047,34 +1081,10 @@ impl HealthMonitor {
         };
         self.record_result(now, target, report);
     }
+}
 
-    /// Starts the probes that are due. A BFD check needs no I/O, and completes at once.
-    fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        while let Some(&ScheduledProbe { due, target }) = self.local.schedule.first()
-            && due <= now
-        {
-            self.local.schedule.pop_first();
-            let Some(check) = &mut self.local.states[target] else {
-                continue;
-            };
-            if check.next_probe() != Some(due) {
-                continue;
-            }
-
-            check.start_probe(now);
-            let entry = &self.catalog.targets()[target];
-            if let Probe::Bfd(name) = &entry.target.check.probe {
-                let result = match self.local.bfd_sessions.get(name) {
-                    Some(result) => result.clone(),
-                    None => CheckResult::Skipped("the BFD session is starting".to_owned()),
-                };
-                self.record_bfd_result(now, target, result);
-            } else {
-                actions.push(Action::RunCheck(entry.id, entry.target.clone()));
-            }
-        }
-    }
-
+/// Combines the local and the peers' results.
+impl HealthMonitor {
     /// Combines the results for all targets of a server.
     fn server_input(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerInput {
         let configured = server.config.weight;
@@ -1155,7 +1165,10 @@ impl HealthMonitor {
 
         self.remote.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
     }
+}
 
+/// Reports for the operator.
+impl HealthMonitor {
     /// Returns the state of all services, with their counters taken from `stats`.
     pub fn status(
         &self,
@@ -1281,7 +1294,7 @@ impl HealthMonitor {
             admin_override: input.admin_override.map(describe_override),
             explanation: match Authority::of(service.config) {
                 Authority::Majority => self.explain_majority(server),
-                Authority::Local => self.explain_state(server, &results),
+                Authority::Local => self.explain_local(server, &results),
             },
             reason: checks().find_map(CheckState::last_error).map(str::to_owned),
             response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),
@@ -1354,7 +1367,7 @@ impl HealthMonitor {
     /// the server down.
     fn explain_majority(&self, server: ServerEntry<'_>) -> String {
         if self.combined_state(server, Authority::Majority).is_none() {
-            return self.explain_state(server, &BTreeMap::new());
+            return explain_missing_result(server);
         }
 
         let checks = server.targets.iter().map(|target| {
@@ -1385,13 +1398,13 @@ impl HealthMonitor {
     }
 
     /// Explains the state of `server` by comparing this director's result with those of its peers.
-    fn explain_state(
+    fn explain_local(
         &self,
         server: ServerEntry<'_>,
         results: &BTreeMap<NodeId, DirectorResults<'_>>,
     ) -> String {
         if server.targets.is_empty() {
-            return "no checks configured".to_owned();
+            return explain_missing_result(server);
         }
 
         let peers = results
@@ -1418,10 +1431,7 @@ impl HealthMonitor {
                 format!("up here, but down on {down} of {total} other directors")
             }
             ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
-            ServerState::Unknown if total == 0 => {
-                let assumed = if server.config.alpha { "down" } else { "up" };
-                format!("no result yet: assumed {assumed}")
-            }
+            ServerState::Unknown if total == 0 => explain_missing_result(server),
             ServerState::Unknown => {
                 format!(
                     "no local result; down on {down} of {total} other directors \
@@ -1430,6 +1440,16 @@ impl HealthMonitor {
             }
         }
     }
+}
+
+/// Explains the state of a `server` for which no result is available.
+fn explain_missing_result(server: ServerEntry<'_>) -> String {
+    if server.targets.is_empty() {
+        return "no checks configured".to_owned();
+    }
+
+    let assumed = if server.config.alpha { "down" } else { "up" };
+    format!("no result yet: assumed {assumed}")
 }
 
 #[cfg(test)]

@@ -37,8 +37,7 @@ pub(super) struct ObservationChange {
 }
 
 impl Peer {
-    /// Replaces the observations with those in `facts`, and returns the differences. Empty `facts`
-    /// withdraw all observations.
+    /// Replaces the observations with those in `facts`, and returns the differences.
     fn decode(
         &mut self,
         node: NodeId,
@@ -51,6 +50,11 @@ impl Peer {
             old,
             new: self.results.get(target),
         })
+    }
+
+    /// Removes all observations, and returns the differences.
+    fn withdraw_all(&mut self, node: NodeId) -> impl Iterator<Item = ObservationChange> {
+        self.decode(node, Arc::default())
     }
 }
 
@@ -66,7 +70,7 @@ impl Peers {
         let mut changes = Vec::new();
         let departed = self.0.extract_if(.., |node, _| !nodes.contains_key(node));
         for (node, mut peer) in departed {
-            changes.extend(peer.decode(node, Arc::default()));
+            changes.extend(peer.withdraw_all(node));
         }
 
         for (node, facts) in nodes {
@@ -80,12 +84,11 @@ impl Peers {
             }
             peer.facts = facts.clone();
 
-            let current = if now < peer.expires {
-                facts
+            if now < peer.expires {
+                changes.extend(peer.decode(node, facts));
             } else {
-                Arc::default()
-            };
-            changes.extend(peer.decode(node, current));
+                changes.extend(peer.withdraw_all(node));
+            }
         }
 
         changes
@@ -96,7 +99,7 @@ impl Peers {
         let mut changes = Vec::new();
         for (node, peer) in &mut self.0 {
             if now >= peer.expires {
-                changes.extend(peer.decode(*node, Arc::default()));
+                changes.extend(peer.withdraw_all(*node));
             }
         }
 

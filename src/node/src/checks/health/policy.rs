@@ -32,15 +32,22 @@ pub(super) struct ServerInput {
     pub(super) admin_override: Option<RealServerOverride>,
 }
 
-/// The state that a service keeps between evaluations. Times are relative to the start of the
-/// monitor.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ServicePolicy {
-    /// Whether the service has enough healthy servers. `None` before the first evaluation.
-    quorum: Option<bool>,
-    /// In the order of the service's servers. An entry is missing or `None` before the server's
-    /// first evaluation.
-    servers: Vec<Option<ServerHistory>>,
+impl ServerInput {
+    /// Whether the administrator has taken the server out of service.
+    fn is_withdrawn(&self) -> bool {
+        matches!(
+            self.admin_override,
+            Some(RealServerOverride::Disable | RealServerOverride::Drain)
+        )
+    }
+
+    /// The weight of a server that is up and past its slow start, including any override.
+    fn full_weight(&self) -> u32 {
+        match self.admin_override {
+            Some(RealServerOverride::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
+            Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => self.weight,
+        }
+    }
 }
 
 /// The state that one real server keeps between evaluations.
@@ -64,7 +71,7 @@ struct HealthUpdate {
 }
 
 impl ServerHistory {
-    /// Records whether `server` is up according to its checks. `result` is `None` if they have none.
+    /// Records whether the checks find `server` up. `result` is `None` if they have no result.
     fn update_health(
         &mut self,
         now: Duration,
@@ -157,14 +164,10 @@ impl Pool {
         history: &ServerHistory,
         use_sorry_server: bool,
     ) {
-        // Remove a failed server briefly, so that the kernel expires its UDP flows.
-        let would_stay = server.inhibit_on_failure || history.draining_since.is_some();
-        if self.eviction.expires_flows
-            && would_stay
-            && let Some(since) = history.failed_since
-            && now < since + FLOW_EXPIRY_TIME
+        if let Some(end) = self.flow_expiry_end(server, history)
+            && now < end
         {
-            self.add_deadline(since + FLOW_EXPIRY_TIME);
+            self.add_deadline(end);
             return;
         }
         if input.admin_override == Some(RealServerOverride::Disable) {
@@ -190,20 +193,14 @@ impl Pool {
                 return;
             }
             0
-        } else if let Some(start) = history.restored_at
-            && now < start + service.slow_start
-        {
-            self.add_deadline(now + service.slow_start / SLOW_START_STEPS);
-            let elapsed = now.saturating_sub(start);
-            slow_start_weight(full_weight(input), elapsed, service.slow_start)
         } else {
-            full_weight(input)
+            self.ramp_up(now, service, input.full_weight(), history)
         };
 
         if service.persistence.is_some() {
             if failed {
                 self.eviction.failed_servers.insert(server.address.into());
-            } else if history.draining_since.is_some() || full_weight(input) == 0 {
+            } else if history.draining_since.is_some() || input.full_weight() == 0 {
                 self.eviction.has_drained_server = true;
             }
         }
@@ -215,6 +212,38 @@ impl Pool {
             lower_threshold: server.lower_threshold,
         };
         self.servers.insert(server.address.into(), entry);
+    }
+
+    /// The end of the [`FLOW_EXPIRY_TIME`] of `server`, if that applies to it.
+    fn flow_expiry_end(
+        &self,
+        server: &RealServerConfig,
+        history: &ServerHistory,
+    ) -> Option<Duration> {
+        let would_stay = server.inhibit_on_failure || history.draining_since.is_some();
+        if !self.eviction.expires_flows || !would_stay {
+            return None;
+        }
+
+        Some(history.failed_since? + FLOW_EXPIRY_TIME)
+    }
+
+    /// Returns the weight of a server in use, and schedules the next step of its slow start.
+    fn ramp_up(
+        &mut self,
+        now: Duration,
+        service: &ServiceConfig,
+        full_weight: u32,
+        history: &ServerHistory,
+    ) -> u32 {
+        if let Some(start) = history.restored_at
+            && now < start + service.slow_start
+        {
+            self.add_deadline(now + service.slow_start / SLOW_START_STEPS);
+            slow_start_weight(full_weight, now.saturating_sub(start), service.slow_start)
+        } else {
+            full_weight
+        }
     }
 
     /// Adds the server that takes the traffic while the service has no quorum, if
@@ -239,6 +268,17 @@ impl Pool {
     fn add_deadline(&mut self, time: Duration) {
         self.deadline = Some(self.deadline.map_or(time, |earliest| earliest.min(time)));
     }
+}
+
+/// The state that a service keeps between evaluations. Times are relative to the start of the
+/// monitor.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ServicePolicy {
+    /// Whether the service has enough healthy servers. `None` before the first evaluation.
+    quorum: Option<bool>,
+    /// In the order of the service's servers. An entry is missing or `None` before the server's
+    /// first evaluation.
+    servers: Vec<Option<ServerHistory>>,
 }
 
 impl ServicePolicy {
@@ -298,13 +338,13 @@ impl ServicePolicy {
         let available = inputs
             .iter()
             .enumerate()
-            .filter(|(index, input)| !is_withdrawn(input) && !self.is_down(*index));
+            .filter(|(index, input)| !input.is_withdrawn() && !self.is_down(*index));
         // If this many servers fail at once, the check is probably broken, so all of them stay in
         // the pool.
         let fail_open = available.clone().count() < service.min_up;
 
         let total_weight = available
-            .map(|(_, input)| u64::from(full_weight(input)))
+            .map(|(_, input)| u64::from(input.full_weight()))
             .sum();
         changes.extend(self.update_quorum(name, service, total_weight, fail_open));
         let use_sorry_server = service.sorry_server.is_some() && !self.has_quorum();
@@ -321,10 +361,55 @@ impl ServicePolicy {
         pool.add_sorry_server(service, use_sorry_server);
 
         Evaluation {
-            table: table(service, Arc::new(pool.servers), &pool.eviction),
+            table: build_table(service, Arc::new(pool.servers), &pool.eviction),
             changes,
             changed_servers,
             deadline: pool.deadline,
+        }
+    }
+
+    /// Updates the history of each server, and returns the notifications and the servers that
+    /// changed state.
+    ///
+    /// A server without a result keeps its state. It starts as up, or as down if it has `alpha`.
+    fn update_servers(
+        &mut self,
+        now: Duration,
+        name: &str,
+        service: &ServiceConfig,
+        inputs: &[ServerInput],
+    ) -> ServerUpdates {
+        self.servers.resize(service.servers.len(), None);
+
+        let mut changes = Vec::new();
+        let mut changed_servers = BTreeSet::new();
+        for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
+            let result = input.state.map(|state| state == TargetState::Up);
+            let initial = ServerHistory {
+                up: result.unwrap_or(!server.alpha),
+                ..ServerHistory::default()
+            };
+            let history = self.servers[index].get_or_insert(initial);
+
+            let update = history.update_health(now, server, result);
+            if update.is_transition {
+                changed_servers.insert(index);
+            }
+            if update.needs_notification {
+                let text = if history.up {
+                    "CHECK succeed on service"
+                } else {
+                    "CHECK failed on service"
+                };
+                changes.push(server_change(name, service, server, history.up, text));
+            }
+
+            history.update_drain(now, input);
+        }
+
+        ServerUpdates {
+            changes,
+            changed_servers,
         }
     }
 
@@ -398,51 +483,6 @@ impl ServicePolicy {
             .map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON))
             .collect()
     }
-
-    /// Updates the history of each server, and returns the notifications and the servers that
-    /// changed state.
-    ///
-    /// A server without a result keeps its state. It starts as up, or as down if it has `alpha`.
-    fn update_servers(
-        &mut self,
-        now: Duration,
-        name: &str,
-        service: &ServiceConfig,
-        inputs: &[ServerInput],
-    ) -> ServerUpdates {
-        self.servers.resize(service.servers.len(), None);
-
-        let mut changes = Vec::new();
-        let mut changed_servers = BTreeSet::new();
-        for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
-            let result = input.state.map(|state| state == TargetState::Up);
-            let initial = ServerHistory {
-                up: result.unwrap_or(!server.alpha),
-                ..ServerHistory::default()
-            };
-            let history = self.servers[index].get_or_insert(initial);
-
-            let update = history.update_health(now, server, result);
-            if update.is_transition {
-                changed_servers.insert(index);
-            }
-            if update.needs_notification {
-                let text = if history.up {
-                    "CHECK succeed on service"
-                } else {
-                    "CHECK failed on service"
-                };
-                changes.push(server_change(name, service, server, history.up, text));
-            }
-
-            history.update_drain(now, input);
-        }
-
-        ServerUpdates {
-            changes,
-            changed_servers,
-        }
-    }
 }
 
 /// Builds the notification that a service has gained or lost its quorum. `text` is for the mail.
@@ -497,22 +537,6 @@ fn server_change(
     }
 }
 
-/// Whether the administrator has taken the server out of service.
-fn is_withdrawn(input: &ServerInput) -> bool {
-    matches!(
-        input.admin_override,
-        Some(RealServerOverride::Disable | RealServerOverride::Drain)
-    )
-}
-
-/// The weight of a server that is up and past its slow start, including any override.
-fn full_weight(input: &ServerInput) -> u32 {
-    match input.admin_override {
-        Some(RealServerOverride::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
-        Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => input.weight,
-    }
-}
-
 /// Ramps linearly from 1 to `weight` over `duration`.
 fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 {
     let scaled = u128::from(weight) * elapsed.as_nanos() / duration.as_nanos().max(1);
@@ -562,7 +586,7 @@ fn maglev_layout(
 }
 
 /// Builds one IPVS service for each listen address or mark. All share the same `servers`.
-fn table(
+fn build_table(
     service: &ServiceConfig,
     servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::RealServer>>,
     eviction: &ipvs::Eviction,

@@ -39,6 +39,51 @@ pub struct ServiceStatus {
     pub servers: Vec<ServerStatus>,
 }
 
+impl ServiceStatus {
+    /// Builds the status of `service`.
+    ///
+    /// The counters of the service and of its `servers` are taken from `stats`, and summed over all
+    /// listen addresses and firewall marks.
+    pub(super) fn new(
+        name: &str,
+        service: &ServiceConfig,
+        quorum: bool,
+        sorry_server_weight: Option<u32>,
+        server_counts: ServerCounts,
+        mut servers: Vec<ServerStatus>,
+        stats: &TableStats,
+    ) -> Self {
+        let mut total: Option<Traffic> = None;
+        for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
+            *total.get_or_insert_default() += stats.traffic;
+            for server in &mut servers {
+                if let Some(counters) = stats.server(server.address.into()) {
+                    *server.connections.get_or_insert_default() += counters.connections;
+                    *server.traffic.get_or_insert_default() += counters.traffic;
+                }
+            }
+        }
+
+        let listen = service.listen.iter().map(|key| match key {
+            ServiceKey::Address(_, endpoint) => endpoint.to_string(),
+            ServiceKey::Mark(mark, _) => format!("fwmark {mark}"),
+        });
+
+        Self {
+            name: name.to_owned(),
+            vip: service.vip.clone(),
+            listen: listen.collect::<Vec<_>>().join(", "),
+            protocol: service.protocol.to_string().to_lowercase(),
+            scheduler: service.scheduler.to_owned(),
+            quorum,
+            traffic: total,
+            sorry_server_weight,
+            server_counts,
+            servers,
+        }
+    }
+}
+
 /// The number of real servers in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServerCounts {
@@ -164,51 +209,6 @@ impl From<Option<TargetState>> for ServerState {
             Some(TargetState::Up) => Self::Up,
             Some(TargetState::Down) => Self::Down,
             None => Self::Unknown,
-        }
-    }
-}
-
-impl ServiceStatus {
-    /// Builds the status of `service`.
-    ///
-    /// The counters of the service and of its `servers` are taken from `stats`, and summed over all
-    /// listen addresses and firewall marks.
-    pub(super) fn new(
-        name: &str,
-        service: &ServiceConfig,
-        quorum: bool,
-        sorry_server_weight: Option<u32>,
-        server_counts: ServerCounts,
-        mut servers: Vec<ServerStatus>,
-        stats: &TableStats,
-    ) -> Self {
-        let mut total: Option<Traffic> = None;
-        for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
-            *total.get_or_insert_default() += stats.traffic;
-            for server in &mut servers {
-                if let Some(counters) = stats.server(server.address.into()) {
-                    *server.connections.get_or_insert_default() += counters.connections;
-                    *server.traffic.get_or_insert_default() += counters.traffic;
-                }
-            }
-        }
-
-        let listen = service.listen.iter().map(|key| match key {
-            ServiceKey::Address(_, endpoint) => endpoint.to_string(),
-            ServiceKey::Mark(mark, _) => format!("fwmark {mark}"),
-        });
-
-        Self {
-            name: name.to_owned(),
-            vip: service.vip.clone(),
-            listen: listen.collect::<Vec<_>>().join(", "),
-            protocol: service.protocol.to_string().to_lowercase(),
-            scheduler: service.scheduler.to_owned(),
-            quorum,
-            traffic: total,
-            sorry_server_weight,
-            server_counts,
-            servers,
         }
     }
 }

@@ -31,6 +31,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before inotify events are read. It merges the events of one update, and limits the
 /// read rate for a file that changes constantly.
 const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(20);
+/// The number of bytes of inotify events that are read at a time.
+const EVENT_BUFFER_SIZE: usize = 4096;
 /// The number of bytes to read from the start of a file.
 const MAX_READ_BYTES: u64 = 64;
 /// The type of XFS, which nix does not define for musl.
@@ -130,16 +132,17 @@ async fn forward_events(
         .filter_map(|path| Some(path.file_name()?.as_bytes()))
         .collect();
 
-    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_SIZE];
     while let Ok(mut ready) = inotify.readable().await {
         sleep(EVENT_BATCH_WINDOW).await;
 
         let mut events = inotify::Reader::new(inotify.get_ref(), &mut buffer);
         while let Ok(event) = events.next() {
-            if event
+            // An event without a name is about a watched file or directory itself.
+            let is_relevant = event
                 .file_name()
-                .is_none_or(|name| names.contains(&name.to_bytes()))
-            {
+                .is_none_or(|name| names.contains(&name.to_bytes()));
+            if is_relevant {
                 changed.send_replace(());
             }
         }
@@ -202,6 +205,7 @@ fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
 
     let writes = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::ATTRIB;
     match add_watch(inotify, path, writes) {
+        // The watch on the directory reports the creation of the file.
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
     }

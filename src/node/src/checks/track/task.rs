@@ -67,7 +67,7 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
     let task = TrackTask {
         inputs,
         tracker: handle.clone(),
-        checks: JoinSet::new(),
+        tasks: JoinSet::new(),
         runs: BTreeMap::new(),
     };
     thread::spawn("track", move || task.run())?;
@@ -80,7 +80,7 @@ struct TrackTask {
     inputs: TrackInputs,
     tracker: TrackHandle,
     /// Script runs, probes and process counts in progress.
-    checks: JoinSet<Event>,
+    tasks: JoinSet<Event>,
     /// The latest run of each script and check. If a reload has replaced a run, the result of the
     /// old one is ignored.
     runs: BTreeMap<TrackTarget, AbortHandle>,
@@ -98,7 +98,7 @@ impl TrackTask {
                 .next_deadline()
                 .map(|deadline| lease_now().wait_time(deadline));
             tokio::select! {
-                Some(result) = self.checks.join_next_with_id() => self.finish_check(result),
+                Some(result) = self.tasks.join_next_with_id() => self.finish_task(result),
                 Some(Reading { path, value }) = files.next() => {
                     self.handle(Event::FileRead(path, value));
                 }
@@ -119,8 +119,8 @@ impl TrackTask {
         }
     }
 
-    /// Passes the result of a task in `checks` to the tracker, unless the result is obsolete.
-    fn finish_check(&mut self, result: Result<(Id, Event), JoinError>) {
+    /// Passes the result of one of `tasks` to the tracker, unless the result is obsolete.
+    fn finish_task(&mut self, result: Result<(Id, Event), JoinError>) {
         match result {
             // A later run has replaced this one.
             Ok((id, Event::RunFinished(target, _))) if self.runs[&target].id() != id => {}
@@ -133,7 +133,7 @@ impl TrackTask {
     fn update_interfaces(&mut self) {
         let interfaces = self.inputs.interfaces.borrow_and_update().clone();
         for (name, up) in interfaces {
-            self.handle(Event::Interface(name, up));
+            self.handle(Event::Interface { name, up });
         }
     }
 
@@ -180,22 +180,6 @@ impl TrackTask {
         self.perform(actions);
     }
 
-    /// Spawns a run of the script or check `target`, and aborts its previous run.
-    fn start_run(
-        &mut self,
-        target: TrackTarget,
-        run: impl Future<Output = Result<(), String>> + Send + 'static,
-    ) {
-        let key = target.clone();
-        let task = self
-            .checks
-            .spawn(async move { Event::RunFinished(target, run.await) });
-
-        if let Some(previous) = self.runs.insert(key, task) {
-            previous.abort();
-        }
-    }
-
     /// Performs the tracker's actions, unless [`TrackHandle::stop`] was called.
     fn perform(&mut self, actions: Vec<Action>) {
         if self.tracker.is_stopped.load(Ordering::Relaxed) {
@@ -211,7 +195,7 @@ impl TrackTask {
                     self.start_run(TrackTarget::Check(tracked.clone()), run_check(tracked));
                 }
                 Action::CountProcesses(process) => {
-                    self.checks.spawn(async move {
+                    self.tasks.spawn(async move {
                         let count = local::count_processes(&process).await;
                         Event::ProcessesCounted(process, count)
                     });
@@ -221,6 +205,22 @@ impl TrackTask {
                     (self.inputs.report)(instance, effect);
                 }
             }
+        }
+    }
+
+    /// Spawns a run of the script or check `target`, and aborts its previous run.
+    fn start_run(
+        &mut self,
+        target: TrackTarget,
+        run: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) {
+        let key = target.clone();
+        let task = self
+            .tasks
+            .spawn(async move { Event::RunFinished(target, run.await) });
+
+        if let Some(previous) = self.runs.insert(key, task) {
+            previous.abort();
         }
     }
 

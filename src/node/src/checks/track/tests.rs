@@ -55,6 +55,11 @@ fn script_track(weight: i16) -> Track {
     tracked(TrackTarget::Script("check".to_owned()), weight, false)
 }
 
+fn link_state(name: &str, up: bool) -> Event {
+    let name = name.to_owned();
+    Event::Interface { name, up }
+}
+
 fn script_result(success: bool) -> Event {
     let result = if success {
         Ok(())
@@ -409,7 +414,7 @@ fn first_report_waits_for_all_objects() {
         reported(&tracker.handle(start(), script_result(false))),
         None
     );
-    let up = |up| Event::Interface("eth1".to_owned(), up);
+    let up = |up| link_state("eth1", up);
     assert_eq!(
         reported(&tracker.handle(start(), up(true))),
         Some(TrackEffect::Priority(120))
@@ -495,7 +500,8 @@ proptest! {
         let mut tracker = Tracker::new(start(), &instance(base, all.collect()), &BTreeMap::new());
         let mut last = None;
         for (i, (_, _, up)) in weights.iter().enumerate() {
-            last = reported(&tracker.handle(start(), Event::Interface(format!("eth{i}"), *up))).or(last);
+            let event = Event::Interface { name: format!("eth{i}"), up: *up };
+            last = reported(&tracker.handle(start(), event)).or(last);
         }
         let fails = |(weight, reverse, up): &(i16, bool, bool)| *weight == 0 && up == reverse;
         match last {
@@ -535,7 +541,7 @@ fn reload_keeps_states_and_reports_new_effect() {
         "not due yet: {actions:?}"
     );
     // A newly tracked interface is unknown, even if there was an event for it earlier.
-    tracker.handle(start(), Event::Interface("eth7".to_owned(), false));
+    tracker.handle(start(), link_state("eth7", false));
     let both = vec![
         script_track(-30),
         tracked(TrackTarget::Interface("eth7".to_owned()), 0, false),
@@ -548,7 +554,7 @@ fn reload_keeps_states_and_reports_new_effect() {
         TrackTarget::Interface("eth7".to_owned()),
         script_track(0).target
     ]));
-    let actions = tracker.handle(start(), Event::Interface("eth7".to_owned(), true));
+    let actions = tracker.handle(start(), link_state("eth7", true));
     assert_eq!(reported(&actions), Some(TrackEffect::Priority(120)));
     // One failed object causes FAULT without waiting for the new one.
     let both =
@@ -558,7 +564,7 @@ fn reload_keeps_states_and_reports_new_effect() {
         reported(&tracker.reconfigure(start(), &instance(150, all), &scripts)),
         None
     );
-    let down = tracker.handle(start(), Event::Interface("eth7".to_owned(), false));
+    let down = tracker.handle(start(), link_state("eth7", false));
     assert_eq!(reported(&down), Some(TrackEffect::Fault));
     // A changed script runs immediately, and keeps its previous state until then.
     let actions = tracker.reconfigure(
@@ -711,7 +717,7 @@ fn init_fail_does_not_report_fault_before_other_results() {
         None
     );
     assert_eq!(
-        reported(&tracker.handle(start(), Event::Interface("eth1".to_owned(), true))),
+        reported(&tracker.handle(start(), link_state("eth1", true))),
         Some(TrackEffect::Priority(100))
     );
 }

@@ -44,7 +44,7 @@ pub(super) enum Event {
     /// A file was read. The value is `None` if the file is empty.
     FileRead(PathBuf, Result<Option<i64>, FileError>),
     /// Whether the interface is up and has carrier.
-    Interface(String, bool),
+    Interface { name: String, up: bool },
     /// The state of a BFD session, and the reason if it is down.
     Bfd {
         name: String,
@@ -124,6 +124,64 @@ struct TrackingInstance {
     tracks: Vec<Track>,
     /// The effect in the last [`Action::Report`].
     reported: Option<TrackEffect>,
+}
+
+impl TrackingInstance {
+    /// Computes the combined effect of the tracked objects on this instance.
+    ///
+    /// An observed FAULT takes precedence. Otherwise this returns `None` while a required first
+    /// result is missing, even if `init_fail` assumes a FAULT.
+    #[expect(
+        clippy::mutable_key_type,
+        reason = "the cache inside a regular expression does not affect the order"
+    )]
+    fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
+        let mut priority = i64::from(self.base_priority);
+        let mut incomplete = false;
+        let mut provisional = false;
+        let mut assumed_fault = false;
+
+        for track in &self.tracks {
+            let state = &targets[&track.target];
+            match (state.value, &track.target) {
+                (Some(value), _) => match priority_delta(track, value) {
+                    Some(delta) => priority += delta,
+                    None if state.assumed => assumed_fault = true,
+                    None => return Some(TrackEffect::Fault),
+                },
+                // As in keepalived, a weighted script starts without effect, and a weighted BFD
+                // session starts down.
+                (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => {
+                    provisional = true;
+                }
+                (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
+                    priority += priority_delta(track, DOWN).unwrap_or(0);
+                    provisional = true;
+                }
+                (None, _) => incomplete = true,
+            }
+        }
+
+        if incomplete {
+            return None;
+        }
+        if assumed_fault {
+            return Some(TrackEffect::Fault);
+        }
+
+        let priority = match self.base_priority {
+            OWNER_PRIORITY => OWNER_PRIORITY,
+            _ => {
+                let clamped = priority.clamp(MIN_PRIORITY.into(), MAX_PRIORITY.into());
+                u8::try_from(clamped).unwrap_or(MIN_PRIORITY)
+            }
+        };
+        if provisional {
+            Some(TrackEffect::Provisional(priority))
+        } else {
+            Some(TrackEffect::Priority(priority))
+        }
+    }
 }
 
 /// The latest result for a tracked object.
@@ -285,31 +343,6 @@ impl Tracker {
         actions
     }
 
-    fn record_event(&mut self, now: LeaseInstant, event: Event) {
-        match event {
-            Event::RunFinished(target, result) => self.record_run(target, result),
-            Event::FileRead(path, result) => self.record_file(now, path, result),
-            Event::Interface(name, up) => {
-                let reason = (!up).then(|| "link down or no carrier".to_owned());
-                self.record(&TrackTarget::Interface(name), up.into(), reason);
-            }
-            Event::Bfd { name, up, reason } => {
-                let reason = if up { None } else { reason };
-                self.record(&TrackTarget::Bfd(name), up.into(), reason);
-            }
-            Event::ProcessesCounted(process, Ok(count)) => {
-                self.record_process_count(now, process, count);
-            }
-            // A failure to list processes leaves the state unchanged.
-            Event::ProcessesCounted(process, Err(error)) => {
-                if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
-                    state.reason = Some(error.to_string());
-                }
-            }
-            Event::Tick => {}
-        }
-    }
-
     /// Returns a report for each instance whose effect is known and differs from the last report.
     fn report_changed_effects(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
@@ -323,6 +356,28 @@ impl Tracker {
         }
 
         actions
+    }
+
+    /// Adds an action for each script, check and process count that is due at the offset `elapsed`.
+    ///
+    /// Runs of one script or check never overlap, and missed runs are skipped.
+    fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
+        for schedule in self.schedules.values_mut() {
+            if !schedule.running && schedule.next_run <= elapsed {
+                schedule.running = true;
+                schedule.next_run = elapsed + schedule.interval;
+                actions.push(schedule.action.clone());
+            }
+        }
+
+        if self.next_process_poll.is_some_and(|due| due <= elapsed) {
+            self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
+            for target in self.targets.keys() {
+                if let TrackTarget::Process(process) = target {
+                    actions.push(Action::CountProcesses(process.clone()));
+                }
+            }
+        }
     }
 
     /// When [`Event::Tick`] is due.
@@ -349,6 +404,34 @@ impl Tracker {
             .iter()
             .map(|track| track_status(track, &self.targets[&track.target]))
             .collect()
+    }
+}
+
+/// Records results in the states of the targets.
+impl Tracker {
+    fn record_event(&mut self, now: LeaseInstant, event: Event) {
+        match event {
+            Event::RunFinished(target, result) => self.record_run(target, result),
+            Event::FileRead(path, result) => self.record_file(now, path, result),
+            Event::Interface { name, up } => {
+                let reason = (!up).then(|| "link down or no carrier".to_owned());
+                self.record(&TrackTarget::Interface(name), up.into(), reason);
+            }
+            Event::Bfd { name, up, reason } => {
+                let reason = if up { None } else { reason };
+                self.record(&TrackTarget::Bfd(name), up.into(), reason);
+            }
+            Event::ProcessesCounted(process, Ok(count)) => {
+                self.record_process_count(now, process, count);
+            }
+            // A failure to list processes leaves the state unchanged.
+            Event::ProcessesCounted(process, Err(error)) => {
+                if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
+                    state.reason = Some(error.to_string());
+                }
+            }
+            Event::Tick => {}
+        }
     }
 
     /// Replaces the state of `target`, if it is tracked.
@@ -432,86 +515,6 @@ impl Tracker {
             state.reason = result.err();
         }
     }
-
-    /// Adds an action for each script, check and process count that is due at the offset `elapsed`.
-    ///
-    /// Runs of one script or check never overlap, and missed runs are skipped.
-    fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
-        for schedule in self.schedules.values_mut() {
-            if !schedule.running && schedule.next_run <= elapsed {
-                schedule.running = true;
-                schedule.next_run = elapsed + schedule.interval;
-                actions.push(schedule.action.clone());
-            }
-        }
-
-        if self.next_process_poll.is_some_and(|due| due <= elapsed) {
-            self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
-            for target in self.targets.keys() {
-                if let TrackTarget::Process(process) = target {
-                    actions.push(Action::CountProcesses(process.clone()));
-                }
-            }
-        }
-    }
-}
-
-impl TrackingInstance {
-    /// Computes the combined effect of the tracked objects on this instance.
-    ///
-    /// Returns `None` while a required first result is missing, unless another object has
-    /// already caused FAULT.
-    #[expect(
-        clippy::mutable_key_type,
-        reason = "the cache inside a regular expression does not affect the order"
-    )]
-    fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
-        let mut priority = i64::from(self.base_priority);
-        let mut incomplete = false;
-        let mut provisional = false;
-        let mut assumed_fault = false;
-
-        for track in &self.tracks {
-            let state = &targets[&track.target];
-            match (state.value, &track.target) {
-                (Some(value), _) => match priority_delta(track, value) {
-                    Some(delta) => priority += delta,
-                    None if state.assumed => assumed_fault = true,
-                    None => return Some(TrackEffect::Fault),
-                },
-                // As in keepalived, a weighted script starts without effect, and a weighted BFD
-                // session starts down.
-                (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => {
-                    provisional = true;
-                }
-                (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
-                    priority += priority_delta(track, DOWN).unwrap_or(0);
-                    provisional = true;
-                }
-                (None, _) => incomplete = true,
-            }
-        }
-
-        if incomplete {
-            return None;
-        }
-        if assumed_fault {
-            return Some(TrackEffect::Fault);
-        }
-
-        let priority = match self.base_priority {
-            OWNER_PRIORITY => OWNER_PRIORITY,
-            _ => {
-                let clamped = priority.clamp(MIN_PRIORITY.into(), MAX_PRIORITY.into());
-                u8::try_from(clamped).unwrap_or(MIN_PRIORITY)
-            }
-        };
-        if provisional {
-            Some(TrackEffect::Provisional(priority))
-        } else {
-            Some(TrackEffect::Priority(priority))
-        }
-    }
 }
 
 fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
@@ -530,7 +533,7 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
     };
     let failing = match delta {
         None | Some(..0) => true,
-        Some(0) => has_other_state_bonus(track, state),
+        Some(0) => would_gain_in_opposite_state(track, state),
         Some(1..) => false,
     };
 
@@ -550,7 +553,7 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
 }
 
 /// Whether an object that is up or down would raise the priority if it were in the opposite state.
-fn has_other_state_bonus(track: &Track, state: &TargetState) -> bool {
+fn would_gain_in_opposite_state(track: &Track, state: &TargetState) -> bool {
     if matches!(track.target, TrackTarget::File(_)) {
         return false;
     }
@@ -560,12 +563,6 @@ fn has_other_state_bonus(track: &Track, state: &TargetState) -> bool {
 
     let opposite = if value == UP { DOWN } else { UP };
     priority_delta(track, opposite).is_some_and(|delta| delta > 0)
-}
-
-/// The name of `process` in the debouncer. It covers all settings, so a reload that changes one of
-/// them starts with a fresh state.
-fn debounce_key(process: &TrackProcess) -> String {
-    format!("{process:?}")
 }
 
 /// The amount that `track` adds to the priority when its object has `value`, or `None` for FAULT.
@@ -578,11 +575,12 @@ pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
     let is_file = matches!(track.target, TrackTarget::File(_));
     if track.weight == 0 {
         let is_healthy = if is_file { value == 0 } else { up };
-        return if is_healthy == track.reverse {
-            None
+        let is_fault = if track.reverse {
+            is_healthy
         } else {
-            Some(0)
+            !is_healthy
         };
+        return if is_fault { None } else { Some(0) };
     }
 
     if is_file {
@@ -596,4 +594,10 @@ pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
     // A positive weight applies while the object is up, and a negative one while it is down.
     let applies = if track.weight > 0 { up } else { !up };
     Some(if applies { weight } else { 0 })
+}
+
+/// The name of `process` in the debouncer. It covers all settings, so a reload that changes one of
+/// them starts with a fresh state.
+fn debounce_key(process: &TrackProcess) -> String {
+    format!("{process:?}")
 }

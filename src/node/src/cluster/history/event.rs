@@ -9,6 +9,8 @@ use utoipa::ToSchema;
 
 /// The maximum length of a subject or message, in characters. Longer texts are cut.
 const MAX_TEXT_LENGTH: usize = 1000;
+/// The times of events are truncated to milliseconds.
+const SUBSECOND_DIGITS: u16 = 3;
 /// The event code for a holder that stopped serving while the replicated state could not change.
 pub(super) const INTERRUPTED: &str = "vip_interrupted";
 /// Like [`INTERRUPTED`], for one of several directors that announce an anycast VIP.
@@ -194,7 +196,7 @@ pub enum TransferCause {
     Released,
 }
 
-/// An event that has not been recorded yet.
+/// An event that has not been recorded yet. Recording it fills in `sequence` and `node`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewEvent(pub(super) Event);
 
@@ -209,7 +211,7 @@ impl NewEvent {
     ) -> Self {
         Self(Event {
             sequence: 0,
-            time: Utc::now().trunc_subsecs(3),
+            time: Utc::now().trunc_subsecs(SUBSECOND_DIGITS),
             node: String::new(),
             kind,
             code: code.to_owned(),
@@ -264,7 +266,7 @@ impl NewEvent {
     /// Sets the time at which the event happened, if that was before it was detected.
     pub fn at(self, time: DateTime<Utc>) -> Self {
         Self(Event {
-            time: time.trunc_subsecs(3),
+            time: time.trunc_subsecs(SUBSECOND_DIGITS),
             ..self.0
         })
     }

@@ -80,30 +80,6 @@ impl State {
     }
 }
 
-/// Makes the texts of a received event safe to print.
-fn sanitize_event(event: &mut Event) {
-    let Event {
-        node,
-        code,
-        subject,
-        message,
-        vips,
-        transfer,
-        ..
-    } = event;
-    for text in [node, code, subject, message].into_iter().chain(vips) {
-        *text = single_line(text);
-    }
-
-    if let Some(transfer) = transfer {
-        let names = [&mut transfer.from, &mut transfer.to, &mut transfer.lease];
-        for name in names.into_iter().flatten() {
-            *name = single_line(name);
-        }
-        transfer.reason = single_line(&transfer.reason);
-    }
-}
-
 impl History {
     /// Creates an empty history that is neither stored nor replicated.
     #[cfg(test)]
@@ -129,11 +105,22 @@ impl History {
         }))
     }
 
+    pub(super) fn node(&self) -> NodeId {
+        self.0.node
+    }
+
     /// The name of this node.
     pub fn node_name(&self) -> &str {
         &self.0.name
     }
 
+    pub(super) fn local_changes(&self) -> watch::Receiver<()> {
+        self.0.local_changes.subscribe()
+    }
+}
+
+/// The event log.
+impl History {
     /// Adds an event to the history of all nodes.
     pub fn record(&self, NewEvent(event): NewEvent) {
         let event = Arc::new(Event {
@@ -168,24 +155,52 @@ impl History {
         self.read_log(|log| log.last_transfer(group).cloned())
     }
 
-    /// Publishes this node's problems to its peers.
-    pub fn set_problems(&self, problems: Vec<Problem>) {
-        let mut state = lock(&self.0.state);
-        let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
-        if current.problems == problems {
-            return;
+    /// Calls `read` with the log, while holding the lock.
+    pub(super) fn read_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
+        read(&lock(&self.0.state).log)
+    }
+
+    pub(super) fn seen(&self) -> VersionVector {
+        self.read_log(|log| log.seen().clone())
+    }
+
+    /// Adds the records of a peer, and makes their texts safe to print.
+    pub(super) fn merge(&self, mut records: Vec<Record>) {
+        for record in &mut records {
+            sanitize_event(Arc::make_mut(&mut record.event));
         }
 
-        let version = state.next_version();
-        state.replace_report(self.0.node, ProblemReport { version, problems });
-        self.0.local_changes.send_replace(());
+        self.change_log(|state| {
+            // Drop records that claim to come from this process, which already has all of its own.
+            // A forged one with a high version would make later real events look like duplicates.
+            let own_start = Version {
+                number: 0,
+                ..state.version
+            };
+            records.retain(|record| record.origin != self.0.node || record.version < own_start);
+
+            for record in records {
+                state.log.insert(record);
+            }
+        });
     }
 
-    /// The problems that `node` last reported. They are out of date while it is unreachable.
-    pub fn problems_of(&self, node: NodeId) -> Vec<Problem> {
-        self.report_of(node).problems.clone()
-    }
+    /// Applies `change` under the lock, and notifies the subscribers if it has added an event.
+    fn change_log(&self, change: impl FnOnce(&mut State)) {
+        let mut state = lock(&self.0.state);
+        change(&mut state);
 
+        let last = state.log.last_sequence();
+        self.0.last_sequence.send_if_modified(|published| {
+            let has_changed = *published != last;
+            *published = last;
+            has_changed
+        });
+    }
+}
+
+/// The start and the end of this process.
+impl History {
     /// Records the start of this process. Returns whether the previous process crashed, that is,
     /// ended without recording a stop or a restart.
     pub(super) fn record_start(&self) -> bool {
@@ -248,43 +263,26 @@ impl History {
             message,
         ));
     }
+}
 
-    pub(super) fn node(&self) -> NodeId {
-        self.0.node
-    }
-
-    pub(super) fn local_changes(&self) -> watch::Receiver<()> {
-        self.0.local_changes.subscribe()
-    }
-
-    /// Calls `read` with the log, while holding the lock.
-    pub(super) fn read_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
-        read(&lock(&self.0.state).log)
-    }
-
-    pub(super) fn seen(&self) -> VersionVector {
-        self.read_log(|log| log.seen().clone())
-    }
-
-    /// Adds the records of a peer, and makes their texts safe to print.
-    pub(super) fn merge(&self, mut records: Vec<Record>) {
-        for record in &mut records {
-            sanitize_event(Arc::make_mut(&mut record.event));
+/// The problem reports.
+impl History {
+    /// Publishes this node's problems to its peers.
+    pub fn set_problems(&self, problems: Vec<Problem>) {
+        let mut state = lock(&self.0.state);
+        let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
+        if current.problems == problems {
+            return;
         }
 
-        self.change_log(|state| {
-            // Drop records that claim to come from this process, which already has all of its own.
-            // A forged one with a high version would make later real events look like duplicates.
-            let own_start = Version {
-                number: 0,
-                ..state.version
-            };
-            records.retain(|record| record.origin != self.0.node || record.version < own_start);
+        let version = state.next_version();
+        state.replace_report(self.0.node, ProblemReport { version, problems });
+        self.0.local_changes.send_replace(());
+    }
 
-            for record in records {
-                state.log.insert(record);
-            }
-        });
+    /// The problems that `node` last reported. They are out of date while it is unreachable.
+    pub fn problems_of(&self, node: NodeId) -> Vec<Problem> {
+        self.report_of(node).problems.clone()
     }
 
     /// The current report of `node`, or an empty one if it has sent none.
@@ -348,18 +346,29 @@ impl History {
             state.replace_report(node, report);
         }
     }
+}
 
-    /// Applies `change` under the lock, and notifies the subscribers if it has added an event.
-    fn change_log(&self, change: impl FnOnce(&mut State)) {
-        let mut state = lock(&self.0.state);
-        change(&mut state);
+/// Makes the texts of a received event safe to print.
+fn sanitize_event(event: &mut Event) {
+    let Event {
+        node,
+        code,
+        subject,
+        message,
+        vips,
+        transfer,
+        ..
+    } = event;
+    for text in [node, code, subject, message].into_iter().chain(vips) {
+        *text = single_line(text);
+    }
 
-        let last = state.log.last_sequence();
-        self.0.last_sequence.send_if_modified(|published| {
-            let has_changed = *published != last;
-            *published = last;
-            has_changed
-        });
+    if let Some(transfer) = transfer {
+        let names = [&mut transfer.from, &mut transfer.to, &mut transfer.lease];
+        for name in names.into_iter().flatten() {
+            *name = single_line(name);
+        }
+        transfer.reason = single_line(&transfer.reason);
     }
 }
 

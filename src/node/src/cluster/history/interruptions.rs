@@ -50,7 +50,7 @@ pub struct InterruptionTracker {
     /// Whether the previous process ended without a stop.
     follows_crash: bool,
     /// The leases in the previous sample. `None` before the first sample.
-    groups: Option<BTreeMap<LeaseId, Service>>,
+    leases: Option<BTreeMap<LeaseId, ServingState>>,
 }
 
 /// Identifies one grant of a group's lease.
@@ -62,7 +62,7 @@ struct LeaseId {
 
 /// Whether this node serves the VIPs of a lease.
 #[derive(Clone, Copy)]
-enum Service {
+enum ServingState {
     /// The lease was granted, and its VIPs have not been served yet.
     New,
     /// The VIPs are served, and the lease runs at least until this time.
@@ -88,7 +88,7 @@ impl InterruptionTracker {
         Self {
             node: node.to_owned(),
             follows_crash,
-            groups: None,
+            leases: None,
         }
     }
 
@@ -101,8 +101,8 @@ impl InterruptionTracker {
         time: DateTime<Utc>,
         sample: LeaseSample,
     ) -> Vec<NewEvent> {
-        let previous = self.groups.take();
-        let mut groups = BTreeMap::new();
+        let previous = self.leases.take();
+        let mut leases = BTreeMap::new();
         let mut events = Vec::new();
 
         for (group, held) in sample.groups {
@@ -110,10 +110,10 @@ impl InterruptionTracker {
                 group,
                 token: held.token,
             };
-            let service = match &previous {
-                Some(previous) => previous.get(&key).copied().unwrap_or(Service::New),
+            let state = match &previous {
+                Some(previous) => previous.get(&key).copied().unwrap_or(ServingState::New),
                 // The gate of the previous process can stay open for one more lease duration.
-                None => Service::Uncertain {
+                None => ServingState::Uncertain {
                     since: time,
                     confirmed_at: now + sample.ttl,
                     is_inherited: true,
@@ -128,43 +128,47 @@ impl InterruptionTracker {
             };
 
             let next = if held.is_served {
-                if let Some(event) = self.describe_return(&lease, service) {
+                if let Some(event) = self.describe_return(&lease, state) {
                     events.push(event.at(time));
                 }
-                Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default())
+                ServingState::Served(
+                    time + TimeDelta::from_std(sample.remaining).unwrap_or_default(),
+                )
             } else {
-                match service {
-                    Service::Served(until) => Service::Uncertain {
+                match state {
+                    ServingState::Served(until) => ServingState::Uncertain {
                         since: until.min(time),
                         confirmed_at: now + CONFIRMATION_TIME,
                         is_inherited: false,
                     },
-                    Service::Uncertain {
+                    ServingState::Uncertain {
                         since,
                         confirmed_at,
                         is_inherited,
                     } if now.reached(confirmed_at) => {
                         events.push(lease.describe_interruption(is_inherited).at(since));
-                        Service::Interrupted
+                        ServingState::Interrupted
                     }
-                    Service::New | Service::Uncertain { .. } | Service::Interrupted => service,
+                    ServingState::New
+                    | ServingState::Uncertain { .. }
+                    | ServingState::Interrupted => state,
                 }
             };
-            groups.insert(key, next);
+            leases.insert(key, next);
         }
 
-        self.groups = Some(groups);
+        self.leases = Some(leases);
         events
     }
 
     /// Returns the event for a served `lease`, if its `previous` state may have been an outage.
-    fn describe_return(&self, lease: &OwnLease<'_>, previous: Service) -> Option<NewEvent> {
+    fn describe_return(&self, lease: &OwnLease<'_>, previous: ServingState) -> Option<NewEvent> {
         match previous {
-            Service::Interrupted => Some(lease.describe_resumption()),
-            Service::Uncertain { is_inherited, .. } if is_inherited && self.follows_crash => {
+            ServingState::Interrupted => Some(lease.describe_resumption()),
+            ServingState::Uncertain { is_inherited, .. } if is_inherited && self.follows_crash => {
                 Some(lease.describe_crash_recovery())
             }
-            Service::New | Service::Served(_) | Service::Uncertain { .. } => None,
+            ServingState::New | ServingState::Served(_) | ServingState::Uncertain { .. } => None,
         }
     }
 }

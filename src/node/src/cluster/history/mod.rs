@@ -6,6 +6,14 @@
 //! Other threads record and read events through a [`History`], which holds the `log` in memory. The
 //! [`HistoryTask`] stores that log in a `file`, and runs the `replication`. The modules
 //! `transfers`, `members` and `interruptions` derive events from changes of state.
+//!
+//! # The path of an event
+//!
+//! 1. The status monitor samples this node's problems, and records when they begin and end.
+//! 2. `replication` sends new events and the current problems to the peers.
+//! 3. `transfers` finds a change of holder in the replicated state, with the cause that its log
+//!    entry recorded. The previous holder's problems add the details.
+//! 4. `log` drops the copies that several nodes have recorded, and `file` stores the rest.
 
 mod event;
 mod file;

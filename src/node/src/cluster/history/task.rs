@@ -203,6 +203,7 @@ struct Recorder {
     config: watch::Receiver<Arc<Config>>,
     /// The last view that was examined.
     view: ClusterView,
+    /// The changes that wait to be recorded, oldest first.
     pending: Vec<HolderChange>,
 }
 
@@ -246,9 +247,10 @@ impl Recorder {
                     }
                 }
                 Some(count) = wait_until_due(batch.as_mut()) => {
-                    // Later changes get a full delay of their own.
                     self.record_transfers(count);
                     batch = None;
+                    // Makes the first branch start a batch for the changes that are still pending,
+                    // which get a full delay of their own.
                     views.mark_changed();
                 }
                 request = flushes.recv() => {
@@ -287,6 +289,8 @@ impl Recorder {
         ));
     }
 
+    /// Compares `view` with the previous one. Membership events are recorded at once, and only by
+    /// the leader. Changes of holders are added to `pending`.
     fn examine(&mut self, view: ClusterView) {
         let before = std::mem::replace(&mut self.view, view);
 
@@ -317,6 +321,8 @@ impl Recorder {
         let links = LazyCell::new(|| peer_links(&live_facts(&facts)));
 
         for change in self.pending.drain(..count) {
+            // This node may not have the group in its configuration, so fall back on the instances
+            // that the directors gossip, and then on the group's name.
             let mut vips = config.instances_of(&change.group);
             if vips.is_empty() {
                 vips.extend(links.instances_of(&change.group).cloned());

@@ -110,7 +110,8 @@ impl MembershipManager {
             incarnation: member.incarnation,
         };
         let proposer = proposer.clone();
-        tokio::spawn(async move { proposer.propose(command, Duration::ZERO).await.is_ok() });
+        let retry_for = Duration::ZERO;
+        tokio::spawn(async move { proposer.propose(command, retry_for).await.is_ok() });
     }
 
     /// Transfers leadership to another voter, if this node is the leader.

@@ -80,7 +80,7 @@ pub async fn maintain(
             }
 
             if view.state.was_removed(*peer) {
-                warn_once(&mut reported_removed, *peer, refusal);
+                report_removed_peer(&mut reported_removed, *peer, refusal);
             } else {
                 has_unknown_peer = true;
             }
@@ -110,6 +110,7 @@ struct Installer {
     registered: BTreeMap<NodeId, Peer>,
     /// The list in use: `registered`, with the new address of each member that has moved.
     installed: BTreeMap<NodeId, Peer>,
+    /// Passes the installed list to [`save_lists`].
     unsaved: watch::Sender<BTreeMap<NodeId, Peer>>,
 }
 
@@ -136,7 +137,7 @@ impl Installer {
 }
 
 /// Logs the refusal of the removed node `peer`, unless it is already in `reported`.
-fn warn_once(reported: &mut BTreeSet<NodeId>, peer: NodeId, refusal: &RefusedPeer) {
+fn report_removed_peer(reported: &mut BTreeSet<NodeId>, peer: NodeId, refusal: &RefusedPeer) {
     let is_first_refusal = reported.insert(peer);
     if is_first_refusal {
         tracing::warn!(
@@ -180,6 +181,31 @@ fn add_later_directors(
     }
 }
 
+/// Returns the newer of the two lists. A local list without `node` predates that node's join, and
+/// is never selected.
+fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList) -> &'a MemberList {
+    if local.applied >= received.applied && local.members.contains_key(&node) {
+        local
+    } else {
+        received
+    }
+}
+
+/// Requests the list of each connected peer, until one is from a log index above `newer_than`.
+async fn request_list(mesh: &Mesh, newer_than: u64) -> Option<MemberList> {
+    let connectivity = mesh.connectivity().borrow().clone();
+    for (node, peer) in connectivity {
+        if peer.outgoing.is_some()
+            && let Ok(list) = rpc::call(mesh, node, GetMembers, REQUEST_TIMEOUT).await
+            && list.applied > newer_than
+        {
+            return Some(list);
+        }
+    }
+
+    None
+}
+
 /// Keeps `members.toml` current, so that the node finds its peers after it has lost its log.
 async fn save_lists(data_dir: PathBuf, mut lists: watch::Receiver<BTreeMap<NodeId, Peer>>) {
     while lists.changed().await.is_ok() {
@@ -204,31 +230,6 @@ pub async fn reset_backoff_on_reconnect(mesh: Mesh, raft: Raft) {
         }
         previous = connected;
     }
-}
-
-/// Returns the newer of the two lists. A local list without `node` predates that node's join, and
-/// is never selected.
-fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList) -> &'a MemberList {
-    if local.applied >= received.applied && local.members.contains_key(&node) {
-        local
-    } else {
-        received
-    }
-}
-
-/// Requests the list of each connected peer, until one is from a log index above `newer_than`.
-async fn request_list(mesh: &Mesh, newer_than: u64) -> Option<MemberList> {
-    let connectivity = mesh.connectivity().borrow().clone();
-    for (node, peer) in connectivity {
-        if peer.outgoing.is_some()
-            && let Ok(list) = rpc::call(mesh, node, GetMembers, REQUEST_TIMEOUT).await
-            && list.applied > newer_than
-        {
-            return Some(list);
-        }
-    }
-
-    None
 }
 
 #[cfg(test)]

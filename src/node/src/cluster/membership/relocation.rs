@@ -89,13 +89,13 @@ impl Relocations {
         local_address: &MeshAddress,
     ) -> Result<(), RelocationError> {
         self.insert(node, address);
-        wait_for_peer(mesh, node, CONNECT_TIMEOUT, |peer| peer.outgoing.is_some()).await?;
+        wait_for_peer(mesh, node, |peer| peer.outgoing.is_some()).await?;
 
         // The member reconnects when it has the address, so its reply may be lost.
         rpc::call(mesh, node, Relocate(local_address.clone()), REQUEST_TIMEOUT)
             .await
             .ok();
-        wait_for_peer(mesh, node, CONNECT_TIMEOUT, PeerConnectivity::is_up).await
+        wait_for_peer(mesh, node, PeerConnectivity::is_up).await
     }
 
     /// Records that `node` is now at `address`.
@@ -141,16 +141,15 @@ impl Relocations {
     }
 }
 
-/// Waits up to `limit` until the connectivity of `node` meets `condition`.
+/// Waits up to [`CONNECT_TIMEOUT`] until the connectivity of `node` meets `condition`.
 async fn wait_for_peer(
     mesh: &Mesh,
     node: NodeId,
-    limit: Duration,
     condition: fn(&PeerConnectivity) -> bool,
 ) -> Result<(), RelocationError> {
     let mut connectivity = mesh.connectivity();
     let reached = connectivity.wait_for(|peers| peers.get(&node).is_some_and(condition));
-    if timeout(limit, reached).await.is_ok() {
+    if timeout(CONNECT_TIMEOUT, reached).await.is_ok() {
         return Ok(());
     }
 

@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 /// The number of heartbeats from the peer that may wait for an answer. Further ones get none.
-const MAX_QUEUED_REQUESTS: usize = 8;
+const MAX_QUEUED_HEARTBEATS: usize = 8;
 
 /// Returns whether this node could serve a VIP that no other host advertises.
 pub type VipCheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
@@ -69,7 +69,7 @@ impl PowerHandle {
             record: stored,
             error: None,
         });
-        let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_HEARTBEATS);
         let task = PowerTask {
             config,
             view: cluster.raft.view(),
@@ -222,6 +222,8 @@ impl PowerTask {
         (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
     }
 
+    // Heartbeats.
+
     /// Returns a future that sends one heartbeat at `send_at`, and waits for the result.
     fn send_heartbeat(
         &self,
@@ -297,6 +299,8 @@ impl PowerTask {
         reply.send(answer).ok();
     }
 
+    // The fence agent.
+
     /// Starts or kills the agent to match [`PowerFencing::agent_task`].
     ///
     /// `settings` is `None` while power fencing is inactive.
@@ -304,8 +308,10 @@ impl PowerTask {
         // The peer is powered off only once that decision is on disk. A node that cannot store its
         // decision could not take over either.
         let is_stored = self.stored == self.fencing.as_ref().map(PowerFencing::record);
-        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
-        let task = task.filter(|task| is_stored || *task != AgentTask::PowerOff);
+        let mut task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
+        if task == Some(AgentTask::PowerOff) && !is_stored {
+            task = None;
+        }
         self.kill_other_agent(task);
 
         if self.agent.is_some() {
@@ -357,6 +363,8 @@ impl PowerTask {
             }
         }
     }
+
+    // The record.
 
     /// Writes the record to disk if it has changed, and publishes the status.
     ///

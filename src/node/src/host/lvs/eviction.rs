@@ -124,6 +124,8 @@ impl Evictor {
                 && service.eviction.expires_flows
                 && !service.servers.contains_key(server)
             {
+                // Overwriting loses nothing: one expiry covers the removed servers of all services,
+                // and it only needs the name of any loaded scheduler.
                 self.pending_expiry = Some(service.settings.scheduler.clone());
             }
         }

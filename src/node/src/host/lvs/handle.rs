@@ -21,6 +21,8 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the takeover of a VIP waits for its services in total. This is enough for about 100,000
 /// real servers on a slow machine.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a reload waits for the kernel to load its schedulers.
+const LOAD_SCHEDULERS_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -94,7 +96,9 @@ impl Lvs {
             let (done, loaded) = channel();
             self.send(Command::LoadSchedulers(schedulers(config), done));
             // A timeout does not show that a scheduler is missing.
-            return loaded.recv_timeout(ENABLE_TIMEOUT).unwrap_or(Ok(()));
+            return loaded
+                .recv_timeout(LOAD_SCHEDULERS_TIMEOUT)
+                .unwrap_or(Ok(()));
         }
 
         if config.services.is_empty() {
@@ -116,7 +120,9 @@ impl Lvs {
                 ready_tx.send(Ok(reconciler.programmed().clone())).ok();
                 reconciler.run();
             }
-            Err(error) => drop(ready_tx.send(Err(error))),
+            Err(error) => {
+                ready_tx.send(Err(error)).ok();
+            }
         };
         std::thread::Builder::new()
             .name("ipvs".to_owned())

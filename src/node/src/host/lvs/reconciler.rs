@@ -45,10 +45,13 @@ pub enum LvsError {
     )]
     Unsupported,
     #[error(
-        "cannot load the IPVS scheduler {0}: {1}; check that the kernel module ip_vs_{0} is \
-         installed"
+        "cannot load the IPVS scheduler {name}: {cause}; check that the kernel module \
+         ip_vs_{name} is installed"
     )]
-    Scheduler(&'static str, KernelError),
+    Scheduler {
+        name: &'static str,
+        cause: KernelError,
+    },
     #[error("cannot program the configured services: {0}")]
     Kernel(Arc<KernelError>),
     #[error(
@@ -93,6 +96,27 @@ pub(super) enum Command {
     UpdateServices(DesiredServices),
     Configure(Scope, IpvsConfig),
     LoadSchedulers(BTreeSet<&'static str>, Sender<Result<(), LvsError>>),
+}
+
+/// Whether a command may interrupt [`Reconciler::read_table`].
+#[derive(Clone, Copy)]
+enum ReadMode {
+    /// All commands wait.
+    Uninterrupted,
+    /// Only changes of the desired services wait.
+    Interruptible,
+}
+
+impl ReadMode {
+    fn is_interrupted_by(self, command: &Command) -> bool {
+        match self {
+            Self::Uninterrupted => false,
+            Self::Interruptible => !matches!(
+                command,
+                Command::SetServices(_) | Command::UpdateServices(_)
+            ),
+        }
+    }
 }
 
 /// The parts of the configuration that the thread starts with.
@@ -227,6 +251,8 @@ impl Reconciler {
         }
     }
 
+    // Commands.
+
     /// Waits for a command until the next audit, or until a running resync needs to be polled.
     fn next_command(&mut self, next_audit: Instant) -> Result<Command, RecvTimeoutError> {
         let until_audit = next_audit.saturating_duration_since(Instant::now());
@@ -301,8 +327,10 @@ impl Reconciler {
             tracing::error!(%error, "cannot remove an IPVS service that is no longer configured");
         }
         self.tables.set_scope(scope);
-        self.read_table(|_| true);
+        self.read_table(ReadMode::Uninterrupted);
     }
+
+    // Writing to the kernel.
 
     /// Programs the target table. Returns early if a command arrives, so that releasing one VIP
     /// does not wait for thousands of servers of another.
@@ -359,7 +387,7 @@ impl Reconciler {
             self.tables.record_applied(batch);
         } else {
             self.tables.request_full_comparison();
-            self.read_table(|_| true);
+            self.read_table(ReadMode::Uninterrupted);
         }
 
         let mut result = Ok(());
@@ -413,10 +441,12 @@ impl Reconciler {
         });
     }
 
+    // Reading from the kernel.
+
     /// Refreshes the copy of the kernel's table, and the statistics. Returns whether it finished.
     ///
-    /// It stops after an error, or when a command arrives for which `can_wait` returns false.
-    fn read_table(&mut self, can_wait: impl Fn(&Command) -> bool) -> bool {
+    /// It stops after an error, or when `mode` lets a command interrupt it.
+    fn read_table(&mut self, mode: ReadMode) -> bool {
         let mut table = Table::new();
         let mut stats = TableStats::new();
         let visit = |key, mut service: Service, service_stats| {
@@ -434,7 +464,10 @@ impl Reconciler {
             self.progress.advance();
 
             self.backlog.extend(self.commands.try_iter());
-            self.backlog.iter().all(&can_wait)
+            !self
+                .backlog
+                .iter()
+                .any(|command| mode.is_interrupted_by(command))
         };
         let result = self
             .progress
@@ -461,13 +494,7 @@ impl Reconciler {
     /// Reverts external changes and retries failed ones.
     fn audit(&mut self) {
         let expected = self.programmed().clone();
-        let can_wait = |command: &Command| {
-            matches!(
-                command,
-                Command::SetServices(_) | Command::UpdateServices(_)
-            )
-        };
-        if !self.read_table(can_wait) {
+        if !self.read_table(ReadMode::Interruptible) {
             return;
         }
 
@@ -499,7 +526,7 @@ pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
 fn load_schedulers(ipvs: &mut Ipvs, schedulers: &BTreeSet<&'static str>) -> Result<(), LvsError> {
     for name in schedulers {
         ipvs.load_scheduler(name)
-            .map_err(|error| LvsError::Scheduler(name, error))?;
+            .map_err(|cause| LvsError::Scheduler { name, cause })?;
     }
     Ok(())
 }

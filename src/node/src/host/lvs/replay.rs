@@ -64,5 +64,8 @@ fn run(requests: &Receiver<ReplayRequest>) {
                 tracing::warn!(%error, "IPVS connection replay failed; idle connections may break");
             }
         }
+
+        // Signals completion to the senders of the requests.
+        drop(waiters);
     }
 }

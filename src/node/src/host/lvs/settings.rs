@@ -62,9 +62,9 @@ impl GlobalSettings {
 
         // Any difference from the previous reconciliation is an external change.
         let running = ipvs.sync_daemons()?;
-        let (stopped, started) = diff_daemons(&self.daemons, &running);
-        repaired += u64::try_from(stopped.len() + started.len()).unwrap_or(u64::MAX);
-        let (mut stop, start) = diff_daemons(&running, &desired_daemons(sync, enabled));
+        let external = diff_daemons(&self.daemons, &running);
+        repaired += u64::try_from(external.stop.len() + external.start.len()).unwrap_or(u64::MAX);
+        let mut changes = diff_daemons(&running, &desired_daemons(sync, enabled));
 
         if self.resync.is_none() && self.resync_requested {
             self.resync_requested = false;
@@ -72,14 +72,14 @@ impl GlobalSettings {
         }
 
         if self.resync.is_some() {
-            stop.retain(|role| *role != SyncRole::Backup);
+            changes.stop.retain(|role| *role != SyncRole::Backup);
         }
         self.daemons = running
             .into_iter()
-            .filter(|daemon| !stop.contains(&daemon.role))
+            .filter(|daemon| !changes.stop.contains(&daemon.role))
             .collect();
 
-        self.switch_daemons(ipvs, stop, start)?;
+        self.switch_daemons(ipvs, changes)?;
         Ok(repaired)
     }
 
@@ -88,16 +88,15 @@ impl GlobalSettings {
     fn switch_daemons(
         &mut self,
         ipvs: &mut Ipvs,
-        stop: Vec<SyncRole>,
-        start: Vec<SyncDaemon>,
+        changes: DaemonChanges,
     ) -> Result<(), KernelError> {
         let mut result = Ok(());
-        for role in stop {
+        for role in changes.stop {
             if let Err(error) = ipvs.stop_sync(role) {
                 result = Err(error);
             }
         }
-        for daemon in start {
+        for daemon in changes.start {
             match ipvs.start_sync(&daemon) {
                 Ok(()) => self.daemons.push(daemon),
                 Err(error) => result = Err(error),
@@ -245,14 +244,20 @@ fn sync_daemon(sync: &IpvsSyncConfig, role: SyncRole) -> SyncDaemon {
     }
 }
 
-/// Returns the daemons to stop and the daemons to start.
-fn diff_daemons(
-    running: &[SyncDaemon],
-    desired: &[SyncDaemon],
-) -> (Vec<SyncRole>, Vec<SyncDaemon>) {
+/// The steps that turn one set of sync daemons into another.
+#[derive(Debug, PartialEq, Eq)]
+struct DaemonChanges {
+    stop: Vec<SyncRole>,
+    start: Vec<SyncDaemon>,
+}
+
+fn diff_daemons(running: &[SyncDaemon], desired: &[SyncDaemon]) -> DaemonChanges {
     let stop = missing_from(running, desired).map(|daemon| daemon.role);
     let start = missing_from(desired, running).cloned();
-    (stop.collect(), start.collect())
+    DaemonChanges {
+        stop: stop.collect(),
+        start: start.collect(),
+    }
 }
 
 /// The `daemons` that have no equivalent in `others`.
@@ -297,16 +302,25 @@ mod tests {
         );
         assert_eq!(
             diff_daemons(&backup, &master),
-            (vec![SyncRole::Backup], master.clone())
+            DaemonChanges {
+                stop: vec![SyncRole::Backup],
+                start: master.clone()
+            }
         );
         assert_eq!(
             diff_daemons(&[], &master),
-            (Vec::new(), master.clone()),
+            DaemonChanges {
+                stop: Vec::new(),
+                start: master.clone()
+            },
             "a stopped backup is not stopped again"
         );
         assert_eq!(
             diff_daemons(&[], &backup),
-            (Vec::new(), backup.clone()),
+            DaemonChanges {
+                stop: Vec::new(),
+                start: backup.clone()
+            },
             "a stopped backup is restarted"
         );
         assert_eq!(
@@ -330,14 +344,23 @@ mod tests {
             ttl: Some(1),
             ..desired[0].clone()
         };
-        assert_eq!(diff_daemons(&[filled], &desired), (Vec::new(), Vec::new()));
+        assert_eq!(
+            diff_daemons(&[filled], &desired),
+            DaemonChanges {
+                stop: Vec::new(),
+                start: Vec::new()
+            }
+        );
         let elsewhere = SyncDaemon {
             interface: "eth0".to_owned(),
             ..desired[0].clone()
         };
         assert_eq!(
             diff_daemons(&[elsewhere], &desired),
-            (vec![SyncRole::Backup], desired.clone())
+            DaemonChanges {
+                stop: vec![SyncRole::Backup],
+                start: desired.clone()
+            }
         );
     }
 

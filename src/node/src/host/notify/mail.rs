@@ -15,10 +15,16 @@ use tokio::time::timeout;
 enum MailError {
     #[error("the server is not of the form HOST:PORT")]
     Server,
-    #[error("invalid address {0}: {1}")]
-    Address(String, lettre::address::AddressError),
-    #[error("cannot read password file {0}: {1}")]
-    PasswordFile(PathBuf, std::io::Error),
+    #[error("invalid address {address}: {cause}")]
+    Address {
+        address: String,
+        cause: lettre::address::AddressError,
+    },
+    #[error("cannot read password file {path}: {cause}")]
+    PasswordFile {
+        path: PathBuf,
+        cause: std::io::Error,
+    },
     #[error(transparent)]
     Message(#[from] lettre::error::Error),
     #[error(transparent)]
@@ -87,7 +93,10 @@ fn build_transport(
 fn read_credentials(login: &MailLogin) -> Result<Credentials, MailError> {
     let contents = privsep::open_file(&login.password_file)
         .and_then(std::io::read_to_string)
-        .map_err(|error| MailError::PasswordFile(login.password_file.clone(), error))?;
+        .map_err(|cause| MailError::PasswordFile {
+            path: login.password_file.clone(),
+            cause,
+        })?;
     let password = contents.trim_end_matches(['\r', '\n']);
 
     Ok(Credentials::new(
@@ -119,7 +128,10 @@ fn build_message(config: &MailConfig, node: &str, mail: &Mail) -> Result<Message
 /// give only a user name, but SMTP requires a domain.
 fn parse_address(text: &str, default_domain: &str) -> Result<Address, MailError> {
     let (user, domain) = text.rsplit_once('@').unwrap_or((text, default_domain));
-    Address::new(user, domain).map_err(|error| MailError::Address(text.to_owned(), error))
+    Address::new(user, domain).map_err(|cause| MailError::Address {
+        address: text.to_owned(),
+        cause,
+    })
 }
 
 #[cfg(test)]

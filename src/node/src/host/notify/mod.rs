@@ -24,4 +24,4 @@ pub use fifo::{Fifo, FifoError, open_fifos};
 pub use leases::LeaseTracker;
 pub use notifier::{Mail, ServiceChange};
 pub use scripts::run_lifecycle_script;
-pub use task::NotifyHandle;
+pub use task::{FinishReason, NotifyHandle};

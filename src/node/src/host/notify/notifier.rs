@@ -58,8 +58,14 @@ pub(super) enum Action {
 pub(super) enum QueueId {
     Vip(Subject),
     /// A service, and optionally one of its real servers.
-    #[display("{_0}{}", _1.as_ref().map(|server| format!(" {server}")).unwrap_or_default())]
-    Service(String, Option<String>),
+    #[display(
+        "{service}{}",
+        server.as_ref().map(|server| format!(" {server}")).unwrap_or_default()
+    )]
+    Service {
+        service: String,
+        server: Option<String>,
+    },
 }
 
 /// One invocation of a notify script.
@@ -206,16 +212,6 @@ impl Notifier {
         std::mem::take(&mut self.actions)
     }
 
-    /// Starts the next script of `queue`, or removes the queue if it is empty.
-    fn start_next_script(&mut self, queue: QueueId) {
-        match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
-            Some(run) => self.actions.push(Action::Run(queue, run)),
-            None => {
-                self.queues.remove(&queue);
-            }
-        }
-    }
-
     /// The last event of each configured subject.
     fn current_states(&self) -> Vec<Event> {
         self.subjects
@@ -254,11 +250,12 @@ impl Notifier {
         }
 
         let config = state.config.clone();
-        if trigger.is_some() || config.priority_changes {
+        let is_priority_change = trigger.is_none();
+        if !is_priority_change || config.priority_changes {
             self.write_event(&event);
         }
         if should_mail {
-            self.mail(transition_mail(&event));
+            self.send_mail(transition_mail(&event));
         }
         self.enqueue_scripts(&event, trigger, &config);
     }
@@ -295,12 +292,6 @@ impl Notifier {
         }
     }
 
-    fn is_queued(&self, queue: &QueueId, run: &ScriptRun) -> bool {
-        self.queues
-            .get(queue)
-            .is_some_and(|waiting| waiting.contains(run))
-    }
-
     fn handle_service(&mut self, change: ServiceChange) {
         let ServiceChange {
             service,
@@ -315,7 +306,7 @@ impl Notifier {
             Some(server) => format!("RS {server} {service} {state}\n"),
             None => format!("VS {service} {state}\n"),
         };
-        self.write(FifoTopic::Services, line, None);
+        self.write_fifos(FifoTopic::Services, line, None);
 
         if let Some(body) = mail {
             let subject = match &server {
@@ -324,7 +315,7 @@ impl Notifier {
                 }
                 None => format!("Virtualserver {service} - {state}"),
             };
-            self.mail(Mail { subject, body });
+            self.send_mail(Mail { subject, body });
         }
 
         if let Some(command) = script {
@@ -333,18 +324,18 @@ impl Notifier {
                 token: None,
                 lease: None,
             };
-            self.enqueue(QueueId::Service(service, server), run);
+            self.enqueue(QueueId::Service { service, server }, run);
         }
     }
 
     fn write_event(&mut self, event: &Event) {
         let [subject_type, name, kind, priority] = script_arguments(event);
         let line = format!("{subject_type} \"{name}\" {kind} {priority}\n");
-        self.write(FifoTopic::Vips, line, required_lease(event));
+        self.write_fifos(FifoTopic::Vips, line, required_lease(event));
     }
 
     /// Emits `line` if any FIFO accepts `topic`. A FIFO without a topic accepts all.
-    fn write(&mut self, topic: FifoTopic, line: String, lease: Option<RequiredLease>) {
+    fn write_fifos(&mut self, topic: FifoTopic, line: String, lease: Option<RequiredLease>) {
         let mut topics = self.config.fifos.iter().map(|fifo| fifo.topic);
         if topics.any(|wanted| wanted.is_none_or(|wanted| wanted == topic)) {
             self.actions.push(Action::Write(topic, line, lease));
@@ -352,7 +343,7 @@ impl Notifier {
     }
 
     /// Emits a mail with keepalived's decorations, if mail is configured.
-    fn mail(&mut self, Mail { subject, body }: Mail) {
+    fn send_mail(&mut self, Mail { subject, body }: Mail) {
         let Some(config) = &self.config.mail else {
             return;
         };
@@ -377,6 +368,22 @@ impl Notifier {
             && let Some(oldest) = waiting.pop_front()
         {
             self.actions.push(Action::Dropped(queue, oldest));
+        }
+    }
+
+    fn is_queued(&self, queue: &QueueId, run: &ScriptRun) -> bool {
+        self.queues
+            .get(queue)
+            .is_some_and(|waiting| waiting.contains(run))
+    }
+
+    /// Starts the next script of `queue`, or removes the queue if it is empty.
+    fn start_next_script(&mut self, queue: QueueId) {
+        match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
+            Some(run) => self.actions.push(Action::Run(queue, run)),
+            None => {
+                self.queues.remove(&queue);
+            }
         }
     }
 }
@@ -448,10 +455,13 @@ fn transition_mail(Event { subject, kind, .. }: &Event) -> Mail {
     } else {
         &format!("Entering {kind} state")
     };
-    let subject = match subject {
+    let title = match subject {
         Subject::Instance(name) => format!("VRRP Instance {name} - {summary}"),
         Subject::SyncGroup(name) => format!("VRRP Group {name} - {summary}"),
     };
 
-    Mail { subject, body }
+    Mail {
+        subject: title,
+        body,
+    }
 }

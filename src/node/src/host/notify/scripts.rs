@@ -21,6 +21,9 @@ const TOKEN_VARIABLE: &str = "HAMESH_TOKEN";
 /// During shutdown, a script is killed after this time, so that the STOP scripts queued behind it
 /// can run.
 pub(super) const STOP_GRACE: Duration = Duration::from_secs(1);
+/// The longest wait for background scripts at shutdown. It leaves time to kill them after
+/// [`STOP_GRACE`].
+const BACKGROUND_TIMEOUT: Duration = STOP_GRACE.saturating_mul(2);
 /// Limits concurrent scripts for services and real servers. Scripts for VIPs are not limited.
 const MAX_SERVICE_SCRIPTS: usize = 32;
 /// Limits the scripts that keep running after their timeout.
@@ -80,7 +83,7 @@ impl ScriptRunner {
 
         self.tasks.spawn(async move {
             let _slot = match &queue {
-                QueueId::Service(..) => service_slots.acquire().await.ok(),
+                QueueId::Service { .. } => service_slots.acquire().await.ok(),
                 QueueId::Vip(_) => None,
             };
 
@@ -110,12 +113,13 @@ impl ScriptRunner {
 
     /// Waits briefly for the scripts that no longer block their queue.
     pub async fn wait_for_background(&self) {
+        // Each background script holds a slot, so all slots are free once the last has ended.
         let overdue = self.overdue_slots.acquire_many(MAX_OVERDUE_SCRIPTS.into());
         let concurrent = self
             .concurrent_slots
             .acquire_many(MAX_CONCURRENT_SCRIPTS.into());
 
-        timeout(STOP_GRACE * 2, join(overdue, concurrent))
+        timeout(BACKGROUND_TIMEOUT, join(overdue, concurrent))
             .await
             .ok();
     }

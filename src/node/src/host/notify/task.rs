@@ -25,9 +25,18 @@ enum Request {
     Notify(Input),
     Reload(Arc<Config>, Vec<Fifo>),
     Finish {
-        stopped: bool,
+        reason: FinishReason,
         done: oneshot::Sender<()>,
     },
+}
+
+/// Why the notification thread ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FinishReason {
+    /// The node stops, and has released its VIPs. The last notification is STOP.
+    Stop,
+    /// The node restarts in place and keeps its VIPs, so STOP is not notified.
+    Restart,
 }
 
 /// Sends requests to the notification thread.
@@ -88,11 +97,10 @@ impl NotifyHandle {
         }
     }
 
-    /// Ends the thread, waiting up to four seconds for queued scripts. If `stopped` is set, STOP is
-    /// reported first.
-    pub async fn finish(&self, stopped: bool) {
+    /// Ends the thread, waiting up to four seconds for queued scripts.
+    pub async fn finish(&self, reason: FinishReason) {
         let (done, finished) = oneshot::channel();
-        let is_queued = self.0.try_send(Request::Finish { stopped, done }).is_ok();
+        let is_queued = self.0.try_send(Request::Finish { reason, done }).is_ok();
         if !is_queued || timeout(FINISH_TIMEOUT, finished).await.is_err() {
             tracing::warn!("exiting with undelivered notifications");
         }
@@ -139,8 +147,8 @@ impl NotifyTask {
                 request = requests.recv() => match request {
                     Some(Request::Notify(input)) => self.handle(input).await,
                     Some(Request::Reload(config, fifos)) => self.reload(config, fifos).await,
-                    Some(Request::Finish { stopped, done }) => {
-                        self.finish(stopped, done).await;
+                    Some(Request::Finish { reason, done }) => {
+                        self.finish(reason, done).await;
                         return;
                     }
                     None => return,
@@ -152,10 +160,10 @@ impl NotifyTask {
         }
     }
 
-    /// Reports STOP if `stopped` is set, waits for the scripts, ends the FIFO readers, and signals
+    /// Reports STOP if the node stops, waits for the scripts, ends the FIFO readers, and signals
     /// `done`.
-    async fn finish(mut self, stopped: bool, done: oneshot::Sender<()>) {
-        if stopped {
+    async fn finish(mut self, reason: FinishReason, done: oneshot::Sender<()>) {
+        if reason == FinishReason::Stop {
             self.scripts.begin_stop();
             self.handle(Input::Stopped).await;
         }

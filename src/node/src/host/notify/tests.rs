@@ -377,8 +377,10 @@ fn service_notifications_match_keepalived() {
         runs(&notifier.handle(change(Some("[10.0.1.2]:tcp:8080"), true, &["/other"]))),
         ["/other"]
     );
-    let queue =
-        |server: &str| QueueId::Service("[10.0.0.1]:tcp:80".to_owned(), Some(server.to_owned()));
+    let queue = |server: &str| QueueId::Service {
+        service: "[10.0.0.1]:tcp:80".to_owned(),
+        server: Some(server.to_owned()),
+    };
     assert_eq!(
         runs(&notifier.handle(Input::ScriptFinished(queue("[10.0.1.1]:tcp:8080")))),
         ["/up"]

@@ -25,6 +25,8 @@ const USER_NAME: &str = "hamesh";
 /// unrelated services. Neither distributions nor systemd assign this ID, and it lies within the
 /// 65,536 IDs of a typical container.
 const FALLBACK_ID: u32 = 65_521;
+/// Only the owner may enter the runtime directory.
+const RUNTIME_DIR_MODE: u32 = 0o700;
 
 /// Directories that the daemon's user cannot reach by their paths, each with an open descriptor.
 static HIDDEN_DIRECTORIES: OnceLock<Vec<OpenDirectory>> = OnceLock::new();
@@ -99,6 +101,56 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
     }
 }
 
+/// Chooses the account to switch to.
+///
+/// Returns `None` if this process cannot switch: it is not root, lacks a capability, or runs in a
+/// user namespace that does not map the account.
+fn select_account(permitted: CapabilitySet) -> io::Result<Option<Account>> {
+    // The supervisor must still be able to signal the daemon and to access its files.
+    let needed = CapabilitySet::SETUID
+        | CapabilitySet::SETGID
+        | CapabilitySet::CHOWN
+        | CapabilitySet::KILL
+        | CapabilitySet::DAC_OVERRIDE;
+    if !Uid::effective().is_root() || !permitted.contains(needed) {
+        return Ok(None);
+    }
+
+    let account = match User::from_name(USER_NAME) {
+        Ok(Some(user)) => Account {
+            user: user.uid,
+            group: user.gid,
+        },
+        // A static binary or a container may have no user database.
+        Ok(None) | Err(_) => Account::fallback(),
+    };
+
+    let is_usable = is_mapped("uid_map", account.user.as_raw())?
+        && is_mapped("gid_map", account.group.as_raw())?;
+    Ok(is_usable.then_some(account))
+}
+
+/// Whether this user namespace has `id`; see user_namespaces(7).
+fn is_mapped(map: &str, id: u32) -> io::Result<bool> {
+    // A line has the first ID inside the namespace, the first outside it, and the number of IDs.
+    let contains_id = |line: &str| {
+        let fields: Vec<u32> = line
+            .split_whitespace()
+            .filter_map(|field| field.parse().ok())
+            .collect();
+        let [first, _, count] = fields[..] else {
+            return false;
+        };
+        id.checked_sub(first).is_some_and(|offset| offset < count)
+    };
+
+    match fs::read_to_string(Path::new("/proc/self").join(map)) {
+        // The kernel has no user namespaces.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        text => Ok(text?.lines().any(contains_id)),
+    }
+}
+
 /// Opens the directories that `role` needs, and transfers them to `account`.
 fn prepare_directories(
     role: Role,
@@ -125,11 +177,44 @@ fn prepare_directories(
         if let Some(parent) = runtime_dir.parent() {
             fs::create_dir_all(parent).ok();
         }
-        DirBuilder::new().mode(0o700).create(runtime_dir).ok();
+        DirBuilder::new()
+            .mode(RUNTIME_DIR_MODE)
+            .create(runtime_dir)
+            .ok();
         opened.push(prepare(runtime_dir, OFlags::NOFOLLOW)?);
     }
 
     Ok(opened)
+}
+
+/// Opens a directory, and transfers it and its files to `account`. Commands such as `hamesh join`
+/// create them as root.
+fn prepare_directory(path: &Path, flags: OFlags, account: Option<Account>) -> io::Result<OwnedFd> {
+    let flags = flags | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let directory = openat(CWD, path, flags, Mode::empty())?;
+    let Some(Account { user, group }) = account else {
+        return Ok(directory);
+    };
+
+    let user = rustix::fs::Uid::from_raw(user.as_raw());
+    let group = rustix::fs::Gid::from_raw(group.as_raw());
+    for entry in Dir::read_from(&directory)? {
+        let entry = entry?;
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let Ok(file) = openat(&directory, entry.file_name(), flags, Mode::empty()) else {
+            continue;
+        };
+        let status = fstat(&file)?;
+
+        // An earlier daemon must not obtain another file by leaving a link to it.
+        let is_own_file = FileType::from_raw_mode(status.st_mode).is_file() && status.st_nlink == 1;
+        let is_directory_itself = entry.file_name() == c".";
+        if (is_own_file || is_directory_itself) && status.st_uid != user.as_raw() {
+            chownat(&file, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
+        }
+    }
+
+    Ok(directory)
 }
 
 /// Switches to `account`, and keeps only those `permitted` capabilities that `role` needs.
@@ -191,84 +276,6 @@ pub fn restore_paths(mut message: String) -> String {
 
 fn hidden_directories() -> impl Iterator<Item = &'static OpenDirectory> {
     HIDDEN_DIRECTORIES.get().into_iter().flatten()
-}
-
-/// Chooses the account to switch to.
-///
-/// Returns `None` if this process cannot switch: it is not root, lacks a capability, or runs in a
-/// user namespace that does not map the account.
-fn select_account(permitted: CapabilitySet) -> io::Result<Option<Account>> {
-    // The supervisor must still be able to signal the daemon and to access its files.
-    let needed = CapabilitySet::SETUID
-        | CapabilitySet::SETGID
-        | CapabilitySet::CHOWN
-        | CapabilitySet::KILL
-        | CapabilitySet::DAC_OVERRIDE;
-    if !Uid::effective().is_root() || !permitted.contains(needed) {
-        return Ok(None);
-    }
-
-    let account = match User::from_name(USER_NAME) {
-        Ok(Some(user)) => Account {
-            user: user.uid,
-            group: user.gid,
-        },
-        // A static binary or a container may have no user database.
-        Ok(None) | Err(_) => Account::fallback(),
-    };
-
-    let is_usable = is_mapped("uid_map", account.user.as_raw())?
-        && is_mapped("gid_map", account.group.as_raw())?;
-    Ok(is_usable.then_some(account))
-}
-
-/// Whether this user namespace has `id`; see user_namespaces(7).
-fn is_mapped(map: &str, id: u32) -> io::Result<bool> {
-    let contains_id = |line: &str| {
-        let fields: Vec<u32> = line
-            .split_whitespace()
-            .filter_map(|field| field.parse().ok())
-            .collect();
-        let [first, _, count] = fields[..] else {
-            return false;
-        };
-        id.checked_sub(first).is_some_and(|offset| offset < count)
-    };
-
-    match fs::read_to_string(Path::new("/proc/self").join(map)) {
-        // The kernel has no user namespaces.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        text => Ok(text?.lines().any(contains_id)),
-    }
-}
-
-/// Opens a directory, and transfers it and its files to `account`. Commands such as `hamesh join`
-/// create them as root.
-fn prepare_directory(path: &Path, flags: OFlags, account: Option<Account>) -> io::Result<OwnedFd> {
-    let flags = flags | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let directory = openat(CWD, path, flags, Mode::empty())?;
-    let Some(Account { user, group }) = account else {
-        return Ok(directory);
-    };
-
-    let user = rustix::fs::Uid::from_raw(user.as_raw());
-    let group = rustix::fs::Gid::from_raw(group.as_raw());
-    for entry in Dir::read_from(&directory)? {
-        let entry = entry?;
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let Ok(file) = openat(&directory, entry.file_name(), flags, Mode::empty()) else {
-            continue;
-        };
-        let status = fstat(&file)?;
-
-        // An earlier daemon must not obtain another file by leaving a link to it.
-        let is_own_file = FileType::from_raw_mode(status.st_mode).is_file() && status.st_nlink == 1;
-        if (is_own_file || entry.file_name() == c".") && status.st_uid != user.as_raw() {
-            chownat(&file, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
-        }
-    }
-
-    Ok(directory)
 }
 
 #[cfg(test)]

@@ -21,4 +21,4 @@ pub use client::{
 pub use confinement::{Confinement, confine, reachable_path, restore_paths};
 pub use connection::{Connection, Listener};
 pub use protocol::{FailedCheck, ReloadStep, Request, Startup};
-pub use reports::{HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};
+pub use reports::{HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter, StreamState};

@@ -112,6 +112,15 @@ impl ReportWriter {
     }
 }
 
+/// Whether further reports can arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamState {
+    /// The daemon is still connected.
+    Open,
+    /// The stream has ended or failed.
+    Closed,
+}
+
 /// Receives reports without ever blocking.
 #[derive(Debug)]
 pub struct ReportReader {
@@ -129,9 +138,8 @@ impl ReportReader {
         }
     }
 
-    /// Passes every report that has arrived to `deliver`. Returns false if no further report can
-    /// arrive.
-    pub fn read(&mut self, mut deliver: impl FnMut(Report)) -> bool {
+    /// Passes every report that has arrived to `deliver`.
+    pub fn read(&mut self, mut deliver: impl FnMut(Report)) -> StreamState {
         let result = self.socket.read_to_end(&mut self.partial);
 
         let mut rest = self.partial.as_slice();
@@ -143,7 +151,10 @@ impl ReportReader {
         }
         self.partial = rest.to_vec();
 
-        result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        match result {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => StreamState::Open,
+            Ok(_) | Err(_) => StreamState::Closed,
+        }
     }
 }
 
@@ -180,14 +191,15 @@ mod tests {
         );
         while !has_heartbeat {
             writer.poll(now);
-            assert!(reader.read(|report| match report {
+            let state = reader.read(|report| match report {
                 Report::Lease(LeaseEvent::Acquired(_, token)) => tokens.push(token),
                 Report::Heartbeat | Report::Lease(_) | Report::Event(_) => has_heartbeat = true,
-            }));
+            });
+            assert_eq!(state, StreamState::Open);
         }
         assert_eq!(tokens, (0..50_000).collect::<Vec<_>>());
         assert_eq!(writer.timeout(now), HEARTBEAT_INTERVAL);
         drop(writer);
-        assert!(!reader.read(drop));
+        assert_eq!(reader.read(drop), StreamState::Closed);
     }
 }

@@ -19,6 +19,10 @@ use std::path::Path;
 
 /// The version of the file format. A file with any other version is refused.
 const FORMAT: u32 = 1;
+/// The permissions of a backup file, which contains private keys.
+const BACKUP_MODE: u32 = 0o600;
+/// The permissions of the directory in which a restored identity is validated.
+const STAGING_MODE: u32 = 0o700;
 
 /// The contents of a backup file.
 #[derive(Serialize, Deserialize)]
@@ -90,7 +94,7 @@ impl Backup {
         );
 
         let json = serde_json::to_vec_pretty(self)?;
-        Ok(write_atomically(path, &json, 0o600)?)
+        Ok(write_atomically(path, &json, BACKUP_MODE)?)
     }
 
     /// Reads a backup, and checks its format and its replicated state.
@@ -114,6 +118,12 @@ impl Backup {
                 path.display()
             )
         })
+    }
+
+    /// The replicated state at the time of the backup.
+    pub fn cluster_state(&self) -> Result<State> {
+        let (_, state) = import_state(&self.state)?;
+        Ok(state)
     }
 
     /// The names of the members at the time of the backup.
@@ -143,18 +153,13 @@ impl Backup {
         begin_epoch(data_dir, &store, &record, &last_state, excluded)
     }
 
-    /// The replicated state at the time of the backup.
-    pub fn cluster_state(&self) -> Result<State> {
-        Ok(import_state(&self.state)?.1)
-    }
-
     /// Loads the identity from a temporary subdirectory of `data_dir`, and returns its record. The
     /// record file therefore never appears in `data_dir` itself with the old epoch.
     fn validate_identity(&self, data_dir: &Path) -> Result<identity::NodeRecord> {
         let staging = data_dir.join("restoring");
         let created = DirBuilder::new()
             .recursive(true)
-            .mode(0o700)
+            .mode(STAGING_MODE)
             .create(&staging);
         created.with_context(|| format!("cannot create {}", staging.display()))?;
 

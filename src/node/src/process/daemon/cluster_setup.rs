@@ -66,16 +66,16 @@ impl Cluster {
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
         let node = identity.record.id;
-        let dir = &config.node.data_dir;
+        let data_path = &config.node.data_dir;
 
-        let data_dir = DataDir::new(dir);
+        let data_dir = DataDir::new(data_path);
         data_dir.check_log_origin(&store, &identity.record)?;
         let incarnation = begin_incarnation(&identity, &store)?;
 
         let server = Arc::new(RpcServer::default());
         let stored_state = registration::replay_membership(&store);
-        let known =
-            registration::last_known_members(node, &store, &stored_state, read_members(dir)?);
+        let last_known =
+            registration::last_known_members(node, &store, &stored_state, read_members(data_path)?);
         let mesh = Mesh::bind(
             &config.node.address,
             identity.clone(),
@@ -93,12 +93,15 @@ impl Cluster {
             mesh: mesh.clone(),
             registers_at: Instant::now() + delay,
         };
-        refusals.publish_log(&stored_state, &store.latest_membership(), 0);
-        mesh.set_members(known.members.clone());
+        let supporters = 0;
+        refusals.publish_log(&stored_state, &store.latest_membership(), supporters);
+        mesh.set_members(last_known.members.clone());
 
         // A restart in place has replaced the process at the previous address.
         if !restart::is_restarted_in_place() {
-            refusals.check_start(&config.node, &known.members).await?;
+            refusals
+                .check_start(&config.node, &last_known.members)
+                .await?;
         }
 
         let voter = Arc::new(Mutex::new(Voter::new(node, started)));
@@ -117,7 +120,7 @@ impl Cluster {
         };
 
         let proposer = Proposer::new(handle.clone(), grantor.clone());
-        let certificates = Certificates::new(identity.clone(), dir.clone(), handle.clone());
+        let certificates = Certificates::new(identity.clone(), data_path.clone(), handle.clone());
         let admission = Admission {
             identity: identity.clone(),
             config: config_updates.clone(),
@@ -141,7 +144,7 @@ impl Cluster {
         };
         server.enable(cluster.rpc_handlers(certificates.clone()));
         cluster.bootstrap_if_requested(&config.node).await?;
-        cluster.spawn_maintenance_tasks(dir, known, certificates);
+        cluster.spawn_maintenance_tasks(data_path, last_known, certificates);
 
         Ok(cluster)
     }
@@ -172,12 +175,17 @@ impl Cluster {
     }
 
     /// Starts the tasks that keep the list of peers and this node's certificate up to date.
-    fn spawn_maintenance_tasks(&self, dir: &Path, known: MemberList, certificates: Certificates) {
+    fn spawn_maintenance_tasks(
+        &self,
+        data_path: &Path,
+        last_known: MemberList,
+        certificates: Certificates,
+    ) {
         tokio::spawn(peer_list::maintain(
             self.handle.clone(),
-            dir.to_owned(),
+            data_path.to_owned(),
             self.relocations.clone(),
-            known,
+            last_known,
         ));
         tokio::spawn(peer_list::reset_backoff_on_reconnect(
             self.handle.mesh.clone(),

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 const DAMAGED_LOG: &str = "raft.redb.damaged";
 /// The node that has created the cluster with `hamesh init`.
 const FIRST_MEMBER: NodeId = NodeId(1);
+const MARKER_MODE: u32 = 0o600;
 
 /// The directory that `node.data_dir` names.
 ///
@@ -115,6 +116,29 @@ impl DataDir {
         }
     }
 
+    /// Moves all files except `kept` into the subdirectory `name`, so that the host can become a
+    /// new node. Returns its path.
+    pub fn archive(&self, name: &str, kept: &str) -> Result<PathBuf> {
+        let archive = self.path.join(name);
+        self.move_files(&archive, kept)
+            .with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
+        Ok(archive)
+    }
+
+    fn move_files(&self, destination: &Path, kept: &str) -> io::Result<()> {
+        fs::create_dir_all(destination)?;
+        let mut entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
+        entries.retain(|entry| entry.file_name() != kept && entry.path().is_file());
+
+        for entry in entries {
+            fs::rename(entry.path(), destination.join(entry.file_name()))?;
+        }
+        Ok(())
+    }
+}
+
+/// The markers.
+impl DataDir {
     /// Returns the tasks of this start, in the order in which they must run.
     pub(super) fn pending_tasks(&self) -> Result<Vec<StartTask>> {
         let mut tasks = Vec::new();
@@ -195,26 +219,39 @@ impl DataDir {
             .map(refusal_error)
     }
 
-    /// Moves all files except `kept` into the subdirectory `name`, so that the host can become a
-    /// new node. Returns its path.
-    pub fn archive(&self, name: &str, kept: &str) -> Result<PathBuf> {
-        let archive = self.path.join(name);
-        let move_files = || -> io::Result<()> {
-            fs::create_dir_all(&archive)?;
-            let mut entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
-            entries.retain(|entry| entry.file_name() != kept && entry.path().is_file());
-
-            for entry in entries {
-                fs::rename(entry.path(), archive.join(entry.file_name()))?;
-            }
-            Ok(())
-        };
-
-        move_files()
-            .with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
-        Ok(archive)
+    pub(super) fn has(&self, marker: Marker) -> bool {
+        self.path_of(marker).exists()
     }
 
+    /// Removes `marker`. It may reappear after a power failure.
+    pub(super) fn remove(&self, marker: Marker) -> Result<()> {
+        let path = self.path_of(marker);
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
+    }
+
+    /// Removes `marker`, and blocks until that is durable.
+    ///
+    /// Use this for the marker of a [`StartTask`]. If it reappeared after a power failure, the next
+    /// start would repeat the task and replace the log again.
+    pub(super) fn remove_durably(&self, marker: Marker) -> Result<()> {
+        self.remove(marker)?;
+
+        File::open(&self.path)
+            .and_then(|directory| directory.sync_all())
+            .with_context(|| format!("cannot remove {}", self.path_of(marker).display()))
+    }
+
+    fn write(&self, marker: Marker, contents: &str) -> io::Result<()> {
+        write_atomically(&self.path_of(marker), contents.as_bytes(), MARKER_MODE)
+    }
+
+    fn path_of(&self, marker: Marker) -> PathBuf {
+        self.path.join(marker.file_name())
+    }
+}
+
+/// The Raft log.
+impl DataDir {
     /// Opens the Raft store, unless the cluster has refused this directory.
     ///
     /// A corrupt file is set aside, and an obsolete log is cleared. In both cases, the node gets
@@ -279,36 +316,6 @@ impl DataDir {
             ))
         );
         Ok(())
-    }
-
-    pub(super) fn has(&self, marker: Marker) -> bool {
-        self.path_of(marker).exists()
-    }
-
-    /// Removes `marker`. It may reappear after a power failure.
-    pub(super) fn remove(&self, marker: Marker) -> Result<()> {
-        let path = self.path_of(marker);
-        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
-    }
-
-    /// Removes `marker`, and blocks until that is durable.
-    ///
-    /// Use this for the marker of a [`StartTask`]. If it reappeared after a power failure, the next
-    /// start would repeat the task and replace the log again.
-    pub(super) fn remove_durably(&self, marker: Marker) -> Result<()> {
-        self.remove(marker)?;
-
-        File::open(&self.path)
-            .and_then(|directory| directory.sync_all())
-            .with_context(|| format!("cannot remove {}", self.path_of(marker).display()))
-    }
-
-    fn write(&self, marker: Marker, contents: &str) -> io::Result<()> {
-        write_atomically(&self.path_of(marker), contents.as_bytes(), 0o600)
-    }
-
-    fn path_of(&self, marker: Marker) -> PathBuf {
-        self.path.join(marker.file_name())
     }
 }
 

@@ -200,13 +200,7 @@ async fn run_node(
         failover::check_no_other_master(&config).await?;
     }
 
-    // The startup script runs only on a cold start. A lease that could be resumed would expire
-    // during the script.
-    if is_director
-        && !follows_crash
-        && !restart::is_restarted_in_place()
-        && !failover::has_lease_record(&config)
-    {
+    if is_director && needs_startup_script(&config, follows_crash) {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
             () = signals.stop.recv() => return Ok(NodeExit::Stopped),
@@ -234,6 +228,12 @@ async fn run_node(
 
     daemon.prepare_restart(restart).await;
     Ok(NodeExit::Restarting(restart, Box::new(daemon)))
+}
+
+/// Whether this start is neither a restart nor able to resume a lease, which would expire during
+/// the script.
+fn needs_startup_script(config: &Config, follows_crash: bool) -> bool {
+    !follows_crash && !restart::is_restarted_in_place() && !failover::has_lease_record(config)
 }
 
 /// Returns how this process has come to start, which determines how its routers begin.
@@ -279,7 +279,7 @@ struct Daemon {
     health: Option<HealthChecker>,
     trackers: TrackHandle,
     notify: NotifyClient,
-    history: HistoryTask,
+    history_task: HistoryTask,
     /// Records the beginning and the end of this node's problems in the history.
     monitor_task: JoinHandle<()>,
     reloader: Arc<Reloader>,
@@ -322,7 +322,8 @@ impl Daemon {
 
         let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
-        let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
+        let (failover, lease_thread_exit) =
+            recovered.start(cluster.connect_lease_thread(config.clone()));
         let membership = MembershipManager::new(&cluster.handle, failover.lease_peers());
 
         // Reading the stored events takes time, so the lease thread is started first.
@@ -339,7 +340,7 @@ impl Daemon {
         let checks = if is_director {
             wiring.start_checks(&bfd, &notify)?
         } else {
-            Checks::none()
+            Checks::for_witness()
         };
 
         let (rejected, reload_rejected) = watch::channel(false);
@@ -370,7 +371,7 @@ impl Daemon {
 
         let reload_loop = reloader.clone().run(reload_requests, hangup);
         let membership_task = tokio::spawn(membership.clone().run());
-        let lease_thread_exit = tokio::spawn(exited);
+        let lease_thread_exit = tokio::spawn(lease_thread_exit);
         let reload_task = admin_thread.spawn(async move {
             tokio::join!(reload_loop, rollout::run(&rollout));
         });
@@ -386,7 +387,7 @@ impl Daemon {
             failover,
             health: checks.health,
             notify,
-            history: history_task,
+            history_task,
             monitor_task,
             reloader,
             restart_requests,
@@ -417,7 +418,7 @@ impl Daemon {
             &mut self.restart_requests,
             &self.reloader,
         );
-        let history = self.history.history();
+        let history = self.history_task.history();
         let data_dir = DataDir::new(&settings.data_dir);
         let tie_break =
             takeover::follow_tie_breaker(&self.cluster, &self.failover, &data_dir, history);
@@ -438,7 +439,10 @@ impl Daemon {
         readiness.abort();
         request
     }
+}
 
+/// The ways to end: a restart, a requested stop, and a stop on an error.
+impl Daemon {
     /// Stops everything that the next process must take over, and leaves the mesh.
     ///
     /// The lease thread is not stopped here. The next process resumes its lease as it would
@@ -448,16 +452,17 @@ impl Daemon {
         // The restart kills running scripts. Counting that as a failure would release the VIPs.
         self.trackers.stop();
         self.monitor_task.abort();
-        self.history.history().record_restart();
+        self.history_task.history().record_restart();
 
         let static_network = self.stop_reloads().await;
-        if let Some(mut static_network) = static_network
-            && let Restart::InPlace = restart
-        {
-            self.remove_deleted_objects(&mut static_network).await;
-        }
-        if let Restart::InPlace = restart {
-            self.notify.finish().await;
+        match restart {
+            Restart::InPlace => {
+                if let Some(mut static_network) = static_network {
+                    self.remove_deleted_objects(&mut static_network).await;
+                }
+                self.notify.finish().await;
+            }
+            Restart::Daemon => drop(static_network),
         }
 
         self.leave_mesh().await;
@@ -482,7 +487,7 @@ impl Daemon {
         tracing::info!("stopping");
         tokio::spawn(privsep::call::<()>(&Request::Stopping));
         self.monitor_task.abort();
-        self.history.history().record_stop(None);
+        self.history_task.history().record_stop(None);
 
         // The VIPs stay up here while the successor starts.
         self.membership.wait_for_successor().await;
@@ -493,7 +498,7 @@ impl Daemon {
     async fn stop_on_error(self, error: String) {
         tracing::info!("stopping");
         self.monitor_task.abort();
-        self.history.history().record_stop(Some(error));
+        self.history_task.history().record_stop(Some(error));
 
         self.stop().await;
     }
@@ -551,7 +556,7 @@ impl Daemon {
     /// Resigns as Raft's leader and disconnects, so that the peers need not wait for an election
     /// timeout or a connection timeout.
     async fn leave_mesh(&mut self) {
-        self.history.flush().await;
+        self.history_task.flush().await;
         self.membership.resign().await;
         self.api.shut_down().await;
         self.cluster.handle.mesh.close().await;
@@ -566,8 +571,8 @@ struct Checks {
 }
 
 impl Checks {
-    /// The placeholders for a witness.
-    fn none() -> Self {
+    /// Returns handles that run no check.
+    fn for_witness() -> Self {
         let (_, host_findings) = watch::channel(BTreeSet::new());
         Self {
             health: None,

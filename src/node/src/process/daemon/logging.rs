@@ -106,8 +106,11 @@ impl Style {
 
     /// For the journal, starts each line with its syslog priority (sd-daemon(3)).
     fn add_priority(self, level: Level, text: &[u8]) -> Vec<u8> {
+        if !self.journal {
+            return text.to_vec();
+        }
+
         let prefix: &[u8] = match level {
-            _ if !self.journal => b"",
             Level::ERROR => b"<3>",
             Level::WARN => b"<4>",
             Level::INFO => b"<6>",

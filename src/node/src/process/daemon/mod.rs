@@ -5,6 +5,36 @@
 //! `recovery`, and then starts the cluster through `cluster_setup`. While the node runs, `reload`
 //! applies new configurations, and `restart`, `rejoin` and `takeover` can each end the process so
 //! that the supervisor starts another.
+//!
+//! # Threads
+//!
+//! | Thread | Work |
+//! |---|---|
+//! | The main thread | Parses configurations, and returns the freed memory to the kernel |
+//! | `lifecycle` | Startup, signals and shutdown |
+//! | `lease` (real-time) | Director, voter, grantor, lease port, gate, VRRP sockets |
+//! | `netlink` (real-time) | Addresses, routes and devices; link monitoring |
+//! | One tokio worker | Raft, the mesh, gossip, membership |
+//! | `raft-store` | Writes the Raft log, repeats failed writes, and tests the disk every 10 s |
+//! | `ipvs`, `checks`, `track`, `bfd` | The modules `lvs`, `health`, `track` and `bfd` |
+//! | `ipvs-resync`, `ipvs-replay` | Replay IPVS connections to the sync daemon and to peers |
+//! | `mail` | Sends notifications by SMTP |
+//! | `admin`, `http` | Requests on the admin socket and on TCP; reloads and rollouts |
+//! | `render-*` | Build the expensive responses, each with at most a quarter of a CPU |
+//! | `history` | Records, stores and replicates events; samples this node's problems |
+//! | `host-check` | Detects host settings that bypass the gate |
+//! | `resolve` | Looks up a member's host name, and exits |
+//! | `log` | Writes queued log lines |
+//!
+//! The lease thread only blocks to change the gate and to write small files in `/run`. It has its
+//! own allocator arena, which another thread locks only to free an object or to trim it.
+//!
+//! # Memory
+//!
+//! If `RLIMIT_MEMLOCK` is unlimited, as in `hamesh.service`, the daemon locks each page on first
+//! use. The kernel does not discard locked pages, so [`hamesh_kernel::memory`] unlocks the main
+//! thread's heap while it trims it. The other heaps keep their free pages. Give work that needs a
+//! lot of temporary memory to [`hamesh_kernel::main_thread`].
 
 pub mod backup;
 mod candidate;
@@ -16,11 +46,11 @@ mod lifecycle;
 pub mod logging;
 mod new_log;
 mod readiness;
-pub mod recovery;
+pub(crate) mod recovery;
 mod rejoin;
 mod reload;
-pub mod restart;
-pub mod signals;
+pub(crate) mod restart;
+pub(crate) mod signals;
 mod takeover;
 
 pub use error::{DaemonError, TRANSIENT_EXIT_CODE};

@@ -8,7 +8,7 @@ use super::data_dir::{DataDir, Marker};
 use crate::cluster::history::{EventKind, NewEvent, Severity};
 use crate::cluster::power_fencing::record as power_record;
 use anyhow::{Context, Result};
-use hamesh_fencing::power::{Record, Stage};
+use hamesh_fencing::power::{Record as PowerRecord, Stage};
 use hamesh_mesh::pki::identity::{NodeRecord, peers, write_members, write_record};
 use hamesh_mesh::wall_now;
 use hamesh_raft::Store;
@@ -45,7 +45,7 @@ pub(super) fn recover(
 
     // The operator has confirmed that the peer is off, so power fencing need not wait for it.
     if let Some(stored) = power_record::load(data_dir.path())? {
-        let cleared = Record {
+        let cleared = PowerRecord {
             stage: Stage::Cleared,
             ..stored.record
         };

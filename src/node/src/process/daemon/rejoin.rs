@@ -51,7 +51,7 @@ const QUORUM_GRACE: Duration = Duration::from_secs(3);
 /// With a quorum, a demotion takes about a second.
 const DEMOTION_WARNING_DELAY: Duration = Duration::from_secs(5);
 /// The pause after each attempt to overrule another epoch.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const OVERRULE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The process has stored a change that only the next one can put into effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -115,7 +115,7 @@ impl RefusalHandler {
         log.summary.supporters = supporters.try_into().unwrap_or(u16::MAX);
         log.last_node = state.last_node();
         log.fault = self.store.status().fault();
-        log.voters = self.summarize(membership);
+        log.voters = self.summarize_voters(membership);
         self.mesh.set_log(log);
     }
 
@@ -123,7 +123,7 @@ impl RefusalHandler {
     ///
     /// Returns `None` while the log is unusable or being replaced, or while the
     /// voters are changing.
-    fn summarize(&self, membership: &Membership) -> Option<VoterSummary> {
+    fn summarize_voters(&self, membership: &Membership) -> Option<VoterSummary> {
         let is_current = membership.index >= self.store.status().votes_from();
         if is_current {
             membership.summary()
@@ -132,6 +132,36 @@ impl RefusalHandler {
         }
     }
 
+    /// Counts the members that this node is connected to, including itself.
+    ///
+    /// Returns zero unless they form a quorum and a leader has registered this process.
+    fn count_supporters(&self, raft: &Raft) -> usize {
+        let node = self.identity.record.id;
+        let view = raft.view().borrow().clone();
+        let mut members = PeerConnectivity::participating_peers(&self.mesh.connectivity().borrow());
+        members.insert(node);
+
+        // A node that serves alone may have lost the tie-breaker a moment ago. It claims no
+        // supporters, so that only the epochs decide which log prevails.
+        if members.len() == 1 && view.state.active_tie_breaker().is_some() {
+            return 0;
+        }
+
+        let is_registered = view
+            .state
+            .members
+            .get(&node)
+            .is_some_and(|member| member.incarnation == self.incarnation);
+        if is_registered && view.effective.is_quorum(&members) {
+            members.len()
+        } else {
+            0
+        }
+    }
+}
+
+/// Watching for refusals, before and while Raft runs.
+impl RefusalHandler {
     /// Gives the members time to refuse this process, and probes the node's previous address if
     /// that has changed.
     ///
@@ -189,7 +219,9 @@ impl RefusalHandler {
                 Ok(()) = refusals.changed() => {}
                 Ok(()) = refused_peers.changed() => {}
             }
-            verdict = self.judge(&mut judge, Situation::default()).or(verdict);
+            verdict = self
+                .current_verdict(&mut judge, Situation::default())
+                .or(verdict);
         }
 
         verdict
@@ -252,14 +284,14 @@ impl RefusalHandler {
                 had_quorum_recently: grace.end.is_some(),
                 has_tie_breaker: view.state.tie_breaker.is_some(),
             };
-            match self.judge(&mut judge, situation) {
+            match self.current_verdict(&mut judge, situation) {
                 Some(Verdict::Overrule(rival)) => {
                     self.overrule(rival, proposer).await;
-                    sleep(RETRY_INTERVAL).await;
+                    sleep(OVERRULE_RETRY_INTERVAL).await;
                     continue;
                 }
                 Some(verdict) => {
-                    if let Some(fault) = self.fault_of(&verdict) {
+                    if let Some(fault) = self.log_fault_of(&verdict) {
                         raft.abandon_log(fault);
                     }
                     return self.store_verdict(verdict).await;
@@ -291,36 +323,12 @@ impl RefusalHandler {
             tracing::debug!(%error, "cannot advance the epoch");
         }
     }
+}
 
-    /// Counts the members that this node is connected to, including itself.
-    ///
-    /// Returns zero unless they form a quorum and a leader has registered this process.
-    fn count_supporters(&self, raft: &Raft) -> usize {
-        let node = self.identity.record.id;
-        let view = raft.view().borrow().clone();
-        let mut members = PeerConnectivity::participating_peers(&self.mesh.connectivity().borrow());
-        members.insert(node);
-
-        // A node that serves alone may have lost the tie-breaker a moment ago. It claims no
-        // supporters, so that only the epochs decide which log prevails.
-        if members.len() == 1 && view.state.active_tie_breaker().is_some() {
-            return 0;
-        }
-
-        let is_registered = view
-            .state
-            .members
-            .get(&node)
-            .is_some_and(|member| member.incarnation == self.incarnation);
-        if is_registered && view.effective.is_quorum(&members) {
-            members.len()
-        } else {
-            0
-        }
-    }
-
+/// Reaching a verdict, and storing it.
+impl RefusalHandler {
     /// Returns the verdict on the current refusals, both those by the peers and those by this node.
-    fn judge(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Verdict> {
+    fn current_verdict(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Verdict> {
         let credentials = self.identity.credentials();
         let local = LocalNode {
             id: self.identity.record.id,
@@ -328,7 +336,7 @@ impl RefusalHandler {
             key: &credentials.key,
             incarnation: self.incarnation,
             log: self.mesh.log().summary,
-            voters: self.summarize(&self.store.latest_membership()),
+            voters: self.summarize_voters(&self.store.latest_membership()),
             had_quorum_recently: situation.had_quorum_recently,
         };
 
@@ -342,7 +350,7 @@ impl RefusalHandler {
     }
 
     /// Returns the reason why `verdict` makes the log unusable, or `None` if the log stays in use.
-    fn fault_of(&self, verdict: &Verdict) -> Option<LogFault> {
+    fn log_fault_of(&self, verdict: &Verdict) -> Option<LogFault> {
         match verdict {
             Verdict::Follow(_) => Some(LogFault::Superseded),
             Verdict::Rejoin { .. } => {
@@ -359,7 +367,7 @@ impl RefusalHandler {
     async fn store_verdict(&self, verdict: Verdict) -> Result<RestartRequired> {
         // The status comes first. A crash must not leave a new incarnation or log origin on a log
         // that still counts as usable.
-        let fault = self.fault_of(&verdict);
+        let fault = self.log_fault_of(&verdict);
         if let Some(fault) = fault {
             self.save_status(LogStatus::Unusable(fault)).await?;
         }
@@ -413,7 +421,10 @@ impl RefusalHandler {
         let store = self.store.clone();
         Ok(spawn_blocking(move || store.save_status(status)).await??)
     }
+}
 
+/// Registration and rejoining.
+impl RefusalHandler {
     /// Takes this process into the cluster.
     ///
     /// With a usable log, registers the process and never returns. With an unusable log, asks the

@@ -98,30 +98,35 @@ impl Reloader {
 
             let result = self.reload().await;
             self.rejected.send_replace(result.is_err());
-            match &result {
-                Ok(changes) => {
-                    tracing::info!(changes, "configuration reloaded");
-                    self.record(
-                        "config_reloaded",
-                        Severity::Info,
-                        format!("reloaded its configuration: {changes}"),
-                    );
-                }
-                Err(error) => {
-                    tracing::error!(
-                        %error,
-                        "reload rejected; the running configuration stays in effect"
-                    );
-                    self.record(
-                        "reload_rejected",
-                        Severity::Warning,
-                        format!("rejected a reload: {error}"),
-                    );
-                }
-            }
+            self.report_result(&result);
 
             if let Some(client) = client {
                 client.send(result.map_err(Into::into)).ok();
+            }
+        }
+    }
+
+    /// Logs the result of a reload, and adds it to the history.
+    fn report_result(&self, result: &Result<String, ReloadError>) {
+        match result {
+            Ok(changes) => {
+                tracing::info!(changes, "configuration reloaded");
+                self.record(
+                    "config_reloaded",
+                    Severity::Info,
+                    format!("reloaded its configuration: {changes}"),
+                );
+            }
+            Err(error) => {
+                tracing::error!(
+                    %error,
+                    "reload rejected; the running configuration stays in effect"
+                );
+                self.record(
+                    "reload_rejected",
+                    Severity::Warning,
+                    format!("rejected a reload: {error}"),
+                );
             }
         }
     }
@@ -144,31 +149,6 @@ impl Reloader {
         let transition = self.load(None).await?;
         transition.check_complete()?;
         self.activate(transition).await
-    }
-
-    /// Loads the files, and checks that a reload can apply them to the running daemon.
-    ///
-    /// `cluster_text` replaces the contents of `cluster.toml`.
-    async fn load(&self, cluster_text: Option<String>) -> Result<Transition, ReloadError> {
-        let candidate = Candidate::load(cluster_text).await??;
-        let old = self.config.borrow().clone();
-
-        self.validate(&old, &candidate.config).await?;
-        Ok(Transition { old, candidate })
-    }
-
-    /// Fails if a file other than `cluster.toml` appears to be partly written.
-    ///
-    /// Loads the files together with the running text of `cluster.toml`, so that a difference can
-    /// only come from them. Other errors are ignored, because a new text may resolve them.
-    async fn check_other_files_complete(&self) -> Result<(), ReloadError> {
-        let running = self.config.borrow().clone();
-        let text = running.cluster_text().unwrap_or_default().to_owned();
-
-        match self.load(Some(text)).await {
-            Ok(reread) => reread.check_complete(),
-            Err(_) => Ok(()),
-        }
     }
 
     /// Puts the candidate into effect in both processes, and returns a summary of the changes.
@@ -209,6 +189,20 @@ impl Reloader {
         self.config.send_replace(new.clone());
         Ok(diff::summary(&old, &new))
     }
+}
+
+/// Loading and validation.
+impl Reloader {
+    /// Loads the files, and checks that a reload can apply them to the running daemon.
+    ///
+    /// `cluster_text` replaces the contents of `cluster.toml`.
+    async fn load(&self, cluster_text: Option<String>) -> Result<Transition, ReloadError> {
+        let candidate = Candidate::load(cluster_text).await??;
+        let old = self.config.borrow().clone();
+
+        self.validate(&old, &candidate.config).await?;
+        Ok(Transition { old, candidate })
+    }
 
     /// Fails if a reload cannot change `old` into `new` without disrupting traffic or the host.
     async fn validate(&self, old: &Arc<Config>, new: &Arc<Config>) -> Result<(), ReloadError> {
@@ -225,6 +219,20 @@ impl Reloader {
         }
 
         Ok(())
+    }
+
+    /// Fails if a file other than `cluster.toml` appears to be partly written.
+    ///
+    /// Loads the files together with the running text of `cluster.toml`, so that a difference can
+    /// only come from them. Other errors are ignored, because a new text may resolve them.
+    async fn check_other_files_complete(&self) -> Result<(), ReloadError> {
+        let running = self.config.borrow().clone();
+        let text = running.cluster_text().unwrap_or_default().to_owned();
+
+        match self.load(Some(text)).await {
+            Ok(reread) => reread.check_complete(),
+            Err(_) => Ok(()),
+        }
     }
 
     /// Fails if `new` adds an address, a device or an IPVS service that another program

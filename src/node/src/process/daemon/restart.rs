@@ -33,6 +33,8 @@ pub const RESTART_EXIT_CODE: u8 = 75;
 /// The number of disk writes between the last renewal of the old process and the first renewal of
 /// the new one.
 const WRITES_PER_RESTART: u32 = 4;
+/// On a slow disk, these writes must take less than the lease duration divided by this.
+const WRITE_BUDGET_DIVISOR: u32 = 2;
 
 /// Why a restart has been rejected. The daemon then keeps running.
 #[derive(Debug, thiserror::Error)]
@@ -219,18 +221,23 @@ async fn check_leases_can_resume(
     if disk.fault.is_some() {
         return Err(RestartError::DiskFailed);
     }
-    let is_too_slow = disk.is_slow() && disk.write_time * WRITES_PER_RESTART >= old.lease.ttl / 2;
+
+    let state = reloader.cluster.state();
+    let held = reloader.held_instances(old).await;
+    if held.is_empty() {
+        return Ok(());
+    }
+
+    if old.lease.ttl != new.lease.ttl {
+        return Err(RestartError::LeaseTtlChanged);
+    }
+    let write_budget = old.lease.ttl / WRITE_BUDGET_DIVISOR;
+    if disk.is_slow() && disk.write_time * WRITES_PER_RESTART >= write_budget {
+        return Err(RestartError::DiskSlow);
+    }
 
     // A session is resumed as a whole, so one changed instance would end all of its leases.
-    let state = reloader.cluster.state();
-    for name in reloader.held_instances(old).await {
-        if old.lease.ttl != new.lease.ttl {
-            return Err(RestartError::LeaseTtlChanged);
-        }
-        if is_too_slow {
-            return Err(RestartError::DiskSlow);
-        }
-
+    for name in held {
         let change = new
             .local_instance(&name)
             .map(|instance| InstanceChange::between(&old.instances[&name], instance));

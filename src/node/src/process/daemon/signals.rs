@@ -59,6 +59,16 @@ impl Signals {
     }
 }
 
+impl StopSignals {
+    /// Waits for either signal.
+    pub async fn recv(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+}
+
 /// Calls `start` with the handled signals blocked.
 ///
 /// A process that `start` spawns or executes inherits the signal mask.
@@ -68,16 +78,6 @@ pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
     let result = start();
     handled_signals().thread_unblock().ok();
     result
-}
-
-impl StopSignals {
-    /// Waits for either signal.
-    pub async fn recv(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
-    }
 }
 
 /// Logs a warning for each SIGUSR1, which would terminate the process if it had no handler.

@@ -11,7 +11,7 @@ use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::power_fencing::record as power_record;
 use crate::failover::Failover;
 use anyhow::{Context, Result};
-use hamesh_fencing::power::{Record, Stage, takeover_epoch};
+use hamesh_fencing::power::{Record as PowerRecord, Stage, takeover_epoch};
 use hamesh_mesh::pki::identity::{NodeRecord, write_record};
 use hamesh_mesh::wall_now;
 use hamesh_raft::Store;
@@ -64,12 +64,13 @@ pub(super) async fn follow_tie_breaker(
 async fn advance_epoch(cluster: &Cluster, state: &State, epoch: ClusterEpoch, history: &History) {
     let command = Command::AdvanceEpoch {
         epoch,
+        // With this token, the command is refused once the log has reached `epoch`.
         foreign_token: FencingToken(epoch.first_token - 1),
     };
 
     match cluster.proposer.propose(command, PROPOSAL_TIMEOUT).await {
         Ok(_) => {
-            let event = takeover_event(state, cluster.handle.node, Evidence::TieBreaker, epoch);
+            let event = log_takeover(state, cluster.handle.node, Evidence::TieBreaker, epoch);
             history.record(event);
         }
         Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
@@ -131,7 +132,7 @@ pub(super) fn complete(
 
     match evidence {
         Evidence::PowerOff(power) => {
-            let cleared = Record {
+            let cleared = PowerRecord {
                 stage: Stage::Cleared,
                 ..power
             };
@@ -140,16 +141,11 @@ pub(super) fn complete(
         Evidence::TieBreaker => data_dir.remove_durably(Marker::Takeover)?,
     }
 
-    Ok(Some(takeover_event(state, record.id, evidence, epoch)))
+    Ok(Some(log_takeover(state, record.id, evidence, epoch)))
 }
 
 /// Logs a takeover by `node`, and returns its event.
-fn takeover_event(
-    state: &State,
-    node: NodeId,
-    evidence: Evidence,
-    epoch: ClusterEpoch,
-) -> NewEvent {
+fn log_takeover(state: &State, node: NodeId, evidence: Evidence, epoch: ClusterEpoch) -> NewEvent {
     let peer = state.node_name(state.peer_of(node).unwrap_or(node));
     let (code, reason) = match evidence {
         Evidence::PowerOff(_) => ("peer_fenced", "the fence agent reports as off"),

@@ -14,6 +14,12 @@ use std::path::{Path, PathBuf};
 
 /// The group whose members may connect to the admin socket.
 const READER_GROUP: &str = "hamesh";
+/// The mode of the admin socket if it belongs to [`READER_GROUP`].
+const OWNER_AND_GROUP_MODE: u32 = 0o660;
+/// The mode of the admin socket otherwise.
+const OWNER_ONLY_MODE: u32 = 0o600;
+/// The read, write and execute bits of a mode.
+const PERMISSION_BITS: u32 = 0o777;
 
 /// Removes a socket when it is dropped.
 pub struct SocketFile(PathBuf);
@@ -38,9 +44,9 @@ pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)
     let file = SocketFile(socket.to_owned());
 
     let mode = if assign_to_readers(socket) {
-        0o660
+        OWNER_AND_GROUP_MODE
     } else {
-        0o600
+        OWNER_ONLY_MODE
     };
     fs::set_permissions(socket, Permissions::from_mode(mode))?;
 
@@ -98,7 +104,7 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
         tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
     }
 
-    write_atomically(&target, text.as_bytes(), metadata.mode() & 0o777)?;
+    write_atomically(&target, text.as_bytes(), metadata.mode() & PERMISSION_BITS)?;
     // The file is complete even if its owner cannot be restored.
     chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
     Ok(())

@@ -4,7 +4,7 @@
 //! act, so either can call [`Inbox::read`]. Each report is then queued for the main loop, and lease
 //! events are also sent to the notification thread.
 
-use crate::host::privsep::{Report, ReportReader};
+use crate::host::privsep::{Report, ReportReader, StreamState};
 use hamesh_kernel::thread::lock;
 use hamesh_model::event::LeaseEvent;
 use std::collections::VecDeque;
@@ -49,22 +49,19 @@ impl Inbox {
         lock(&self.source).reader = Some(ReportReader::new(socket.into()));
 
         stream
-            .async_io(Interest::READABLE, || {
-                let is_open = self.read();
-                if is_open {
-                    Err(ErrorKind::WouldBlock.into())
-                } else {
-                    Ok(())
-                }
+            .async_io(Interest::READABLE, || match self.read() {
+                // Makes `async_io` wait for more data and call again.
+                StreamState::Open => Err(ErrorKind::WouldBlock.into()),
+                StreamState::Closed => Ok(()),
             })
             .await
     }
 
-    /// Reads everything that the lease thread has sent up to now. Returns whether more can follow.
-    pub fn read(&self) -> bool {
+    /// Reads everything that the lease thread has sent up to now.
+    pub fn read(&self) -> StreamState {
         let Source { reader, unread } = &mut *lock(&self.source);
         let Some(reader) = reader else {
-            return false;
+            return StreamState::Closed;
         };
 
         reader.read(|report| {

@@ -2,12 +2,12 @@
 
 use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
-use super::state::{FinishReason, LoadedConfig, State};
+use super::state::{LoadedConfig, State};
 use super::upgrade::{self, Predecessor};
 use super::{files, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
 use crate::host::lvs::IpvsMode;
-use crate::host::notify::open_fifos;
+use crate::host::notify::{FinishReason, open_fifos};
 use crate::host::privsep::Listener;
 use crate::process::daemon::restart::{
     RESTART_EXIT_CODE, RESTARTED_VARIABLE, is_restarted_in_place,
@@ -123,7 +123,7 @@ impl Supervisor {
                 None => self.wait(now).await,
                 Some(Action::Start { rereads_config }) => self.start_daemon(rereads_config).await,
                 Some(Action::Kill(threads)) => {
-                    tracing::error!(threads, "the daemon is hung; killing it");
+                    tracing::error!(threads = threads.as_str(), "the daemon is hung; killing it");
                     self.signal_daemon(Signal::KILL);
                     self.state.inbox.disconnect();
                 }
@@ -220,10 +220,14 @@ impl Supervisor {
 
         // The first daemon inherits the variable. A later one gets it only if its predecessor has
         // requested the restart.
-        if self.last_exit == Some(RESTART_EXIT_CODE) {
-            command.env(RESTARTED_VARIABLE, "");
-        } else if self.last_exit.is_some() {
-            command.env_remove(RESTARTED_VARIABLE);
+        match self.last_exit {
+            None => {}
+            Some(RESTART_EXIT_CODE) => {
+                command.env(RESTARTED_VARIABLE, "");
+            }
+            Some(_) => {
+                command.env_remove(RESTARTED_VARIABLE);
+            }
         }
 
         let process =
@@ -282,23 +286,7 @@ impl Supervisor {
         }
 
         let code = status.as_ref().ok().and_then(exit_code);
-        let ending = match status {
-            Err(error) => {
-                tracing::error!(%error, "cannot run the daemon");
-                Ending::Failed
-            }
-            Ok(status) => match code {
-                Some(TRANSIENT_EXIT_CODE) => Ending::Failed,
-                Some(RESTART_EXIT_CODE) => Ending::Interrupted,
-                Some(_) => Ending::Final,
-                None => {
-                    tracing::error!(%status, "the daemon has died");
-                    fault_injection::follow_kill_point();
-                    Ending::Interrupted
-                }
-            },
-        };
-
+        let ending = classify_exit(status);
         self.last_exit = Some(code.unwrap_or(TRANSIENT_EXIT_CODE));
         lock(&self.state.monitor).on_exit(lease_now(), ending);
     }
@@ -349,6 +337,28 @@ async fn wait_for_daemon(daemon: Option<&mut Daemon>) -> DaemonEvent {
     tokio::select! {
         status = daemon.process.wait() => DaemonEvent::Exited(status),
         () = daemon.server.restart_requested.notified() => DaemonEvent::RestartRequested,
+    }
+}
+
+/// Interprets the daemon's exit `status` for the monitor, and logs an abnormal one.
+fn classify_exit(status: io::Result<ExitStatus>) -> Ending {
+    let status = match status {
+        Ok(status) => status,
+        Err(error) => {
+            tracing::error!(%error, "cannot run the daemon");
+            return Ending::Failed;
+        }
+    };
+
+    match exit_code(&status) {
+        Some(TRANSIENT_EXIT_CODE) => Ending::Failed,
+        Some(RESTART_EXIT_CODE) => Ending::Interrupted,
+        Some(_) => Ending::Final,
+        None => {
+            tracing::error!(%status, "the daemon has died");
+            fault_injection::follow_kill_point();
+            Ending::Interrupted
+        }
     }
 }
 

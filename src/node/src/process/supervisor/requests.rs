@@ -3,10 +3,10 @@
 //! Each [`Request`] arrives on a connection of its own, and is handled by a task of its own. Work
 //! that can block runs on tokio's blocking threads, so that it never delays the main loop.
 
-use super::state::{FinishReason, LoadedConfig, State};
+use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
-use crate::host::notify::{Notice, ServiceChange, open_fifos};
+use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{Connection, Listener, ReloadStep, Request, Startup};
 use futures_util::future::join_all;
 use hamesh_config::{Config, ConfigSnapshot};
@@ -44,17 +44,19 @@ impl Server {
     /// Dropping the future cancels all requests, which kills their scripts.
     pub async fn run(self: Arc<Self>, listener: Listener) {
         let mut handlers = JoinSet::new();
-        let mut is_open = true;
+        let mut is_accepting = true;
         loop {
             tokio::select! {
-                accepted = listener.accept(), if is_open => match accepted {
+                accepted = listener.accept(), if is_accepting => match accepted {
                     Ok(connection) => {
                         handlers.spawn(self.clone().serve(connection));
                     }
                     Err(error) if error.raw_os_error() == Some(libc::EMFILE) => {
                         tracing::error!(%error, "request of the daemon dropped");
                     }
-                    Err(_) => is_open = false,
+                    // Normally `UnexpectedEof`: the daemon has exited. Any other error is treated
+                    // as equally final. The requests in progress continue.
+                    Err(_) => is_accepting = false,
                 },
                 Some(_) = handlers.join_next() => {}
                 else => std::future::pending().await,
@@ -62,7 +64,10 @@ impl Server {
         }
     }
 
-    /// Serves one request. An error means that the daemon has closed the connection.
+    /// Serves one request.
+    ///
+    /// An error only ends this request, and [`Self::run`] discards it. Causes include a closed
+    /// connection, a malformed message, and a reload of an invalid configuration.
     ///
     /// Some requests last as long as the daemon. Each arm therefore fetches the configuration only
     /// if it needs it, so that a replaced configuration does not stay in memory.
@@ -138,6 +143,7 @@ impl Server {
         }
     }
 
+    /// The settings and the configuration with which the daemon starts.
     fn startup(&self) -> Startup {
         let config = self.state.config();
 
@@ -201,7 +207,9 @@ impl Server {
     /// Binds the admin socket for the daemon, and removes it when the daemon closes `connection`.
     async fn serve_admin_socket(&self, mut connection: Connection) -> io::Result<()> {
         let path = self.state.config().admin.socket.clone();
-        let (listener, _file) = match blocking(move || files::bind_admin_socket(&path)).await {
+        // Dropping the guard removes the socket file, so it must live until this function returns.
+        let (listener, _file_guard) = match blocking(move || files::bind_admin_socket(&path)).await
+        {
             Ok(bound) => bound,
             Err(error) => return connection.reply::<()>(Err(error)).await,
         };
@@ -263,27 +271,27 @@ impl Server {
         cluster_text: Option<String>,
     ) -> io::Result<()> {
         let running = self.state.config();
-        let is_new_text =
-            cluster_text.is_some() && cluster_text.as_deref() != running.cluster_text();
-        let snapshot = ConfigSnapshot::new(&self.state.node_file, cluster_text);
+        if let Err(error) = authorize_cluster_text(running.clone(), cluster_text.as_deref()).await {
+            return connection.reply::<()>(Err(error)).await;
+        }
 
-        let current = running.clone();
-        let source = snapshot.clone();
-        let load = move || {
-            // A new text can name any script, so it needs the permission to replace cluster.toml.
-            if is_new_text && current.node.role == Role::Director {
-                files::find_writable_cluster_file(&current)?;
+        let snapshot = ConfigSnapshot::new(&self.state.node_file, cluster_text);
+        let load = {
+            // Clones share their contents, so the load also fills the snapshot that is sent below.
+            let snapshot = snapshot.clone();
+            move || {
+                // The daemon finds any errors in the snapshot again, and reports them.
+                let valid_config = LoadedConfig::load(snapshot).ok();
+                Ok(valid_config)
             }
-            Ok(LoadedConfig::load(source).ok())
         };
-        let loaded = match blocking(load).await {
-            Ok(loaded) => loaded,
+        let valid_config = match blocking(load).await {
+            Ok(valid_config) => valid_config,
             Err(error) => return connection.reply::<()>(Err(error)).await,
         };
 
-        // The daemon finds any errors in the snapshot again, and reports them.
         connection.reply(Ok(snapshot)).await?;
-        let loaded = loaded.ok_or(ErrorKind::InvalidInput)?;
+        let loaded = valid_config.ok_or(ErrorKind::InvalidInput)?;
 
         self.serve_reload_steps(connection, running, loaded).await
     }
@@ -338,6 +346,18 @@ impl Server {
     }
 }
 
+/// Checks that the daemon may load `text` in place of the `running` cluster.toml.
+///
+/// On a director, a new text can name any script, so it needs the permission to replace the file.
+async fn authorize_cluster_text(running: Arc<Config>, text: Option<&str>) -> io::Result<()> {
+    let is_new_text = text.is_some() && text != running.cluster_text();
+    if !is_new_text || running.node.role != Role::Director {
+        return Ok(());
+    }
+
+    blocking(move || files::find_writable_cluster_file(&running).map(drop)).await
+}
+
 /// Runs the named tracking scripts of `config` once, and returns the outcomes that arrive in time.
 ///
 /// The policy is not consulted. The daemon could also commit `config`, which would permit
@@ -361,17 +381,17 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
     join_all(runs).await.into_iter().flatten().collect()
 }
 
+fn open_watchdog(config: &Config) -> io::Result<File> {
+    let path = config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?;
+    File::options().write(true).open(path)
+}
+
 /// Awaits a request that copies or replaces the configuration, and then returns the freed memory to
 /// the kernel.
 async fn release_memory_after<T>(request: impl Future<Output = T>) -> T {
     let result = request.await;
     spawn_blocking(memory::release_unused);
     result
-}
-
-fn open_watchdog(config: &Config) -> io::Result<File> {
-    let path = config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?;
-    File::options().write(true).open(path)
 }
 
 /// Runs `work` on a blocking thread, and replies with its result.

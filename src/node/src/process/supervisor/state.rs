@@ -4,9 +4,9 @@
 //! and the notification thread. All of them outlive a daemon that crashes.
 
 use super::inbox::Inbox;
-use super::monitor::Monitor;
+use super::monitor::{Delivery, Monitor};
 use super::policy::Policy;
-use crate::host::notify::{Fifo, LeaseTracker, Mail, NotifyHandle};
+use crate::host::notify::{Fifo, FinishReason, LeaseTracker, Mail, NotifyHandle};
 use crate::host::privsep::Report;
 use hamesh_config::{
     Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig, ScriptCommand,
@@ -170,12 +170,10 @@ impl State {
                 Report::Lease(LeaseEvent::Renewed(lease_end)) => monitor.on_renewal(lease_end),
                 // The inbox has already passed these to the lease tracker.
                 Report::Lease(_) => {}
-                Report::Event(event) => {
-                    let should_notify = monitor.on_event(&event);
-                    if should_notify {
-                        self.notify(event);
-                    }
-                }
+                Report::Event(event) => match monitor.on_event(&event) {
+                    Delivery::Notify => self.notify(event),
+                    Delivery::Suppress => {}
+                },
             }
         }
     }
@@ -216,14 +214,13 @@ impl State {
     pub async fn finish_notifier(&self, reason: FinishReason) {
         self.process_reports();
 
-        let is_stopped = reason == FinishReason::Stop;
-        if is_stopped {
+        if reason == FinishReason::Stop {
             lock(&self.monitor).on_released();
         }
 
         let notifier = lock(&self.notifier).take();
         if let Some(notifier) = notifier {
-            notifier.finish(is_stopped).await;
+            notifier.finish(reason).await;
         }
     }
 
@@ -231,15 +228,6 @@ impl State {
     pub async fn next_mail(&self) -> Option<OutgoingMail> {
         self.mails.receiver.lock().await.recv().await
     }
-}
-
-/// Why the notification thread ends.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum FinishReason {
-    /// The node stops, and has released its VIPs. The last notification is STOP.
-    Stop,
-    /// The node restarts in place and keeps its VIPs, so STOP is not notified.
-    Restart,
 }
 
 /// The configuration in effect.

@@ -113,9 +113,7 @@ impl Predecessor {
             kill_scripts(&daemon);
         }
 
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        let is_child = |id: &Pid| waitid(WaitId::Pid(*id), options).is_ok();
-        Self(Mutex::new(parse_pid(&daemon).filter(is_child)))
+        Self(Mutex::new(parse_pid(&daemon).filter(|id| is_child(*id))))
     }
 
     /// Kills the old daemon, if there is one, and waits until it has released its sockets and
@@ -137,6 +135,12 @@ impl Predecessor {
             .await
             .ok();
     }
+}
+
+/// Whether `id` is a child of this process. The test neither blocks nor reaps the child.
+fn is_child(id: Pid) -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    waitid(WaitId::Pid(id), options).is_ok()
 }
 
 /// Kills and reaps all children of this process, except the one with the ID `daemon`.
@@ -189,6 +193,7 @@ fn master_events(config: &Config, record: &LeaseRecord) -> Vec<Event> {
             }
         }
         if config.sync_groups.contains_key(group) {
+            // The priority of a sync group is always 0.
             events.push(event(Subject::SyncGroup(group.clone()), 0));
         }
     }

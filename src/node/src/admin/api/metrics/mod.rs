@@ -17,6 +17,8 @@ use hamesh_state::command::Role;
 use hamesh_vrrp::router::StateKind;
 use std::collections::{BTreeMap, BTreeSet};
 
+const MILLIS_PER_SECOND: f64 = 1000.0;
+
 pub(super) fn render(status: &Status) -> Bytes {
     let mut page = Page::default();
     add_node(&mut page, status);
@@ -246,7 +248,7 @@ fn add_vips(page: &mut Page, status: &Status) {
     per_vip(
         "hamesh_lease_remaining_seconds",
         "Remaining lease; 0 on a standby.",
-        &|vip| Some(vip.lease_remaining_ms.unwrap_or(0) as f64 / 1e3),
+        &|vip| Some(vip.lease_remaining_ms.unwrap_or(0) as f64 / MILLIS_PER_SECOND),
     );
 }
 
@@ -285,7 +287,10 @@ fn add_candidates(page: &mut Page, status: &Status) {
         "Time until the candidate may preempt again.",
     );
     for ((vip, node), candidate) in &candidates {
-        hold_down.add([vip, node], candidate.hold_down_ms as f64 / 1e3);
+        hold_down.add(
+            [vip, node],
+            candidate.hold_down_ms as f64 / MILLIS_PER_SECOND,
+        );
     }
 }
 
@@ -545,8 +550,8 @@ fn add_servers(page: &mut Page, status: &Status) {
         ["type", "result"],
         "Duration of this node's health checks of real servers.",
     );
-    for ([check_type, result], histogram) in &status.metrics.check_durations {
-        durations.add_histogram([check_type, result], histogram);
+    for (outcome, histogram) in &status.metrics.check_durations {
+        durations.add_histogram([&outcome.check_type, &outcome.result], histogram);
     }
 }
 

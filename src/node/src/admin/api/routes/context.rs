@@ -41,7 +41,7 @@ impl Api {
     }
 
     /// Checks that this node or another has a VIP called `name`, without building a whole status.
-    pub(super) fn find_vip(&self, name: &str) -> Result<(), NotFound> {
+    pub(super) fn ensure_vip_exists(&self, name: &str) -> Result<(), NotFound> {
         let config = self.config();
         let state = self.collector.cluster.state();
 

@@ -64,7 +64,7 @@ impl EventParameters {
 
         if let Some(name) = &vip
             && !api.config().sync_groups.contains_key(name)
-            && let Err(unknown) = api.find_vip(name)
+            && let Err(unknown) = api.ensure_vip_exists(name)
         {
             let last_event = EventFilter {
                 vip: vip.clone(),

@@ -11,6 +11,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use hamesh_vrrp::router::StateKind;
 use serde::Serialize;
+use std::fmt::Display;
 use std::sync::Arc;
 use utoipa::ToSchema;
 
@@ -21,27 +22,25 @@ pub(super) struct ProbeResponse {
     node: String,
 }
 
+impl ProbeResponse {
+    fn new(api: &Api) -> Self {
+        Self {
+            node: api.collector.identity.record.name.clone(),
+        }
+    }
+}
+
 type ProbeResult = Result<Json<ProbeResponse>, ApiError>;
 
-/// Responds with status 503 and the reason if there is a `failure`, or else with this node's name.
-fn respond(api: &Api, failure: Option<String>) -> ProbeResult {
-    match failure {
-        Some(reason) => Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)),
-        None => Ok(Json(ProbeResponse {
-            node: api.collector.identity.record.name.clone(),
-        })),
-    }
+/// The response to a probe that has failed.
+fn unavailable(reason: impl Display) -> ApiError {
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
 }
 
 /// Requests a fresh status from the lease thread, and fails if that thread does not respond.
 async fn query_lease_thread(api: &Api) -> Result<Arc<FailoverStatus>, ApiError> {
     let status = api.collector.failover.current_status().await;
-    status.ok_or_else(|| {
-        ApiError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the lease thread does not respond",
-        )
-    })
+    status.ok_or_else(|| unavailable("the lease thread does not respond"))
 }
 
 /// Checks that the daemon works, with or without a quorum.
@@ -51,7 +50,7 @@ async fn query_lease_thread(api: &Api) -> Result<Arc<FailoverStatus>, ApiError> 
 ))]
 pub(super) async fn check_liveness(State(api): State<Api>, _: Query<NoParameters>) -> ProbeResult {
     query_lease_thread(&api).await?;
-    respond(&api, None)
+    Ok(Json(ProbeResponse::new(&api)))
 }
 
 /// Checks that this node has a quorum, and that all VIPs of the cluster are served.
@@ -70,11 +69,10 @@ pub(super) async fn check_readiness(
     let renderer = api.readiness.clone();
     let check = async move {
         query_lease_thread(&api).await?;
-        let failure = api.collector.check_readiness().await.err();
-        let Json(response) = respond(&api, failure)?;
-        Ok(response)
+        api.collector.check_readiness().await.map_err(unavailable)?;
+        Ok(ProbeResponse::new(&api))
     };
-    renderer.json(String::new(), check).await
+    renderer.json("readiness".to_owned(), check).await
 }
 
 /// Checks that this node serves a VIP under a valid lease.
@@ -92,17 +90,26 @@ pub(super) async fn check_master(
     Path(name): Path<String>,
     _: Query<NoParameters>,
 ) -> ProbeResult {
-    api.find_vip(&name)?;
+    api.ensure_vip_exists(&name)?;
 
     let status = query_lease_thread(&api).await?;
-    let failure = match status.director.instances.get(&name) {
-        None => Some(format!("this node is not a candidate for {name}")),
-        Some(vip) if vip.vrrp.state.kind() != StateKind::Master => Some(format!(
-            "{name} is in the state {} on this node",
-            vip.vrrp.state.kind()
-        )),
-        Some(vip) if !vip.gate_open => Some(format!("this node has no valid lease for {name}")),
-        Some(_) => None,
+    let Some(vip) = status.director.instances.get(&name) else {
+        return Err(unavailable(format!(
+            "this node is not a candidate for {name}"
+        )));
     };
-    respond(&api, failure)
+
+    let state = vip.vrrp.state.kind();
+    if state != StateKind::Master {
+        return Err(unavailable(format!(
+            "{name} is in the state {state} on this node"
+        )));
+    }
+    if !vip.gate_open {
+        return Err(unavailable(format!(
+            "this node has no valid lease for {name}"
+        )));
+    }
+
+    Ok(Json(ProbeResponse::new(&api)))
 }

@@ -119,7 +119,7 @@ pub(super) async fn get_vip(
     _: Query<NoParameters>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
-    api.find_vip(&name)?;
+    api.ensure_vip_exists(&name)?;
 
     let explain = async move {
         let removed = || {

@@ -16,6 +16,8 @@ use tokio::task::spawn_blocking;
 
 /// How many bytes of a file are read in search of its number.
 const MAX_FILE_LEN: u64 = 64;
+/// The exit status with which a `dynamic` script sets the weight 0. Higher ones count up from it.
+const ZERO_WEIGHT_STATUS: i32 = 2;
 
 /// Runs a check script, which succeeds with exit status 0.
 ///
@@ -28,8 +30,8 @@ pub(super) async fn script(
     let job = Job::new(command.clone(), time_limit, Output::Discard);
     match privsep::run_script(job).await.outcome {
         Outcome::Exited(0) => Ok(WeightAdjustment::Configured),
-        Outcome::Exited(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(
-            u32::try_from(code - 2).unwrap_or(0),
+        Outcome::Exited(code @ ZERO_WEIGHT_STATUS..) if dynamic => Ok(WeightAdjustment::Absolute(
+            u32::try_from(code - ZERO_WEIGHT_STATUS).unwrap_or(0),
         )),
         Outcome::NotStarted(cause) => Err(ProbeError::skipped(cause)),
         outcome @ (Outcome::Exited(_) | Outcome::Aborted(_)) => Err(ProbeError::failed(outcome)),
@@ -150,6 +152,7 @@ pub async fn count_processes(process: &TrackProcess) -> Result<u32, ProbeError> 
 
 /// Returns the NUL-separated command line of each process called `name`.
 async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, ProbeError> {
+    // This path is never opened. It gives each process name a lock of its own.
     let lock_key = format!("/proc/{name}");
     let name = name.to_owned();
     let list = move || privsep::list_command_lines(&name);

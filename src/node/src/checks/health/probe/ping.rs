@@ -23,6 +23,8 @@ const CHECKSUM: Range<usize> = 2..4;
 const ECHOED_OFFSET: usize = 4;
 /// The length of the random payload, which identifies the matching reply.
 const PAYLOAD_LEN: usize = 16;
+/// Holds a reply with any IPv4 header. Longer packets are unrelated, and may be truncated.
+const RECEIVE_BUFFER_LEN: usize = 512;
 
 /// Sends an echo request to `address`, and waits for the reply. The caller applies the timeout.
 ///
@@ -38,7 +40,7 @@ pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<()
     socket.send(&message).await?;
 
     loop {
-        let mut buffer = [0; 512];
+        let mut buffer = [0; RECEIVE_BUFFER_LEN];
         let length = socket.recv(&mut buffer).await?;
         if is_reply(address.is_ipv6(), &message, &buffer[..length]) {
             return Ok(());

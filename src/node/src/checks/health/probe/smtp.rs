@@ -9,6 +9,8 @@ use tokio::net::TcpStream;
 
 /// The limit in bytes for all lines of one reply.
 const MAX_REPLY_LEN: usize = 4096;
+/// Holds the longest reply line (RFC 5321 section 4.5.3.1.5).
+const READ_BUFFER_LEN: usize = 512;
 /// The number of digits in a reply code.
 const CODE_LEN: usize = 3;
 
@@ -50,7 +52,7 @@ pub(super) async fn greet(
 async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<(), ProbeError> {
     let mut reply = Vec::new();
     loop {
-        let mut buffer = [0; 512];
+        let mut buffer = [0; READ_BUFFER_LEN];
         let length = stream.read(&mut buffer).await?;
         if length == 0 {
             return Err(ProbeError::Failed(format!("connection closed at {stage}")));
