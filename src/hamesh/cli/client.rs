@@ -3,11 +3,11 @@
 //! The methods block, and each request uses a new connection and a runtime of its own.
 
 use super::exit::{ErrorCode, Failure};
+use hamesh_config::MAX_LEASE_TTL;
 use hamesh_node::admin::api::command::{AdminCommand, CommandResponse};
 use hamesh_node::admin::api::error::ErrorResponse;
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
-use hamesh_config::MAX_LEASE_TTL;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;
@@ -27,6 +27,8 @@ use tokio::time::{sleep, timeout};
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The default time limit for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The additional time for a command that can move VIPs, and so may wait for leases to expire.
+const LEASE_WAIT: Duration = MAX_LEASE_TTL.saturating_mul(2);
 /// The time for which [`Client::wait_for_startup`] retries the connection.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,6 +100,28 @@ impl Client {
         self.get("/v1/status?servers=false")
     }
 
+    /// Sends `command` and prints its output.
+    pub fn execute(&self, command: &AdminCommand) -> Result<(), Failure> {
+        println!("{}", self.call(command)?);
+        Ok(())
+    }
+
+    /// Sends `command` and returns its output.
+    pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
+        let may_wait_for_leases = !matches!(
+            command,
+            AdminCommand::Reload | AdminCommand::CreateToken { .. }
+        );
+        let limit = if may_wait_for_leases {
+            RESPONSE_TIMEOUT + LEASE_WAIT
+        } else {
+            RESPONSE_TIMEOUT
+        };
+
+        let response: CommandResponse = self.post("/v1/commands", command, limit)?;
+        Ok(response.output)
+    }
+
     /// Reads server-sent events from `path`, until `receive` returns [`ControlFlow::Break`].
     ///
     /// `receive` is called for every line: with the parsed JSON of a `data:` line, and with `None`
@@ -134,30 +158,10 @@ impl Client {
             Err(self.disconnected("the stream has ended"))
         })
     }
+}
 
-    /// Sends `command` and prints its output.
-    pub fn execute(&self, command: &AdminCommand) -> Result<(), Failure> {
-        println!("{}", self.call(command)?);
-        Ok(())
-    }
-
-    /// Sends `command` and returns its output.
-    pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
-        // A command that can move VIPs may have to wait until a lease has expired.
-        let may_wait_for_leases = !matches!(
-            command,
-            AdminCommand::Reload | AdminCommand::CreateToken { .. }
-        );
-        let limit = if may_wait_for_leases {
-            RESPONSE_TIMEOUT + MAX_LEASE_TTL * 2
-        } else {
-            RESPONSE_TIMEOUT
-        };
-
-        let response: CommandResponse = self.post("/v1/commands", command, limit)?;
-        Ok(response.output)
-    }
-
+/// The HTTP exchange and its failures.
+impl Client {
     fn request<T: DeserializeOwned>(
         &self,
         method: Method,

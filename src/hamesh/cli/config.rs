@@ -4,11 +4,11 @@
 
 use super::exit::Failure;
 use super::revisions::RevisionCommand;
-use hamesh_node::admin::status::problem_kind::forwarding_problem;
-use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_config::{Config, Probe, ServiceConfig};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
+use hamesh_node::admin::status::problem_kind::forwarding_problem;
+use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -3,12 +3,12 @@
 use super::client::{Client, encode};
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
-use hamesh_node::admin::api::routes::EventList;
-use hamesh_node::cluster::history::Event;
 use chrono::{
     DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeDelta, TimeZone, Utc,
 };
 use hamesh_config::parse_duration;
+use hamesh_node::admin::api::routes::EventList;
+use hamesh_node::cluster::history::Event;
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::ops::ControlFlow;

@@ -6,9 +6,9 @@ use super::options::QueryOptions;
 use super::output::{self, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
 use super::status::{RESPONSE_TIMEOUT, problem_list};
 use super::table::{or_dash, styled_table};
-use hamesh_node::admin::status::explain::{Explanation, NodeStanding};
 use chrono::{DateTime, Local, Utc};
 use hamesh_config::VipMode;
+use hamesh_node::admin::status::explain::{Explanation, NodeStanding};
 use std::net::IpAddr;
 
 #[derive(clap::Args)]

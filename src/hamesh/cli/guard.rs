@@ -5,12 +5,12 @@
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
+use hamesh_config::NodeConfig;
+use hamesh_kernel::netns;
 use hamesh_node::admin::status::report::{Status, VipStatus};
 use hamesh_node::failover;
 use hamesh_node::host::lvs::IpvsMode;
 use hamesh_node::process::supervisor;
-use hamesh_config::NodeConfig;
-use hamesh_kernel::netns;
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
@@ -91,11 +91,11 @@ fn close_gate(file: &Path) -> Result<(), Failure> {
     let config = hamesh_config::load(file)?;
     netns::enter(config.net_namespace.as_deref())?;
 
-    let closed = failover::close_gate(&config)?;
-    if closed {
-        println!("the gate is closed");
-    } else {
-        println!("a running daemon already controls the gate");
+    match failover::close_gate(&config)? {
+        failover::CloseOutcome::Closed => println!("the gate is closed"),
+        failover::CloseOutcome::OwnedByDaemon => {
+            println!("a running daemon already controls the gate");
+        }
     }
 
     Ok(())

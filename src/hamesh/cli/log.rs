@@ -18,6 +18,9 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
+/// The index that is printed for the grants in the snapshot, which precede all listed entries.
+const SNAPSHOT_INDEX: u64 = 0;
+
 #[derive(clap::Args)]
 pub struct LogArgs {
     #[command(flatten)]
@@ -34,7 +37,7 @@ impl LogArgs {
 
         let mut state = State::clone(&snapshot);
         let mut printed = BTreeMap::new();
-        self.print_new_grants(0, &state, &mut printed);
+        self.print_new_grants(SNAPSHOT_INDEX, &state, &mut printed);
 
         for entry in entries {
             self.apply_and_print(&entry, &mut state);
@@ -58,7 +61,7 @@ impl LogArgs {
         }
 
         let term = entry.leadership.term;
-        let leader = name(state, entry.leadership.node);
+        let leader = member_name(state, entry.leadership.node);
         if self.json {
             let line = json!({
                 "index": index,
@@ -141,22 +144,22 @@ fn open_store(data_dir: &Path) -> Result<Store, Failure> {
 
 /// Returns the name of `node`, or `-` if it is not a member. That is the case for the leader of the
 /// first entries, which precede the entry that adds the first member.
-fn name(state: &State, node: NodeId) -> String {
+fn member_name(state: &State, node: NodeId) -> String {
     state
         .members
         .get(&node)
         .map_or_else(|| "-".to_owned(), |member| member.name.clone())
 }
 
-/// Like [`describe`], for any kind of log entry.
+/// Like [`describe_command`], for any kind of log entry.
 fn describe_payload(state: &State, payload: &EntryPayload) -> (&'static str, String) {
     match payload {
-        EntryPayload::Command(command) => describe(state, command),
+        EntryPayload::Command(command) => describe_command(state, command),
         EntryPayload::Membership(membership) => {
             let voters: Vec<_> = membership
                 .voters()
                 .into_iter()
-                .map(|node| name(state, node))
+                .map(|node| member_name(state, node))
                 .collect();
             let voters = voters.join(", ");
             ("membership", format!("the voters are {voters}"))
@@ -186,8 +189,8 @@ fn grants_suffix(state: &State, grants: &[(GroupName, SessionId)]) -> String {
 /// Returns a keyword for the action column, and a sentence that describes `command`.
 ///
 /// `state` is the state before the command is applied.
-fn describe(state: &State, command: &Command) -> (&'static str, String) {
-    let node_name = |node: &NodeId| name(state, *node);
+fn describe_command(state: &State, command: &Command) -> (&'static str, String) {
+    let node_name = |node: &NodeId| member_name(state, *node);
     let owner = |sid: &SessionId| state.session_owner(*sid);
 
     match command {

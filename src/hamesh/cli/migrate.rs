@@ -8,20 +8,20 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::pair::{self, CHOICES, Choice};
 use super::provision::{self, LeasePort, TokenOption};
-use hamesh_node::admin::api::command::AdminCommand;
-use hamesh_node::admin::status::report::{NodeStatus, Status};
 use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
 use crate::setup::keepalived::Keepalived;
 use crate::setup::migration::{self, Departure, Record};
 use crate::setup::readiness::{Faults, election_time};
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
-use hamesh_node::failover::{MemberAddresses, choose_tie_breaker};
 use anyhow::{Context, ensure};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::pki::identity::ensure_not_member;
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::status::report::{NodeStatus, Status};
+use hamesh_node::failover::{MemberAddresses, choose_tie_breaker};
 use hamesh_state::command::Role;
 use nix::sys::signal::{SigSet, Signal};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -95,13 +95,7 @@ impl MigrateArgs {
         let is_member =
             provision::check_membership(&config.node, token.as_ref(), self.name.as_deref())?;
         if is_member && keepalived.pid.is_none() && HAMESH.is_enabled() {
-            println!("this host has been migrated");
-            if self.dry_run {
-                return Ok(());
-            }
-            HAMESH.start()?;
-            let status = provision::wait_until_ready(config, HAMESH, Faults::Allowed)?;
-            return self.finish(config, &status);
+            return self.complete_migration(config);
         }
 
         let creates_cluster = token.is_none() && !is_member;
@@ -116,7 +110,7 @@ impl MigrateArgs {
         self.check_pair_choice(config, join_token)?;
         if let Some(token) = join_token {
             provision::join_cluster(config, token, LeasePort::Probe)?;
-        } else if !is_member {
+        } else if creates_cluster {
             provision::create_cluster(&config.node, self.name.as_deref())?;
         }
 
@@ -130,6 +124,18 @@ impl MigrateArgs {
         systemd::apply_role(Role::Director)?;
 
         let status = take_over(&keepalived, config, &record)?;
+        self.finish(config, &status)
+    }
+
+    /// Performs the last steps again on a host where hamesh has already replaced keepalived.
+    fn complete_migration(&self, config: &Config) -> Result<(), Failure> {
+        println!("this host has been migrated");
+        if self.dry_run {
+            return Ok(());
+        }
+
+        HAMESH.start()?;
+        let status = provision::wait_until_ready(config, HAMESH, Faults::Allowed)?;
         self.finish(config, &status)
     }
 
@@ -220,8 +226,10 @@ impl MigrateArgs {
         token: Option<&JoinToken>,
     ) -> anyhow::Result<NodeFile> {
         // The detection needs the VIPs, so the configuration is first loaded with placeholders.
-        let source =
-            VipSource::Keepalived(&keepalived.config_file, keepalived.config_id.as_deref());
+        let source = VipSource::Keepalived {
+            path: &keepalived.config_file,
+            id: keepalived.config_id.as_deref(),
+        };
         let placeholder = Detected {
             name: "node".into(),
             listen: PLACEHOLDER_ADDRESS,
@@ -462,6 +470,7 @@ fn roll_back() -> Result<(), Failure> {
     // keepalived probably fails on a file that hamesh rejects, so a working daemon is not
     // stopped for it.
     let config = match hamesh_config::load(path) {
+        Ok(config) => Some(config),
         Err(errors) if status.is_some() => {
             let message = format!(
                 "keepalived may be unable to start with this file, so nothing was \
@@ -470,7 +479,7 @@ fn roll_back() -> Result<(), Failure> {
             );
             return Err(Failure::new(ErrorCode::Refused, message));
         }
-        config => config.ok(),
+        Err(_) => None,
     };
     let namespace = config
         .as_ref()
@@ -560,8 +569,8 @@ fn drain(client: &Client, node: &str) -> Result<(), Failure> {
 
 /// Reports the return to keepalived, and the steps that remain on other hosts.
 ///
-/// `before` is the last status of the daemon, if it responded.
-fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Status>) {
+/// `last_status` is the last status of the daemon, if it responded.
+fn print_departure(node: &NodeConfig, departure: &Departure, last_status: Option<&Status>) {
     println!(
         "keepalived runs on this host again; the node's former keys are in {}",
         departure.archive.display()
@@ -574,7 +583,7 @@ fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Sta
 
     let is_other_director =
         |other: &NodeStatus| other.name != node.name && other.role == Role::Director;
-    if let Some(status) = before
+    if let Some(status) = last_status
         && !status.nodes.iter().any(is_other_director)
     {
         for other in &status.nodes {

@@ -31,10 +31,10 @@ mod token;
 mod upgrade;
 mod vip;
 
+use clap::{CommandFactory, Parser};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::host::lvs::IpvsMode;
 use hamesh_node::process::{daemon, supervisor};
-use clap::{CommandFactory, Parser};
 use std::process::ExitCode;
 
 /// Failover for virtual IPs and load balancers: VRRP on the LAN, fenced by quorum leases.

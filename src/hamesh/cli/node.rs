@@ -2,8 +2,8 @@
 
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
-use hamesh_node::admin::api::command::AdminCommand;
 use crate::setup::host::parse_address;
+use hamesh_node::admin::api::command::AdminCommand;
 use std::net::SocketAddr;
 
 #[derive(clap::Subcommand)]

@@ -2,9 +2,9 @@
 //!
 //! Styles apply only on a terminal, and follow `NO_COLOR` and `CLICOLOR_FORCE`.
 
+use anstyle::{AnsiColor, Style};
 use hamesh_node::admin::status::report::Health;
 use hamesh_node::cluster::history::Severity;
-use anstyle::{AnsiColor, Style};
 use std::io::{self, ErrorKind, Write};
 
 pub const PLAIN: Style = Style::new();
@@ -41,12 +41,19 @@ pub fn paint(style: Style, text: impl ToString) -> String {
     format!("{style}{text}{style:#}")
 }
 
+/// The state of standard output after a [`print()`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Pipe {
+    Open,
+    /// A reader such as `head` has closed the pipe, which is not an error.
+    Closed,
+}
+
 /// Prints `text` and a newline.
-///
-/// Returns false if the reader has closed the pipe, which is not an error.
-pub fn print(text: &str) -> io::Result<bool> {
+pub fn print(text: &str) -> io::Result<Pipe> {
     match anstream::stdout().write_all(format!("{text}\n").as_bytes()) {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        result => result.map(|()| true),
+        Ok(()) => Ok(Pipe::Open),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Pipe::Closed),
+        Err(error) => Err(error),
     }
 }

@@ -8,10 +8,10 @@ use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use super::provision::create_token;
 use super::status::guarantee_line;
+use crate::setup::power_fencing::{self, Agent};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::command_handler::AdminError;
 use hamesh_node::admin::status::report::{Guarantee, Status};
-use crate::setup::power_fencing::{self, Agent};
 use hamesh_state::command::Role;
 use std::net::IpAddr;
 use std::path::Path;
@@ -156,7 +156,8 @@ fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
     let client = options.config.client()?;
     ensure_connected(&client.summary()?, options)?;
 
-    if power_fencing::disable(&options.config.path)? {
+    let was_enabled = power_fencing::disable(&options.config.path)?;
+    if was_enabled {
         reload(&client, &options.config.path)?;
     }
     client.call(&AdminCommand::RemoveTieBreaker {

@@ -2,18 +2,18 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
-use hamesh_node::admin::api::command::AdminCommand;
-use hamesh_node::admin::status::report::Status;
 use crate::setup::migration::{self, Record};
 use crate::setup::readiness::{self, Faults};
 use crate::setup::systemd::Unit;
-use hamesh_node::process::daemon::data_dir::DataDir;
 use anyhow::{Context, bail};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_mesh::wall_now;
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::status::report::Status;
+use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -110,25 +110,42 @@ pub fn check_membership(
         record.cluster_name, record.name, record.role
     );
 
-    let conflict = if token.is_some_and(|token| token.cluster != record.cluster) {
-        "the token is for another cluster".to_owned()
-    } else if let Some(token) = token
-        && token.role != record.role
-    {
-        format!("the token is for a {}", token.role)
-    } else if let Some(name) = cluster_name
-        && name != record.cluster_name
-    {
-        format!("--name is {name}")
-    } else if node.name != record.name {
-        format!("the node name is {}", node.name)
-    } else {
+    let Some(conflict) = find_conflict(&identity, node, token, cluster_name) else {
         println!("this node is already {membership}");
         return Ok(true);
     };
 
     let advice = reset_advice(node)?;
     Err(format!("{conflict}, but this node is {membership}. Nothing was changed.\n{advice}").into())
+}
+
+/// Describes the first contradiction to the stored `identity`: in `token`, then in `cluster_name`,
+/// then in `node`.
+fn find_conflict(
+    identity: &Identity,
+    node: &NodeConfig,
+    token: Option<&JoinToken>,
+    cluster_name: Option<&str>,
+) -> Option<String> {
+    let record = &identity.record;
+    if let Some(token) = token {
+        if token.cluster != record.cluster {
+            return Some("the token is for another cluster".to_owned());
+        }
+        if token.role != record.role {
+            return Some(format!("the token is for a {}", token.role));
+        }
+    }
+    if let Some(name) = cluster_name
+        && name != record.cluster_name
+    {
+        return Some(format!("--name is {name}"));
+    }
+    if node.name != record.name {
+        return Some(format!("the node name is {}", node.name));
+    }
+
+    None
 }
 
 /// Describes how to discard the node's identity, so that it can create or join a cluster again.

@@ -9,19 +9,19 @@ use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use super::provision::{print_ready, wait_until_ready};
 use super::upgrade::{RestartGoal, wait_for_restart};
+use crate::setup::readiness::Faults;
+use crate::setup::systemd::HAMESH;
+use crate::setup::{files, lan};
+use anyhow::anyhow;
+use hamesh_config::{Config, VipMode};
+use hamesh_kernel::netns;
+use hamesh_mesh::pki::identity::{Identity, ensure_not_member, read_members};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::recovery::{Obstacle, export_state};
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::cluster::history::summarize_names;
 use hamesh_node::process::daemon::backup::Backup;
-use crate::setup::readiness::Faults;
-use crate::setup::systemd::HAMESH;
-use crate::setup::{files, lan};
 use hamesh_node::process::daemon::data_dir::DataDir;
-use anyhow::anyhow;
-use hamesh_config::{Config, VipMode};
-use hamesh_kernel::netns;
-use hamesh_mesh::pki::identity::{Identity, ensure_not_member, read_members};
 use hamesh_raft::{Store, store};
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
@@ -152,7 +152,7 @@ impl RecoverArgs {
         let members = known_members(&config, running.as_ref())?;
         let exclude = self.epoch.excluded(name, &members)?;
         if !self.force {
-            check_lan(&config, running.is_some())?;
+            check_lan(&config, running.as_ref())?;
         }
 
         warn_of_host_routes(&config);
@@ -171,7 +171,8 @@ impl RecoverArgs {
             }
             None => {
                 DataDir::new(&config.node.data_dir).request_recovery(&exclude)?;
-                if path != Path::new(files::NODE_FILE) || !HAMESH.is_installed() {
+                let runs_as_unit = path == Path::new(files::NODE_FILE) && HAMESH.is_installed();
+                if !runs_as_unit {
                     println!(
                         "\nnext: hamesh run --config {}, which completes the recovery",
                         path.display()
@@ -204,10 +205,10 @@ fn refused(reason: impl std::fmt::Display) -> Failure {
 /// Whether the node that reported `status` has a quorum and is the only voter.
 fn is_only_voter(status: &Status) -> bool {
     status.cluster.quorum
-        && status
-            .nodes
-            .iter()
-            .all(|node| node.voter == (node.name == status.node))
+        && status.nodes.iter().all(|node| {
+            let is_local = node.name == status.node;
+            node.voter == is_local
+        })
 }
 
 /// Returns the names of the members.
@@ -231,7 +232,7 @@ fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<S
 ///
 /// A node that is cut off from the LAN cannot rule that out, so it is refused too. Other owners of
 /// a VIP are searched for only if the daemon is not running.
-fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
+fn check_lan(config: &Config, running: Option<&Status>) -> Result<(), Failure> {
     netns::enter(config.net_namespace.as_deref())?;
     let members = read_members(&config.node.data_dir)?;
     let addresses: Vec<_> = members
@@ -241,7 +242,7 @@ fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
         .collect();
 
     let mut obstacle = lan::find_disconnection(config, &addresses)?;
-    if obstacle.is_none() && !is_running {
+    if obstacle.is_none() && running.is_none() {
         obstacle = lan::find_other_owner(config)?;
     }
 
@@ -255,7 +256,8 @@ fn check_lan(config: &Config, is_running: bool) -> Result<(), Failure> {
 
 /// Warns that the recovery of a pair removes its tie-breaker.
 fn warn_of_tie_breaker(members: &BTreeSet<String>) {
-    if members.len() == 2 {
+    let is_pair = members.len() == 2;
+    if is_pair {
         println!(
             "If the pair has a tie-breaker, the recovery removes it. Choose it again with \
              `hamesh pair`."

@@ -8,13 +8,13 @@ use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::output::{BAD, GOOD, PLAIN, WARNING, paint, print};
 use super::table::styled_table;
+use anstyle::Style;
+use chrono::Local;
+use hamesh_config::{parse_duration, redact_lines};
 use hamesh_node::admin::api::revisions::{
     ConfigText, Decision, RevisionEntry, RevisionList, RevisionState,
 };
 use hamesh_node::admin::rollout::{Change, Plan};
-use anstyle::Style;
-use chrono::Local;
-use hamesh_config::{parse_duration, redact_lines};
 use similar::TextDiff;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -128,7 +128,7 @@ fn parse_seconds(text: &str) -> Result<u32, String> {
 
 /// Confirms the latest revision. Fails if it has already been rolled back.
 fn confirm_last(client: &Client) -> Result<(), Failure> {
-    let last = revisions(client)?
+    let last = fetch_revisions(client)?
         .pop()
         .ok_or_else(|| refused("no configuration has been applied"))?;
 
@@ -138,20 +138,6 @@ fn confirm_last(client: &Client) -> Result<(), Failure> {
             decide(client, last.number, Verdict::Confirm)
         }
     }
-}
-
-fn print_history(options: &QueryOptions) -> Result<(), Failure> {
-    let list = RevisionList {
-        revisions: revisions(&options.daemon.client()?)?,
-    };
-
-    let text = if options.json {
-        serde_json::to_string_pretty(&list)?
-    } else {
-        format_history(&list.revisions)
-    };
-    print(&text)?;
-    Ok(())
 }
 
 /// Prints the plan for `text` and, if that is acceptable, applies it and waits for the trial.
@@ -234,7 +220,7 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     let start = Instant::now();
     let mut is_announced = false;
     while start.elapsed() < TRIAL_TIMEOUT {
-        let list = revisions(client).map_err(|failure| failure.with_advice(ADVICE))?;
+        let list = fetch_revisions(client).map_err(|failure| failure.with_advice(ADVICE))?;
         if let Some(entry) = list.iter().find(|entry| entry.number == number) {
             if entry.state == RevisionState::RolledBack {
                 return Err(rolled_back(entry));
@@ -252,7 +238,8 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
         }
 
         if !is_announced {
-            is_announced = print(&format!("revision {number} is pending"))?;
+            print(&format!("revision {number} is pending"))?;
+            is_announced = true;
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -266,7 +253,7 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
 /// one in effect.
 fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failure> {
     let client = options.daemon.client()?;
-    let mut list = revisions(&client)?;
+    let mut list = fetch_revisions(&client)?;
     list.retain(|entry| entry.state != RevisionState::RolledBack);
 
     // If the last remaining revision is `Local`, the one after it has already been rolled back, and
@@ -304,7 +291,7 @@ fn decide(client: &Client, revision: u64, verdict: Verdict) -> Result<(), Failur
 }
 
 /// Fetches the recent revisions, oldest first.
-fn revisions(client: &Client) -> Result<Vec<RevisionEntry>, Failure> {
+fn fetch_revisions(client: &Client) -> Result<Vec<RevisionEntry>, Failure> {
     let list: RevisionList = client.get("/v1/config/revisions")?;
     Ok(list.revisions)
 }
@@ -329,6 +316,20 @@ fn rolled_back(entry: &RevisionEntry) -> Failure {
         entry.number
     )
     .into()
+}
+
+fn print_history(options: &QueryOptions) -> Result<(), Failure> {
+    let list = RevisionList {
+        revisions: fetch_revisions(&options.daemon.client()?)?,
+    };
+
+    let text = if options.json {
+        serde_json::to_string_pretty(&list)?
+    } else {
+        format_history(&list.revisions)
+    };
+    print(&text)?;
+    Ok(())
 }
 
 fn format_history(revisions: &[RevisionEntry]) -> String {

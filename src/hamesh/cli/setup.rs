@@ -7,7 +7,6 @@ use super::client::Client;
 use super::exit::Failure;
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption, check_membership};
-use hamesh_node::admin::status::report::Status;
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{Host, Overrides};
 use crate::setup::readiness::Faults;
@@ -17,6 +16,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use hamesh_config::{ClusterConfig, Config, Disk, NodeConfig};
 use hamesh_mesh::join::JoinToken;
+use hamesh_node::admin::status::report::Status;
 use hamesh_state::command::Role;
 use hamesh_vrrp::neighbour::format_mac;
 use ipnet::IpNet;
@@ -423,23 +423,27 @@ fn start_service(role: Role) -> Result<Option<Status>, Failure> {
 ///
 /// If the unit is not installed, prints how to start the daemon and returns `None`.
 fn start_unit(unit: Unit<'_>, file: &Path) -> Result<Option<Status>, Failure> {
-    let start = || {
-        let config = hamesh_config::load(file)?;
-        if !unit.is_installed() {
-            println!(
-                "\nthis host has no systemd unit {unit}. Start the daemon with your service \
-                 manager:"
-            );
-            println!("\n  hamesh run --config {}\n", file.display());
-            return Ok(None);
-        }
+    try_start_unit(unit, file).map_err(|error| {
+        Failure::from(format!(
+            "{error:#}\nFix the cause and run the command again"
+        ))
+    })
+}
 
-        unit.set_enabled(true)?;
-        unit.start()?;
-        let status = provision::wait_until_ready(&config, unit, Faults::Allowed)?;
-        provision::print_ready(&status);
-        anyhow::Ok(Some(status))
-    };
+fn try_start_unit(unit: Unit<'_>, file: &Path) -> anyhow::Result<Option<Status>> {
+    let config = hamesh_config::load(file)?;
+    if !unit.is_installed() {
+        println!(
+            "\nthis host has no systemd unit {unit}. Start the daemon with your service \
+             manager:"
+        );
+        println!("\n  hamesh run --config {}\n", file.display());
+        return Ok(None);
+    }
 
-    Ok(start().map_err(|error| format!("{error:#}\nFix the cause and run the command again"))?)
+    unit.set_enabled(true)?;
+    unit.start()?;
+    let status = provision::wait_until_ready(&config, unit, Faults::Allowed)?;
+    provision::print_ready(&status);
+    Ok(Some(status))
 }

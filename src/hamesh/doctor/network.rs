@@ -4,10 +4,10 @@
 
 use super::finding::{Finding, abbreviate, or_ok};
 use super::probe::{ProbeResult, required_mtu};
-use hamesh_node::admin::status::report::NodeStatus;
-use hamesh_node::admin::status::survey::Survey;
 use chrono::TimeDelta;
 use hamesh_mesh::transport::lease_address;
+use hamesh_node::admin::status::report::NodeStatus;
+use hamesh_node::admin::status::survey::Survey;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::thread;
 
@@ -32,23 +32,23 @@ pub fn check_paths(
     };
 
     let connections = Connections { nodes, survey };
-    let local_breaks = connections.broken_peers(local, Port::Mesh);
+    let lost_peers = connections.broken_peers(local, Port::Mesh);
     let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes
         .iter()
-        .partition(|node| local_breaks.contains(&node.name.as_str()));
+        .partition(|node| lost_peers.contains(&node.name.as_str()));
 
     let mut findings = probe_unreachable(local, &unreachable, &connections, &probe);
 
     // Among the remaining nodes, a broken path can only be located from their reports.
     for port in [Port::Mesh, Port::Lease] {
-        for group in group_breaks(&reachable, &connections, port) {
+        for group in group_broken_paths(&reachable, &connections, port) {
             findings.push(blocked_port(port, &group));
         }
     }
 
     for node in &survey.nodes {
         if let Some(error) = &node.error
-            && !local_breaks.contains(&node.name.as_str())
+            && !lost_peers.contains(&node.name.as_str())
         {
             findings.push(Finding::skipped(format!("{}: {error}", node.name)));
         }
@@ -117,7 +117,7 @@ fn probe_unreachable(
 ) -> Vec<Finding> {
     thread::scope(|scope| {
         let mut probes = Vec::new();
-        for path in unreachable.iter().flat_map(|node| list_links(local, node)) {
+        for path in unreachable.iter().flat_map(|node| probe_paths(local, node)) {
             let thread = scope.spawn(move || probe(path.source, path.destination));
             probes.push((path, thread));
         }
@@ -125,14 +125,8 @@ fn probe_unreachable(
         let mut findings = Vec::new();
         for (path, thread) in probes {
             let result = thread.join().unwrap_or(ProbeResult::Silent);
-            let from = connections.broken_peers(path.node, Port::Mesh);
-            findings.push(diagnose_unreachable(
-                local,
-                path.node,
-                path.destination,
-                &from,
-                result,
-            ));
+            let cut_off = connections.broken_peers(path.node, Port::Mesh);
+            findings.push(diagnose_unreachable(local, path, &cut_off, result));
         }
 
         findings
@@ -148,7 +142,7 @@ struct ProbePath<'a> {
 }
 
 /// Returns a path for each link of `node` that has a known address.
-fn list_links<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a>> {
+fn probe_paths<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a>> {
     let first = ProbePath {
         node,
         source: local.address,
@@ -182,7 +176,7 @@ struct BrokenPaths<'a> {
 /// Groups the broken paths on `port` among `nodes`, so that each is reported once.
 ///
 /// A path is assigned to the end with more broken paths, which is the likely cause.
-fn group_breaks<'a>(
+fn group_broken_paths<'a>(
     nodes: &[&'a NodeStatus],
     connections: &Connections<'a>,
     port: Port,
@@ -238,23 +232,24 @@ fn accept_ports(node: &NodeStatus) -> String {
     format!("nft insert rule inet filter input udp dport {ports} accept")
 }
 
-/// Explains why `node` is unreachable at `address`, given the result of a `probe`.
+/// Explains why a node is unreachable over `path`, given the result of a `probe`.
 ///
-/// `from` lists the members that have no connection to it.
+/// `cut_off` lists the members that have no connection to it.
 fn diagnose_unreachable(
     local: &NodeStatus,
-    node: &NodeStatus,
-    address: SocketAddr,
-    from: &[&str],
+    path: ProbePath<'_>,
+    cut_off: &[&str],
     probe: ProbeResult,
 ) -> Finding {
+    let node = path.node;
+    let address = path.destination;
     let name = &node.name;
     let mtu = required_mtu(address);
     let failed = |cause: &str, fix: String| {
         Finding::failed(
             format!(
                 "{name} ({address}) is unreachable from {}: {cause}",
-                abbreviate(from)
+                abbreviate(cut_off)
             ),
             fix,
         )

@@ -1,10 +1,10 @@
 //! Checks that the fence agent can read the power state of the peer. Nothing is powered off.
 
 use super::finding::Finding;
-use hamesh_node::admin::status::report::Status;
-use hamesh_node::cluster::power_fencing::agent;
 use hamesh_config::PowerFencingConfig;
 use hamesh_fencing::power::Power;
+use hamesh_node::admin::status::report::Status;
+use hamesh_node::cluster::power_fencing::agent;
 use tokio::runtime::Builder;
 
 /// The fix for an agent that fails or reports the wrong state.

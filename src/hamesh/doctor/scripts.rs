@@ -2,9 +2,9 @@
 //! script is run.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
-use hamesh_node::admin::status::report::Status;
 use hamesh_config::program::{Program, find_program};
 use hamesh_config::{Config, ProgramError, ScriptCommand, ScriptOrigin};
+use hamesh_node::admin::status::report::Status;
 use nix::unistd::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -96,24 +96,32 @@ fn check_program(invocation: &Invocation<'_>) -> Result<(), Finding> {
 
     let is_root = Uid::effective().is_root();
     // Another user has neither the daemon's PATH nor its access to directories.
-    let is_visible = |path: &Path| {
-        !path
-            .metadata()
-            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
-    };
-    if !is_root && !find_program(name).is_ok_and(|path| is_visible(&path)) {
+    if !is_root && !is_visible(name) {
         return Err(Finding::skipped(format!("only root can check {name}")));
     }
 
     // The daemon starts scripts as root by default, so test for root even if another user runs
     // `hamesh doctor`.
     let user = if is_root { user } else { user.or(Some("root")) };
-    let program = Program::resolve(name, user, protects_root).map_err(|error| describe(&error))?;
+    let program =
+        Program::resolve(name, user, protects_root).map_err(|error| start_failure(&error))?;
     program
         .check_executable()
-        .map_err(|error| describe(&error))?;
+        .map_err(|error| start_failure(&error))?;
     check_interpreter(&program.path)?;
     check_path_security(name, user)
+}
+
+/// Whether this user can find the program `name`, and may access its directory.
+fn is_visible(name: &str) -> bool {
+    let Ok(path) = find_program(name) else {
+        return false;
+    };
+
+    match path.metadata() {
+        Ok(_) => true,
+        Err(error) => error.kind() != ErrorKind::PermissionDenied,
+    }
 }
 
 /// Warns if other users can change a program that runs as root. Such a program does run if a
@@ -134,7 +142,7 @@ fn check_path_security(name: &str, user: Option<&str>) -> Result<(), Finding> {
 }
 
 /// Turns the reason why a program cannot start into a finding with a fix.
-fn describe(error: &ProgramError) -> Finding {
+fn start_failure(error: &ProgramError) -> Finding {
     match error {
         ProgramError::InsecurePath(part) => {
             let message = format!(

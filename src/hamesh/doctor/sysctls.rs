@@ -32,6 +32,9 @@ const ARP_IGNORE_OTHER_SUBNETS: u32 = 2;
 /// Never replies.
 const ARP_IGNORE_ALL: u32 = 8;
 
+/// The port for a route lookup, which sends no packet.
+const ANY_PORT: u16 = 1;
+
 pub fn check(config: &Config) -> Vec<Finding> {
     if read("ipv4/ip_forward").is_none() {
         return vec![Finding::skipped("cannot read /proc/sys/net")];
@@ -89,7 +92,8 @@ fn check_interface(
     let disable_ipv6 = format!("ipv6/conf/{interface}/disable_ipv6");
     if has_ipv6 && read(&disable_ipv6) == Some(1) {
         let message = format!("IPv6 is disabled on {interface}, which has IPv6 VIPs");
-        findings.push(Finding::failed(message, PERSIST).with_command(set(&[&disable_ipv6], 0)));
+        findings
+            .push(Finding::failed(message, PERSIST).with_command(set_command(&[&disable_ipv6], 0)));
     }
 
     findings
@@ -116,7 +120,8 @@ fn check_forwarding(config: &Config) -> Vec<Finding> {
         if !services.is_empty() {
             let message =
                 format!("IP forwarding is disabled, which drops the replies of NAT for {services}");
-            findings.push(Finding::failed(message, PERSIST).with_command(set(&[setting], 1)));
+            findings
+                .push(Finding::failed(message, PERSIST).with_command(set_command(&[setting], 1)));
         }
     }
 
@@ -147,7 +152,7 @@ fn check_reverse_path(interface: &str, fixed: &[InterfaceAddress]) -> Option<Fin
             "strict rp_filter drops packets from {subnet} on {interface}: its route uses {other}"
         );
         let setting = format!("ipv4/conf/{interface}/rp_filter");
-        let command = set(&[setting], RP_FILTER_LOOSE);
+        let command = set_command(&[setting], RP_FILTER_LOOSE);
         return Some(Finding::failed(message, PERSIST).with_command(command));
     }
 
@@ -162,7 +167,7 @@ fn find_route_source<'a>(
 ) -> Option<&'a InterfaceAddress> {
     let is_local = |ip: IpAddr| fixed.iter().any(|local| local.address.addr() == ip);
     let neighbour = own.address.hosts().find(|host| !is_local(*host))?;
-    let source = source_address(SocketAddr::new(neighbour, 1))?;
+    let source = source_address(SocketAddr::new(neighbour, ANY_PORT))?;
 
     fixed
         .iter()
@@ -185,7 +190,7 @@ fn check_arp_ignore(interface: &str, instances: &[&InstanceConfig]) -> Option<Fi
 
     let message =
         format!("arp_ignore = {arp_ignore} suppresses the ARP replies for the VIPs on {interface}");
-    let command = lower(&[interface], "arp_ignore", ARP_IGNORE_OTHER_INTERFACES);
+    let command = lower_command(&[interface], "arp_ignore", ARP_IGNORE_OTHER_INTERFACES);
     Some(Finding::failed(message, PERSIST).with_command(command))
 }
 
@@ -205,20 +210,9 @@ fn check_arp_filter(instances: &[&InstanceConfig]) -> Option<Finding> {
         "arp_filter suppresses the ARP replies for the VIPs on {}",
         abbreviate(&devices)
     );
+    // Devices that are created later inherit the setting from `default`.
     devices.push("default");
-    Some(Finding::failed(message, PERSIST).with_command(lower(&devices, "arp_filter", 0)))
-}
-
-/// Returns the command that lowers the IPv4 setting `name` to `value`, on those of `all` and
-/// `devices` where it is higher.
-fn lower(devices: &[&str], name: &str, value: u32) -> String {
-    let too_high: Vec<_> = ["all"]
-        .iter()
-        .chain(devices)
-        .map(|device| format!("ipv4/conf/{device}/{name}"))
-        .filter(|setting| read(setting) > Some(value))
-        .collect();
-    set(&too_high, value)
+    Some(Finding::failed(message, PERSIST).with_command(lower_command(&devices, "arp_filter", 0)))
 }
 
 /// Checks that the proxies on this host can bind their VIPs while another node holds them.
@@ -250,7 +244,9 @@ fn check_proxy_config(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<Finding> {
                 "{} binds the VIP {vip}, which fails on a standby",
                 file.display()
             );
-            return Some(Finding::warning(message, PERSIST).with_command(set(&[setting], 1)));
+            return Some(
+                Finding::warning(message, PERSIST).with_command(set_command(&[setting], 1)),
+            );
         }
     }
 
@@ -300,9 +296,21 @@ fn read(setting: &str) -> Option<u32> {
         .ok()
 }
 
+/// Returns the command that lowers the IPv4 setting `name` to `value`, on those of `all` and
+/// `devices` where it is higher.
+fn lower_command(devices: &[&str], name: &str, value: u32) -> String {
+    let too_high: Vec<_> = ["all"]
+        .iter()
+        .chain(devices)
+        .map(|device| format!("ipv4/conf/{device}/{name}"))
+        .filter(|setting| read(setting).is_some_and(|current| current > value))
+        .collect();
+    set_command(&too_high, value)
+}
+
 /// Returns the command that changes `settings`. In a sysctl name, a slash stands for a dot in an
 /// interface name.
-fn set(settings: &[impl AsRef<str>], value: u32) -> String {
+fn set_command(settings: &[impl AsRef<str>], value: u32) -> String {
     let mut assignments = Vec::new();
     for setting in settings {
         let parts: Vec<_> = setting
@@ -333,7 +341,7 @@ mod tests {
     #[test]
     fn dot_in_an_interface_name_becomes_a_slash() {
         assert_eq!(
-            set(&["ipv4/conf/eth0.10/rp_filter"], 2),
+            set_command(&["ipv4/conf/eth0.10/rp_filter"], 2),
             "sysctl -w net.ipv4.conf.eth0/10.rp_filter=2"
         );
     }

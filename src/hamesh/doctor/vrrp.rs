@@ -31,112 +31,6 @@ struct AdvertPath<'a> {
     receiver: &'a InstanceReport,
 }
 
-/// The result for one [`AdvertPath`].
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Delivery {
-    Received,
-    Missing,
-    /// The standby rejects the advertisements for this reason.
-    Discarded(String),
-    /// The path cannot be tested for this reason.
-    Unknown(&'static str),
-}
-
-/// Groups the paths that share a finding: those between the same nodes, on the same interface, and
-/// with the same result.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct FindingKey<'a> {
-    holder: &'a str,
-    standby: &'a str,
-    interface: &'a str,
-    crosses_subnets: bool,
-    delivery: &'a Delivery,
-}
-
-/// Repeats the survey until each standby has received an advertisement since `first`, or has missed
-/// three.
-pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec<Finding> {
-    let mut pending = list_paths(first);
-    if pending.is_empty() {
-        return vec![Finding::skipped(
-            "no VRRP VIP has both a holder and a standby",
-        )];
-    }
-
-    let mut results = Vec::new();
-    let start = Instant::now();
-    while !pending.is_empty() {
-        sleep(SURVEY_INTERVAL);
-        let elapsed = start.elapsed();
-        let latest = match survey() {
-            Ok(latest) => latest,
-            Err(error) => return vec![Finding::skipped(error)],
-        };
-
-        for path in std::mem::take(&mut pending) {
-            match path.delivery(&latest, elapsed) {
-                Some(delivery) => results.push((path, delivery)),
-                None => pending.push(path),
-            }
-        }
-    }
-
-    or_ok(
-        diagnose_paths(&results),
-        "every standby receives its holder's advertisements",
-    )
-}
-
-fn diagnose_paths(results: &[(AdvertPath<'_>, Delivery)]) -> Vec<Finding> {
-    let mut groups: BTreeMap<_, Vec<&AdvertPath<'_>>> = BTreeMap::new();
-    for (path, delivery) in results {
-        let key = FindingKey {
-            holder: path.holder,
-            standby: path.standby,
-            interface: &path.receiver.interface,
-            crosses_subnets: path.crosses_subnets(),
-            delivery,
-        };
-        groups.entry(key).or_default().push(path);
-    }
-
-    let mut findings = Vec::new();
-    for (key, paths) in groups {
-        let vips = abbreviate(paths.iter().map(|path| path.vip));
-        findings.extend(paths[0].diagnose(key.delivery, &vips));
-    }
-
-    findings
-}
-
-/// Pairs each MASTER in `survey` with every node that has the same instance and is not MASTER.
-fn list_paths(survey: &Survey) -> Vec<AdvertPath<'_>> {
-    let mut paths = Vec::new();
-    for (holder, report) in survey.reports() {
-        for (vip, sender) in &report.instances {
-            if !sender.master {
-                continue;
-            }
-
-            for (standby, report) in survey.reports() {
-                if let Some(receiver) = report.instances.get(vip)
-                    && !receiver.master
-                {
-                    paths.push(AdvertPath {
-                        vip,
-                        holder,
-                        standby,
-                        sender,
-                        receiver,
-                    });
-                }
-            }
-        }
-    }
-
-    paths
-}
-
 impl AdvertPath<'_> {
     /// Compares the `latest` survey with the first, which was taken `elapsed` ago. Returns `None`
     /// if it is too early for a result.
@@ -218,7 +112,7 @@ impl AdvertPath<'_> {
             Delivery::Missing if self.crosses_subnets() => {
                 Finding::failed(format!("{missing}: {subnets}"), same_lan)
             }
-            Delivery::Missing => self.blame_network(missing),
+            Delivery::Missing => self.network_failure(missing),
             Delivery::Discarded(reason) => Finding::failed(
                 format!("{standby} discards the advertisements for {vips} {reason}"),
                 format!(
@@ -233,7 +127,7 @@ impl AdvertPath<'_> {
     }
 
     /// The finding for advertisements that are lost although the subnets do not explain it.
-    fn blame_network(&self, message: String) -> Finding {
+    fn network_failure(&self, message: String) -> Finding {
         let Self {
             holder,
             standby,
@@ -259,4 +153,110 @@ impl AdvertPath<'_> {
             "nft insert rule inet filter input meta l4proto {protocol} accept"
         ))
     }
+}
+
+/// The result for one [`AdvertPath`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Delivery {
+    Received,
+    Missing,
+    /// The standby rejects the advertisements for this reason.
+    Discarded(String),
+    /// The path cannot be tested for this reason.
+    Unknown(&'static str),
+}
+
+/// Groups the paths that share a finding: those between the same nodes, on the same interface, and
+/// with the same result.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FindingKey<'a> {
+    holder: &'a str,
+    standby: &'a str,
+    interface: &'a str,
+    crosses_subnets: bool,
+    delivery: &'a Delivery,
+}
+
+/// Repeats the survey until each standby has received an advertisement since `first`, or has missed
+/// [`MISSED_ADVERTS`].
+pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec<Finding> {
+    let mut pending = list_paths(first);
+    if pending.is_empty() {
+        return vec![Finding::skipped(
+            "no VRRP VIP has both a holder and a standby",
+        )];
+    }
+
+    let mut results = Vec::new();
+    let start = Instant::now();
+    while !pending.is_empty() {
+        sleep(SURVEY_INTERVAL);
+        let elapsed = start.elapsed();
+        let latest = match survey() {
+            Ok(latest) => latest,
+            Err(error) => return vec![Finding::skipped(error)],
+        };
+
+        for path in std::mem::take(&mut pending) {
+            match path.delivery(&latest, elapsed) {
+                Some(delivery) => results.push((path, delivery)),
+                None => pending.push(path),
+            }
+        }
+    }
+
+    or_ok(
+        diagnose_paths(&results),
+        "every standby receives its holder's advertisements",
+    )
+}
+
+fn diagnose_paths(results: &[(AdvertPath<'_>, Delivery)]) -> Vec<Finding> {
+    let mut groups: BTreeMap<_, Vec<&AdvertPath<'_>>> = BTreeMap::new();
+    for (path, delivery) in results {
+        let key = FindingKey {
+            holder: path.holder,
+            standby: path.standby,
+            interface: &path.receiver.interface,
+            crosses_subnets: path.crosses_subnets(),
+            delivery,
+        };
+        groups.entry(key).or_default().push(path);
+    }
+
+    let mut findings = Vec::new();
+    for (key, paths) in groups {
+        let vips = abbreviate(paths.iter().map(|path| path.vip));
+        findings.extend(paths[0].diagnose(key.delivery, &vips));
+    }
+
+    findings
+}
+
+/// Pairs each MASTER in `survey` with every node that has the same instance and is not MASTER.
+fn list_paths(survey: &Survey) -> Vec<AdvertPath<'_>> {
+    let mut paths = Vec::new();
+    for (holder, report) in survey.reports() {
+        for (vip, sender) in &report.instances {
+            if !sender.master {
+                continue;
+            }
+
+            for (standby, report) in survey.reports() {
+                if let Some(receiver) = report.instances.get(vip)
+                    && !receiver.master
+                {
+                    paths.push(AdvertPath {
+                        vip,
+                        holder,
+                        standby,
+                        sender,
+                        receiver,
+                    });
+                }
+            }
+        }
+    }
+
+    paths
 }

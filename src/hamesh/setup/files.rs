@@ -18,6 +18,8 @@ use toml::Value;
 pub const NODE_FILE: &str = "/etc/hamesh/hamesh.toml";
 /// The file that a generated [`NODE_FILE`] refers to.
 pub const CLUSTER_FILE: &str = "/etc/hamesh/cluster.toml";
+/// Generated files are readable by all users.
+const FILE_MODE: u32 = 0o644;
 
 /// The source of a node's VIPs.
 #[derive(Clone, Copy)]
@@ -25,8 +27,12 @@ pub enum VipSource<'a> {
     /// A witness has no VIPs.
     None,
     ClusterFile,
-    /// A `keepalived.conf`, and the ID that selects its `@` lines.
-    Keepalived(&'a Path, Option<&'a str>),
+    Keepalived {
+        /// The `keepalived.conf`.
+        path: &'a Path,
+        /// The ID that selects the file's `@` lines.
+        id: Option<&'a str>,
+    },
 }
 
 /// A node's configuration file, which may not have been written yet. Its `cluster.toml` may be
@@ -117,10 +123,10 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    write_atomically(path, text.as_bytes(), 0o644)?;
+    write_atomically(path, text.as_bytes(), FILE_MODE)?;
 
     // An unprivileged witness must be able to read the file, whatever the operator's umask is.
-    let readable = Permissions::from_mode(0o644);
+    let readable = Permissions::from_mode(FILE_MODE);
     fs::set_permissions(path, readable)
         .with_context(|| format!("cannot change the mode of {}", path.display()))
 }
@@ -144,7 +150,7 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
                 ("cluster", "cluster.toml".into()),
             ]);
         }
-        VipSource::Keepalived(path, id) => {
+        VipSource::Keepalived { path, id } => {
             keys.push(("keepalived_config", path.display().to_string().into()));
             if let Some(id) = id {
                 keys.push(("keepalived_id", id.into()));

@@ -111,7 +111,7 @@ impl Host {
     /// `CAP_NET_RAW`.
     ///
     /// Only the address families that the interface has are probed.
-    pub fn find_any(
+    pub fn find_user_of_any(
         &self,
         interface: &str,
         targets: &[IpAddr],
@@ -214,7 +214,10 @@ impl Host {
         let director = token.second_link()?;
         candidates.find(|own| {
             own.address.contains(&director)
-                && matches!(self.find_any(&own.interface, &[director]), Ok(Some(_)))
+                && matches!(
+                    self.find_user_of_any(&own.interface, &[director]),
+                    Ok(Some(_))
+                )
         })
     }
 
@@ -228,9 +231,8 @@ impl Host {
         self.addresses.iter().filter(move |own| {
             let is_separate =
                 Some(own.interface.as_str()) != interface && !own.address.contains(&first);
-            is_separate
-                && own.address.prefix_len() < own.address.max_prefix_len()
-                && !vips.contains(&own.address.addr())
+            let has_subnet = own.address.prefix_len() < own.address.max_prefix_len();
+            is_separate && has_subnet && !vips.contains(&own.address.addr())
         })
     }
 

@@ -6,6 +6,7 @@ use hamesh_config::{Config, VipMode};
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::NeighbourTables;
 use hamesh_model::address::Mac;
+use hamesh_model::link::LOOPBACK;
 use hamesh_vrrp::neighbour::format_mac;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
@@ -51,7 +52,7 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
         if !has_carrier(interface)? {
             return Ok(Some(LanObstacle::NoCarrier(interface.to_owned())));
         }
-        if interface == "lo" {
+        if interface == LOOPBACK {
             continue;
         }
 
@@ -59,7 +60,7 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
             continue;
         };
         let responder = host
-            .find_any(interface, &neighbours)
+            .find_user_of_any(interface, &neighbours)
             .with_context(|| format!("cannot probe {interface}"))?;
         if responder.is_none() {
             return Ok(Some(LanObstacle::NoNeighbour(interface.to_owned())));
@@ -67,6 +68,13 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
     }
 
     Ok(None)
+}
+
+fn has_carrier(interface: &str) -> Result<bool> {
+    let mut entries = getifaddrs().context("cannot list the interfaces")?;
+    Ok(entries.any(|entry| {
+        entry.interface_name == interface && entry.flags.contains(InterfaceFlags::IFF_RUNNING)
+    }))
 }
 
 fn read_neighbour_tables() -> Result<NeighbourTables> {
@@ -131,7 +139,7 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
             .collect();
 
         let owner = host
-            .find_any(interface, &vips)
+            .find_user_of_any(interface, &vips)
             .with_context(|| format!("cannot probe {interface}"))?;
         if let Some((address, mac)) = owner {
             return Ok(Some(LanObstacle::StillServed { address, mac }));
@@ -139,11 +147,4 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
     }
 
     Ok(None)
-}
-
-fn has_carrier(interface: &str) -> Result<bool> {
-    let mut entries = getifaddrs().context("cannot list the interfaces")?;
-    Ok(entries.any(|entry| {
-        entry.interface_name == interface && entry.flags.contains(InterfaceFlags::IFF_RUNNING)
-    }))
 }

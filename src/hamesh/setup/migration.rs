@@ -9,13 +9,13 @@ use super::files::{self, NODE_FILE};
 use super::keepalived::Keepalived;
 use super::readiness::election_time;
 use super::systemd::{HAMESH, KEEPALIVED};
-use hamesh_node::failover;
-use hamesh_node::process::daemon::data_dir::DataDir;
 use anyhow::{Context, Result};
 use hamesh_config::{Config, Diagnostic, NodeConfig};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::ipvs::Ipvs;
 use hamesh_mesh::transport::lease_address;
+use hamesh_node::failover;
+use hamesh_node::process::daemon::data_dir::DataDir;
 use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize};
 use std::net::UdpSocket;
@@ -233,8 +233,13 @@ mod tests {
             interface: "eth0".into(),
         };
         let path = "/etc/my \"keepalived\".conf";
-        let node_file =
-            files::node_toml(&node, VipSource::Keepalived(Path::new(path), Some("lb1")));
+        let node_file = files::node_toml(
+            &node,
+            VipSource::Keepalived {
+                path: Path::new(path),
+                id: Some("lb1"),
+            },
+        );
         let files =
             MemoryFiles::from_iter([(NODE_FILE, node_file.as_str()), (path, KEEPALIVED_CONF)]);
         hamesh_config::load_from(files, Path::new(NODE_FILE)).unwrap()

@@ -9,7 +9,7 @@ pub use render::{guarantee_line, problem_list};
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::QueryOptions;
-use super::output::{self, BAD, paint};
+use super::output::{self, BAD, Pipe, paint};
 use hamesh_node::admin::status::report::{Health, Status};
 use hamesh_node::cluster::history::Severity;
 use std::io::{IsTerminal, stdout};
@@ -172,7 +172,8 @@ impl StatusArgs {
                     print!("{CLEAR_SCREEN}");
                 }
                 let separator = if redraws || self.query.json { "" } else { "\n" };
-                if !output::print(&format!("{frame}{separator}"))? {
+                let pipe = output::print(&format!("{frame}{separator}"))?;
+                if pipe == Pipe::Closed {
                     return Ok(ExitCode::SUCCESS);
                 }
                 previous = frame;

@@ -2,6 +2,10 @@
 //!
 //! Long reasons go below the tables, so that the tables fit a terminal.
 
+use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
+use crate::cli::table::{or_dash, styled_table, yes_no};
+use anstyle::Style;
+use hamesh_config::VipMode;
 use hamesh_node::admin::status::problem_kind::NO_LEASE_QUORUM;
 use hamesh_node::admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus,
@@ -9,12 +13,6 @@ use hamesh_node::admin::status::report::{
 use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_node::checks::health::ServiceStatus;
 use hamesh_node::cluster::history::Problem;
-use crate::cli::output::{
-    BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style,
-};
-use crate::cli::table::{or_dash, styled_table, yes_no};
-use anstyle::Style;
-use hamesh_config::VipMode;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +35,7 @@ pub fn render(status: &Status, all: bool) -> String {
     let cluster = [
         node_table(&status.nodes, &status.node),
         guarantee_line(&status.cluster),
-        format_line(status),
+        format_level_line(status),
     ];
     sections.push(cluster.join("\n"));
 
@@ -84,7 +82,7 @@ fn headline(status: &Status) -> String {
 }
 
 /// Returns the line that stands for the items beyond `limit`.
-fn omitted(total: usize, limit: usize, noun: &str) -> String {
+fn omitted_line(total: usize, limit: usize, noun: &str) -> String {
     match total.saturating_sub(limit) {
         0 => String::new(),
         count => format!("\n... and {count} more {noun}; --all lists them"),
@@ -102,7 +100,7 @@ pub fn problem_list(problems: &[Problem], limit: usize) -> String {
     });
     let lines: String = lines.collect();
 
-    let rest = omitted(problems.len(), limit, "problems");
+    let rest = omitted_line(problems.len(), limit, "problems");
     format!("{}{lines}{rest}", paint(HEADING, "PROBLEMS"))
 }
 
@@ -190,7 +188,7 @@ pub fn guarantee_line(cluster: &ClusterStatus) -> String {
 }
 
 /// States the cluster's format level, and the versions of the formats in use.
-fn format_line(status: &Status) -> String {
+fn format_level_line(status: &Status) -> String {
     let ClusterFormats {
         level,
         log,
@@ -249,26 +247,28 @@ fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
 
     let mut text = tables.join("\n\n");
     if vips.len() > limit {
-        // A VIP without a holder is counted under "none".
-        let unheld = vips
-            .iter()
-            .filter(|vip| vip.holders().is_empty())
-            .map(|_| "none");
-        let holders = vips
-            .iter()
-            .flat_map(VipStatus::holders)
-            .map(String::as_str)
-            .chain(unheld);
-
-        text += &omitted(vips.len(), limit, "VIPs");
-        text += &format!(
-            "\nVIPs by health: {}",
-            tally(vips.iter().map(|vip| vip.health))
-        );
-        text += &format!("\nVIPs by holder: {}", tally(holders));
+        text += &omitted_line(vips.len(), limit, "VIPs");
+        text += &vip_totals(vips);
     }
 
     text
+}
+
+/// The lines that count `vips` by health and by holder. A VIP without a holder counts for `none`.
+fn vip_totals(vips: &[VipStatus]) -> String {
+    let unheld = vips
+        .iter()
+        .filter(|vip| vip.holders().is_empty())
+        .map(|_| "none");
+    let holders = vips
+        .iter()
+        .flat_map(VipStatus::holders)
+        .map(String::as_str)
+        .chain(unheld);
+
+    let by_health = tally(vips.iter().map(|vip| vip.health));
+    let by_holder = tally(holders);
+    format!("\nVIPs by health: {by_health}\nVIPs by holder: {by_holder}")
 }
 
 fn vrrp_table(vips: &[&VipStatus], quorum: bool) -> String {
@@ -334,7 +334,7 @@ fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
         name,
         shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
         vip.health.to_string(),
-        holders(vip, quorum),
+        holder_cell(vip, quorum),
         shorten(&standbys, MAX_STANDBYS).unwrap_or_else(|| no_standby.to_owned()),
         or_dash(vip.token),
         vip.state.to_string(),
@@ -343,7 +343,7 @@ fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
 }
 
 /// The HOLDER cell. Without a `quorum`, the holder may have changed unnoticed.
-fn holders(vip: &VipStatus, quorum: bool) -> String {
+fn holder_cell(vip: &VipStatus, quorum: bool) -> String {
     let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
         return match vip.external_master {
             Some(router) => format!("{router} (external)"),
@@ -436,7 +436,7 @@ fn service_table(services: &[ServiceStatus], limit: usize) -> String {
     let header = [
         "SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "QUORUM",
     ];
-    styled_table(header, rows) + &omitted(services.len(), limit, "services")
+    styled_table(header, rows) + &omitted_line(services.len(), limit, "services")
 }
 
 fn bfd_table(sessions: &[SessionStatus]) -> String {
