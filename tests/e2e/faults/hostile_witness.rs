@@ -7,10 +7,6 @@ use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, ensure_contains};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::BoxFuture;
-use hamesh_node::cluster::rpc::{
-    self, Call, CheckText, GetStoredText, MAX_MESSAGE_BYTES, Propose, Reply, Request, Response,
-    RolloutReply, RotateCa, SignCertificate, StageText,
-};
 use hamesh_config::Config;
 use hamesh_director::rollout::message::RunningText;
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
@@ -25,6 +21,10 @@ use hamesh_mesh::transport::{
 };
 use hamesh_mesh::{peers, wall_now};
 use hamesh_model::digest::digest_of;
+use hamesh_node::cluster::rpc::{
+    self, Call, CheckText, GetStoredText, MAX_MESSAGE_BYTES, Propose, Reply, Request, Response,
+    RolloutReply, RotateCa, SignCertificate, StageText,
+};
 use hamesh_raft::{LogObserver, Raft, Store};
 use hamesh_state::codec::{FIRST_LEVEL, WIRE};
 use hamesh_state::command::{Command, NewMember, NewRevision, NodeId, Outcome, Role, Trial};

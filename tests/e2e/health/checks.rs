@@ -3,10 +3,10 @@
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, anyhow, ensure};
-use hamesh_node::checks::health::CheckResult;
 use hamesh_config::Check;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
+use hamesh_node::checks::health::CheckResult;
 use std::ffi::OsString;
 use std::fs;
 use std::net::SocketAddr;

@@ -83,35 +83,48 @@ fn expect_explanation(bed: &Testbed, node: usize, phrases: &[&str]) -> Result<()
     })
 }
 
-/// The changes of holder in the history of `node`, such as `lb1 -> lb2`. A short time without a
-/// holder is skipped.
-fn holders(bed: &Testbed, node: usize) -> Result<Vec<String>> {
-    let events = bed.cluster.command(node, &["events", "--vip", "web"])?;
-    let targets = events
+/// The history of the VIP `web` on `node`.
+fn vip_events(bed: &Testbed, node: usize) -> Result<String> {
+    bed.cluster.command(node, &["events", "--vip", "web"])
+}
+
+/// The successive holders in `events`. A time without a holder is skipped.
+fn holders(events: &str) -> Vec<&str> {
+    events
         .lines()
-        .filter_map(|line| line.split_once(" -> ")?.1.split(':').next());
-    Ok(targets
+        .filter_map(new_holder)
         .filter(|holder| *holder != "none")
-        .map(str::to_owned)
-        .collect())
+        .collect()
+}
+
+/// Returns `lb2` for an event with `lb1 -> lb2: ` or `lb2 holds it again: `.
+fn new_holder(event: &str) -> Option<&str> {
+    if let Some((before, _)) = event.split_once(" holds it again: ") {
+        return before.rsplit(' ').next();
+    }
+
+    let (_, after) = event.split_once(" -> ")?;
+    after.split(':').next()
 }
 
 /// Waits until each of `nodes` lists exactly these holders, so none is missing, repeated or out of
 /// order.
 fn expect_holders(bed: &Testbed, nodes: &[usize], expected: &[&str]) -> Result<()> {
-    nodes.iter().try_for_each(|&node| {
+    for &node in nodes {
         wait_for(
             &format!("the holders {expected:?} on {}", bed.cluster.name(node)),
             || {
+                let events = vip_events(bed, node)?;
                 ensure!(
-                    holders(bed, node)? == expected,
+                    holders(&events) == expected,
                     "the events are:\n{}",
                     bed.cluster.command(node, &["events"])?
                 );
                 Ok(())
             },
-        )
-    })
+        )?;
+    }
+    Ok(())
 }
 
 fn tracker_faults(dir: &Path) -> Result<()> {
@@ -148,9 +161,10 @@ fn tracker_faults(dir: &Path) -> Result<()> {
             "penalty is -60",
         ],
     )?;
-    NODES
-        .into_iter()
-        .try_for_each(|node| expect_event(&bed, node, &["web lb2 -> lb3: lb3 has priority 100"]))
+    for node in NODES {
+        expect_event(&bed, node, &["web lb2 -> lb3: lb3 has priority 100"])?;
+    }
+    Ok(())
 }
 
 fn process_faults(dir: &Path) -> Result<()> {
@@ -182,9 +196,9 @@ fn process_faults(dir: &Path) -> Result<()> {
 
     // Alone and without a quorum, lb3 has only its own disk.
     let before = bed.cluster.command(LB3, &["events"])?;
-    [LB2, WITNESS]
-        .into_iter()
-        .try_for_each(|node| bed.cluster.kill(node))?;
+    for node in [LB2, WITNESS] {
+        bed.cluster.kill(node)?;
+    }
     expect_event(&bed, LB3, &["lb3 has no quorum"])?;
     bed.cluster.kill(LB3)?;
     bed.cluster.start(LB3, &[])?;
@@ -282,18 +296,18 @@ fn blocked_protocols(dir: &Path) -> Result<()> {
 fn crash_of_all_nodes(dir: &Path) -> Result<()> {
     let mut bed = Testbed::form(network(dir)?, &config())?;
     expect_holders(&bed, &NODES, &["lb1"])?;
-    NODES
-        .into_iter()
-        .try_for_each(|node| bed.cluster.kill(node))?;
+    for node in NODES {
+        bed.cluster.kill(node)?;
+    }
     bed.cluster.start(LB1, &[])?;
     expect_event(
         &bed,
         LB1,
         &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
     )?;
-    [LB2, LB3, WITNESS]
-        .into_iter()
-        .try_for_each(|node| bed.cluster.start(node, &[]))?;
+    for node in [LB2, LB3, WITNESS] {
+        bed.cluster.start(node, &[])?;
+    }
     expect_event(
         &bed,
         LB2,
@@ -302,10 +316,9 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
 
     // Any director may receive the next grant, including lb1.
     wait_for("the end of the outage", || {
-        let events = bed.cluster.command(LB2, &["events", "--vip", "web"])?;
+        let events = vip_events(&bed, LB2)?;
         let since_outage = events.rsplit("cannot renew its lease").next();
-        let has_ended = since_outage
-            .is_some_and(|text| text.contains("-> lb") || text.contains("lb1 holds it again"));
+        let has_ended = since_outage.is_some_and(|text| !holders(text).is_empty());
         ensure!(has_ended, "the events are:\n{events}");
         Ok(())
     })
@@ -359,7 +372,8 @@ fn server_faults(dir: &Path) -> Result<()> {
             .map(|()| socket)
             .map_err(anyhow::Error::from)
     };
-    let (first, second) = (listen(8001)?, listen(8002)?);
+    let first = listen(8001)?;
+    let second = listen(8002)?;
     let bed = Testbed::form_without_ipvs(topology, &(config() + &two_server_service("shop")))?;
     bed.wait_service(
         &DIRECTORS,

@@ -4,7 +4,6 @@
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
-use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::keepalived;
@@ -12,6 +11,7 @@ use hamesh_lab::topology::{RouterAddresses, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX6};
+use hamesh_node::checks::bfd::SessionStatus;
 use nix::unistd::User;
 use std::ffi::OsString;
 use std::fs;

@@ -3,12 +3,12 @@
 
 use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;
-use hamesh_node::checks::bfd::packet as bfd;
 use hamesh_fencing::message::{Message, Renew, SessionQuery};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::pki::authority::{self, Authority, PrivateKey};
 use hamesh_model::ipvs::Scope;
+use hamesh_node::checks::bfd::packet as bfd;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{
     Command, Family, FencingToken, GateId, Leadership, NodeId, Role, SessionId,

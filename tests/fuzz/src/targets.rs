@@ -1,8 +1,6 @@
 //! One function per fuzz target. No input may cause a panic or a hang.
 
 use crate::{sandbox, vrrp};
-use hamesh_node::checks::bfd;
-use hamesh_node::checks::health::probe::{dns, ping, smtp};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_gossip::observation;
@@ -11,6 +9,8 @@ use hamesh_mesh::join::{JoinRequest, JoinResponse};
 use hamesh_mesh::pki::authority;
 use hamesh_mesh::transport::Hello;
 use hamesh_model::ipvs::Scope;
+use hamesh_node::checks::bfd;
+use hamesh_node::checks::health::probe::{dns, ping, smtp};
 use hamesh_state::LogEntry;
 use hamesh_state::codec::{Format, HANDSHAKE, LOG, RECORD, WIRE};
 use hamesh_state::command::{ClusterId, Command, Family};
