@@ -270,6 +270,7 @@ impl Field {
                 .map(|protocol| rule![has_protocol(protocol), leave_chain()])
                 .into(),
             Self::Destination(family) => vec![accept_for_localnode(family)],
+            // A direct-routing real server replies from the VIP while another director holds it.
             Self::Source(family) => vec![rule![
                 self.load(table),
                 is_in(Set::Localnode(family).name()),
@@ -574,9 +575,17 @@ fn toggle_tag_kind() -> Rule {
 }
 
 /// The chains that tag a packet before address translation, and verify the tag afterwards.
+///
+/// A changed destination is dropped, because this host translated a VIP without the lease. An
+/// unchanged destination returns, because the remaining rules of the base chain still apply.
+///
+/// An unchanged source is accepted: the host only forwards the holder's traffic, which the
+/// following rules of `postrouting` would drop. A changed source only loses its tag. Those rules
+/// then require the lease if the new source is a VIP.
 fn translation_chains() -> Vec<Chain> {
     let mut chains = Vec::new();
     let mut destination_rules = Vec::new();
+    // `Set::Tags` only holds destination tags, so a source tag is converted before the lookup.
     let mut source_rules = vec![toggle_tag_kind()];
     for family in Family::ALL {
         chains.extend(tagging_chains(family));
@@ -660,6 +669,8 @@ fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
         ];
     }
 
+    // `MeshUntracked` is a one-bit flag: it is empty or has one element. `L4Proto` only serves as
+    // a constant key, because every mesh packet is UDP.
     let key = || meta(MetaKey::L4Proto);
     let flag = Set::MeshUntracked.name();
     let tag = vec![

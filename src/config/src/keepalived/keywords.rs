@@ -26,6 +26,9 @@ enum Handling {
     /// A warning: hamesh does not need the keyword, or has an alternative.
     Ignored,
     /// A warning: keepalived also ignores the keyword in this block.
+    ///
+    /// It is built as an error, which the enclosing `ParseContext::recover` turns into a warning
+    /// with a suffix such as "the line is ignored".
     Misplaced,
     /// An error: ignoring the keyword would change the effect on traffic.
     Rejected,

@@ -29,8 +29,10 @@ pub(super) struct ServerDefaults {
 }
 
 impl ServerDefaults {
-    /// Parses a keyword that has the same syntax in `virtual_server` and `real_server`. Returns
-    /// false for any other keyword.
+    /// Parses `lvs_method`, `alpha`, `virtualhost` or a timing keyword. Returns false for any other
+    /// keyword.
+    ///
+    /// Both blocks use this, but `virtual_server` parses its own `alpha`, which takes no value.
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) -> bool {
         let server = &mut self.server;
         match line.keyword() {
@@ -196,6 +198,9 @@ pub(super) fn resolve_port(
 }
 
 /// Parses `NAT`, `DR`, or `TUN` with its options.
+///
+/// Invalid tunnel options cause a warning and yield `Some` with `Tunnel::Ipip`. An invalid or
+/// missing method is reported and yields `None`.
 pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Forwarding> {
     let method = line.arguments.first().unwrap_or(&line.head);
     let forwarding = match method.value.as_str() {

@@ -111,6 +111,8 @@ pub(super) fn parse(
 }
 
 /// Parses the `real_server` blocks, without duplicates and servers that IPVS cannot forward to.
+///
+/// If `family` is unknown, the first server without a tunnel sets it.
 fn parse_servers(
     block: &Statement,
     defaults: &ServerDefaults,
@@ -151,6 +153,11 @@ struct ServiceOptions {
 }
 
 impl ServiceOptions {
+    /// Parses a line other than `real_server`.
+    ///
+    /// As in keepalived, three keywords differ from those of a `real_server`: `alpha` and
+    /// `inhibit_on_failure` take no value here, so even `off` enables them, and `weight 0` is
+    /// ignored.
     fn parse_line(&mut self, line: &Statement, globals: &Globals, cx: &ParseContext) {
         let config = &mut self.config;
         let server = &mut self.defaults.server;
@@ -246,6 +253,9 @@ impl ServiceOptions {
     }
 
     /// Returns the address and the forwarding method of the sorry server, if IPVS can reach it.
+    ///
+    /// If `family` is unknown, a sorry server without a tunnel sets it. Call this after
+    /// `parse_servers`, or a sorry server of the other family would exclude the real servers.
     fn resolve_sorry_server(
         &self,
         service_port: Option<u16>,

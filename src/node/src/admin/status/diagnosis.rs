@@ -1,8 +1,13 @@
 //! Finds the problems of the local node and of the cluster.
 //!
-//! Each `check_*` function examines one area, usually in a [`Snapshot`], and adds its findings to a
-//! [`ProblemSet`]. Those up to [`check_director`] concern the local node, whose problems are also
-//! sent to its peers. Every node derives the others itself.
+//! Each entry point examines one area, usually in a [`Snapshot`], and adds its findings to a
+//! [`ProblemSet`]:
+//!
+//! - `check_connections`, `check_disk`, `check_power_fencing`, `check_tie_breaker`,
+//!   `check_identity` and `check_director` find the local node's problems, which are also sent to
+//!   its peers.
+//! - `check_cluster`, `check_vips` and `check_services` find the cluster's problems, which every
+//!   node derives itself.
 
 use super::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle};
 use super::snapshot::Snapshot;
@@ -738,6 +743,8 @@ fn find_standby_problem(
     }
 
     let link = snapshot.peer_links().get(vip, member.id)?;
+    // `Majority` and the lower values, `SomeHosts` and `Isolated`, mean that the holder does not
+    // reply to probes. The higher values are no evidence of a fault.
     let is_unreachable = link.up
         && !matches!(member.standing, Standing::Holder)
         && link.reachability <= LanReachability::Majority;
