@@ -139,7 +139,7 @@ fn spare_files(directory: &Path) -> impl Iterator<Item = PathBuf> {
     (0..SPARE_FILES).map(move |number| directory.join(format!(".spare-{number}")))
 }
 
-/// Makes a rename to `path` durable.
+/// Flushes the directory of `path`, so that a rename to `path` survives a power loss.
 fn sync_directory_of(path: &Path) -> io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }

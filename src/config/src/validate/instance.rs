@@ -22,7 +22,7 @@ const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 /// The intervals that the 8 bits of a version 2 advertisement hold (RFC 3768 section 5.3.7).
 const V2_INTERVAL_SECONDS: RangeInclusive<u64> = 1..=255;
-/// The intervals that the 12 bits of a version 3 advertisement hold (RFC 9568 section 5.2.7).
+/// The range of the 12-bit Max Advertise Interval field of VRRPv3 (RFC 9568 section 5.2.7).
 const V3_INTERVAL_CENTISECONDS: RangeInclusive<u128> = 1..=4095;
 const NANOS_PER_CENTISECOND: u128 = 10_000_000;
 const RENAME_MACVLAN_HELP: &str =
