@@ -17,9 +17,9 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const WAKEUP_TARGET: Target = Target::Value(100.0);
-const CPU_TARGET: Target = Target::Value(0.74);
-const MEMORY_TARGET: Target = Target::Value(24.0);
+const WAKEUP_TARGET: Target = Target::Value(40.0);
+const CPU_TARGET: Target = Target::Value(0.68);
+const MEMORY_TARGET: Target = Target::Value(20.0);
 /// Lets the repeated gratuitous ARP of a new MASTER pass, which both programs send after 5 s.
 const SETTLE_TIME: Duration = Duration::from_secs(6);
 const HOLDER: usize = 0;

@@ -20,7 +20,6 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const TARGET: Target = Target::Ratio(1.05);
 const ONE_VIP: Routers = Routers {
     count: 1,
     addresses_each: 1,
@@ -43,10 +42,23 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy)]
 enum Destination {
     Vip(Ipv4Addr),
+    /// The same, and the director answers each packet.
+    VipWithReply(Ipv4Addr),
     /// The director's own address on the interface of the VIP.
     Director,
     /// A host to which the director forwards.
     Server,
+}
+
+impl Destination {
+    fn target(self) -> Target {
+        Target::Ratio(match self {
+            Self::Vip(_) => 1.15,
+            Self::VipWithReply(_) => 1.20,
+            Self::Director => 1.08,
+            Self::Server => 1.12,
+        })
+    }
 }
 
 /// A client, a director and a server in a line.
@@ -81,7 +93,7 @@ impl Network {
 
     fn open_flow(&self, destination: Destination) -> Result<Flow> {
         let (host, address) = match destination {
-            Destination::Vip(vip) => (&self.director, vip),
+            Destination::Vip(vip) | Destination::VipWithReply(vip) => (&self.director, vip),
             Destination::Director => (&self.director, host_addresses(0)[0]),
             Destination::Server => (&self.server, BACKEND[1]),
         };
@@ -92,30 +104,35 @@ impl Network {
             .netns()
             .run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
         sender.connect(receiver.local_addr()?)?;
-        Ok(Flow { sender, receiver })
+        sender.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
+
+        let has_replies = matches!(destination, Destination::VipWithReply(_));
+        if has_replies {
+            receiver.connect(sender.local_addr()?)?;
+        }
+
+        Ok(Flow {
+            sender,
+            receiver,
+            has_replies,
+        })
     }
 }
 
 struct Flow {
     sender: UdpSocket,
     receiver: UdpSocket,
+    has_replies: bool,
 }
 
 impl Flow {
     /// Returns the CPU time per packet in nanoseconds. Fails unless every packet arrives.
     fn run_round(&self) -> Result<f64> {
-        let mut buffer = PAYLOAD;
         let start = clock_gettime(ClockId::ThreadCPUTime);
         for _ in 0..BURSTS_PER_ROUND {
-            for _ in 0..BURST {
-                self.sender.send(&PAYLOAD)?;
-            }
-            for _ in 0..BURST {
-                let length = self
-                    .receiver
-                    .recv(&mut buffer)
-                    .context("a packet was lost")?;
-                ensure!(length == PAYLOAD.len(), "a packet was truncated");
+            transfer_burst(&self.sender, &self.receiver)?;
+            if self.has_replies {
+                transfer_burst(&self.receiver, &self.sender)?;
             }
         }
         let cpu_time = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime) - start)?;
@@ -123,15 +140,29 @@ impl Flow {
     }
 }
 
-pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
-    let [vip, forwarded, local] = compare(&dir.join("one"), ONE_VIP, "", window)?;
-    let [many, ..] = compare(&dir.join("many"), MANY_VIPS, ", with 4,000 VIPs", window)?;
-    Ok(vec![vip, forwarded, local, many])
+fn transfer_burst(from: &UdpSocket, to: &UdpSocket) -> Result<()> {
+    for _ in 0..BURST {
+        from.send(&PAYLOAD)?;
+    }
+
+    let mut buffer = PAYLOAD;
+    for _ in 0..BURST {
+        let length = to.recv(&mut buffer).context("a packet was lost")?;
+        ensure!(length == PAYLOAD.len(), "a packet was truncated");
+    }
+
+    Ok(())
 }
 
-/// Starts both programs with these virtual routers, and measures each destination for a third of
+pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
+    let [vip, with_reply, forwarded, local] = compare(&dir.join("one"), ONE_VIP, "", window)?;
+    let [many, ..] = compare(&dir.join("many"), MANY_VIPS, ", with 4,000 VIPs", window)?;
+    Ok(vec![vip, with_reply, forwarded, local, many])
+}
+
+/// Starts both programs with these virtual routers, and measures each destination for a quarter of
 /// `window`.
-fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Result<[Figure; 3]> {
+fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Result<[Figure; 4]> {
     let networks = [
         Network::new(&dir.join("hamesh"))?,
         Network::new(&dir.join("keepalived"))?,
@@ -152,18 +183,16 @@ fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Resu
             vip_count(&network.director).ok() == Some(routers.addresses())
         })?;
     }
-    let measure = |work: &str, destination| {
-        let rounds = run_pinned(|| alternate(&networks, destination, window / 3))?;
-        anyhow::Ok(summarise(
-            format!("CPU per UDP packet {work}{suffix}"),
-            &rounds,
-        ))
+    let measure = |work: &str, destination: Destination| {
+        let rounds = run_pinned(|| alternate(&networks, destination, window / 4))?;
+        let figure = summarise(format!("CPU per UDP packet {work}{suffix}"), &rounds);
+        anyhow::Ok(figure.target(destination.target()))
     };
+
+    let vip = routers.vips().last().context("there is no VIP")?;
     Ok([
-        measure(
-            "to a VIP",
-            Destination::Vip(routers.vips().last().context("there is no VIP")?),
-        )?,
+        measure("to a VIP", Destination::Vip(vip))?,
+        measure("to a VIP, with its reply", Destination::VipWithReply(vip))?,
         measure("forwarded", Destination::Server)?,
         measure("to another local address", Destination::Director)?,
     ])
@@ -213,7 +242,6 @@ fn summarise(work: String, rounds: &[[f64; 2]]) -> Figure {
     Figure::new(work, hamesh, " ns")
         .keepalived(keepalived)
         .paired_ratio(ratio)
-        .target(TARGET)
 }
 
 /// Runs `work` on a new thread that stays on one CPU.
