@@ -1,21 +1,27 @@
 //! The chains of the gate. `nft list ruleset` on a director shows the result.
 //!
-//! # Fencing
+//! # Two tiers
 //!
-//! A base chain sends each packet that involves a VIP to a chain that requires the lease:
+//! Every packet of a *held* VIP needs the lease. Three hooks are enough for that: `prerouting` and
+//! `output` check the destination, and `postrouting` checks the source.
 //!
 //! ```text
-//! base chain:  FIELD @vips jump FIELD
-//! FIELD:       FIELD != @held drop
-//!              jump lease            # returns while the lease is valid, and drops otherwise
+//! prerouting:  ip daddr @vip4 goto lease    # passes while the lease is valid, and drops otherwise
 //! ```
 //!
+//! An *idle* VIP is configured but not held. This host must not serve it, but must pass the traffic
+//! of its holder, which takes tags and five more hooks. They exist only while a VIP is idle; see
+//! [`Tagging`].
+//!
+//! The lookups use sets, not verdict maps. The kernel validates every element of a verdict map
+//! whenever a rule is added, which would take a renewal 0.8 ms with 4,000 VIPs instead of 12 µs.
+//!
 //! The `arp` and `inet` tables match on every interface, because Linux answers for an address on
-//! all of them. The `netdev` table covers packet sockets, which bypass the other two.
+//! all of them. The `netdev` table covers packet sockets and flowtables, which bypass the other two.
 //!
 //! # Address translation
 //!
-//! Without the lease, a host must not translate a VIP, but it must still route and bridge the
+//! A host must not translate an idle VIP, but it must still route and bridge the
 //! holder's traffic. Only the packet's history distinguishes the two cases. A `ct` expression would
 //! reveal it, but would also turn on connection tracking for all traffic of a load balancer, and
 //! would miss IPVS and stateless NAT.
@@ -28,13 +34,14 @@
 //! | Source | `forward`, `input` | `postrouting` | Needs the lease, unless it is unchanged |
 //!
 //! The tag is stored in `meta priority`, because firewalls, container networks and IPVS use every
-//! bit of `meta mark`. Packets of a leased VIP are not tagged.
+//! bit of `meta mark`. Packets of a held VIP are not tagged.
 //!
 //! # Cost
 //!
 //! Rules that need an element of an empty set are left out (see `usage.rs`). This is only correct
 //! if such a rule could have no effect, so every counter, assignment and verdict must follow the
-//! rule's last set lookup.
+//! rule's last set lookup. A base chain without rules is left out too, because even an empty hook
+//! costs 2 % per packet.
 //!
 //! # Saved rulesets
 //!
@@ -49,26 +56,30 @@ use super::sets::{
     VRID_AND_PRIORITY_LENGTH, VRID_OFFSET,
 };
 use super::table::{KernelFeatures, Table};
-use super::usage::Usage;
+use super::usage::{Tagging, Usage};
 use hamesh_state::command::Family;
 use netlink_packet_netfilter::nftables::{Expressions, MetaKey};
+use std::ops::RangeInclusive;
 
 /// Returns while the lease is valid, and drops otherwise.
 pub(super) const LEASE: &str = "lease";
-/// Accepts while the lease is valid, and returns otherwise. Only the `inet` table has it.
-pub(super) const ACCEPT_IF_LEASED: &str = "accept_if_leased";
-/// The base chain of the `netdev` table.
-pub(super) const EGRESS: &str = "egress";
+
+// The base chains of the `netdev` table.
+const EGRESS: &str = "egress";
+const FLOW_INGRESS: &str = "flow_ingress";
+pub(super) const FLOW_EGRESS: &str = "flow_egress";
 
 // The names of other regular chains. "AH" is the authentication header of VRRPv2.
 const RECORD_PLAIN: &str = "record_plain";
 const RECORD_AH: &str = "record_ah";
 const ADVERT_AH: &str = "advert_ah";
+const ANNOUNCEMENTS: &str = "announcements";
 const ND_TARGET: &str = "nd_target";
 const VERIFY_DESTINATION: &str = "verify_destination";
 const VERIFY_SOURCE: &str = "verify_source";
 const TAG_MESH: &str = "tag_mesh";
 const VERIFY_MESH: &str = "verify_mesh";
+const VERIFY_FLOW: &str = "verify_flow";
 
 /// Selects the kind of a tag. The remaining bits number the VIP.
 const TAG_KIND: u32 = !TAG_NUMBER;
@@ -78,6 +89,12 @@ const NO_TAG: u32 = 0;
 const SOURCE_TAG: u32 = 0x7113_0000;
 /// The tag of a packet that this node's mesh has sent.
 const MESH_TAG: u32 = 0x7114_0000;
+/// The tag of a packet that may enter a flowtable, and whose source is not a VIP.
+const FLOW_TAG: u32 = 0x7115_0000;
+
+// The hooks of the `netdev` family.
+const NETDEV_INGRESS: u32 = 0;
+const NETDEV_EGRESS: u32 = 1;
 
 // Chain priorities. Bridge netfilter needs the very first, and connection tracking the very last.
 const FIRST: i32 = i32::MIN + 1;
@@ -149,37 +166,63 @@ fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain
     }
 }
 
-/// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately.
-///
-/// The same chains exist for every `usage`. Only the rules in them differ.
-pub(super) fn chains(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Chain> {
-    let mut chains: Vec<_> = Field::all(table)
+/// The chains of `table`, except [`LEASE`] and the base chains of the `netdev` table, which are
+/// rewritten separately.
+pub(super) fn chains(
+    table: Table,
+    features: KernelFeatures,
+    usage: &Usage,
+    tagging: Tagging,
+) -> Vec<Chain> {
+    let mut chains = regular_chains(table, features);
+    omit_unused_rules(&mut chains, table, usage);
+
+    match table {
+        Table::Arp => chains.extend(arp_base_chains()),
+        Table::Inet => chains.extend(inet_base_chains(usage, tagging)),
+        Table::Netdev => {}
+    }
+
+    chains
+}
+
+/// The chains that base chains jump to. They exist for every [`Usage`] and [`Tagging`].
+fn regular_chains(table: Table, features: KernelFeatures) -> Vec<Chain> {
+    let mut chains: Vec<_> = Field::fenced_in(table)
         .iter()
         .map(|field| field.fence_chain(table))
         .collect();
 
-    match table {
-        Table::Arp => chains.extend(arp_base_chains()),
-        Table::Inet => {
-            chains.extend(announcement_chains());
-            chains.extend(translation_chains());
-            chains.extend(mesh_chains(features));
-            chains.extend([
-                record_chain(RECORD_PLAIN, 0),
-                record_chain(RECORD_AH, AH_LENGTH),
-            ]);
-            chains.extend(inet_base_chains(usage.guard_mode));
-        }
-        Table::Netdev => chains.extend(announcement_chains()),
+    if table != Table::Arp {
+        chains.extend(announcement_chains(table));
+        chains.extend(Family::ALL.map(|family| destination_chain(table, family)));
+        chains.push(verify_destination_chain(table));
     }
 
-    let failing = usage.failing_lookups(table);
-    for chain in &mut chains {
-        let can_match = |rule: &Rule| !rule.iter().any(|expression| failing.contains(expression));
-        chain.rules.retain(can_match);
+    match table {
+        Table::Arp => {}
+        Table::Inet => {
+            chains.extend(Family::ALL.map(retag_chain));
+            chains.extend(Family::ALL.map(delivery_chain));
+            chains.extend(Family::ALL.map(tag_source_chain));
+            chains.push(verify_source_chain());
+            chains.extend(mesh_chains(features));
+            chains.push(record_chain(RECORD_PLAIN, 0));
+            chains.push(record_chain(RECORD_AH, AH_LENGTH));
+        }
+        Table::Netdev => chains.push(verify_flow_chain()),
     }
 
     chains
+}
+
+/// Removes the rules that need an element of an empty set.
+fn omit_unused_rules(chains: &mut [Chain], table: Table, usage: &Usage) {
+    let failing = usage.failing_lookups(table);
+    let can_match = |rule: &Rule| !rule.iter().any(|expression| failing.contains(expression));
+    for chain in chains {
+        chain.rules.retain(can_match);
+    }
 }
 
 /// A packet field that can name a VIP or a device with a virtual MAC.
@@ -194,19 +237,12 @@ enum Field {
 }
 
 impl Field {
-    /// The fields that `table` fences.
-    fn all(table: Table) -> &'static [Self] {
+    /// The fields that have a [`Self::fence_chain`] in `table`.
+    fn fenced_in(table: Table) -> &'static [Self] {
         use {Family::*, Field::*};
         match table {
             Table::Arp => &[OutputDevice, ArpSender, ArpTarget],
-            Table::Inet => &[
-                InputDevice,
-                OutputDevice,
-                Source(V4),
-                Source(V6),
-                Destination(V4),
-                Destination(V6),
-            ],
+            Table::Inet => &[InputDevice, OutputDevice, Source(V4), Source(V6)],
             Table::Netdev => &[OutputDevice, ArpSender, Source(V4), Source(V6)],
         }
     }
@@ -269,38 +305,47 @@ impl Field {
             Self::InputDevice => [VRRP, AH]
                 .map(|protocol| rule![has_protocol(protocol), leave_chain()])
                 .into(),
-            Self::Destination(family) => vec![accept_for_localnode(family)],
             // A direct-routing real server replies from the VIP while another director holds it.
             Self::Source(family) => vec![rule![
                 self.load(table),
                 is_in(Set::Localnode(family).name()),
                 leave_chain()
             ]],
-            Self::OutputDevice | Self::ArpSender | Self::ArpTarget => Vec::new(),
+            Self::OutputDevice | Self::ArpSender | Self::ArpTarget | Self::Destination(_) => {
+                Vec::new()
+            }
         };
 
-        rules.push(rule![
+        rules.push(self.drop_unless_held(table));
+        rules.push(jump(LEASE));
+
+        regular(self.chain_name(), rules)
+    }
+
+    fn drop_unless_held(self, table: Table) -> Rule {
+        rule![
             self.load(table),
             is_not_in(self.set(Scope::Held).name()),
             drop_packet()
-        ]);
-        rules.push(jump(LEASE));
+        ]
+    }
 
-        // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).
-        if self == Self::Destination(Family::V6) {
-            for kind in [ND_SOLICITATION, ND_ADVERTISEMENT] {
-                rules.push(rule![has_icmpv6_type(kind), leave_chain()]);
-            }
-        }
-        if let Self::Destination(family) = self {
-            rules.push(rule![
-                self.load(table),
-                is_in(Set::NoAccept(family).name()),
-                drop_packet()
-            ]);
-        }
+    /// Stores the [`DESTINATION_TAG`] of the VIP in this field.
+    fn tag(self, table: Table, family: Family) -> Rule {
+        rule![
+            self.load(table),
+            map(Set::TagMap(family).name()),
+            store_meta(MetaKey::Priority)
+        ]
+    }
 
-        regular(self.chain_name(), rules)
+    /// Matches if this field still has the VIP that the packet's [`DESTINATION_TAG`] names.
+    fn is_unchanged(self, table: Table, family: Family) -> Rule {
+        rule![
+            self.load(table),
+            append_meta(family, MetaKey::Priority),
+            is_in(Set::Tags(family).name())
+        ]
     }
 }
 
@@ -361,99 +406,154 @@ fn arp_base_chains() -> [Chain; 2] {
     ]
 }
 
-/// The base chains of the `inet` table, in the order of their hooks.
-fn inet_base_chains(guard_mode: bool) -> Vec<Chain> {
-    let mut chains = Vec::from(inbound_chains());
-    chains.extend(outbound_chains(guard_mode));
-    chains
-}
-
-/// The base chains for packets that arrive from the network.
-fn inbound_chains() -> [Chain; 5] {
-    use Family::{V4, V6};
-
+/// The base chains of the `inet` table that have rules, in the order of their hooks.
+///
+/// The chains for [`Tagging::On`] include all those for [`Tagging::Off`].
+pub(super) fn inet_base_chains(usage: &Usage, tagging: Tagging) -> Vec<Chain> {
     const PREROUTING: u32 = 0;
     const INPUT: u32 = 1;
     const FORWARD: u32 = 2;
-
-    let table = Table::Inet;
-    let prerouting = vec![
-        Field::InputDevice.fence(table),
-        tag_destination(V4),
-        tag_destination(V6),
-    ];
-    // A QoS rule in a mangle chain may have overwritten the tag.
-    let retag = vec![
-        verify_destination(),
-        tag_destination(V4),
-        tag_destination(V6),
-    ];
-    let prerouting_end = vec![verify_destination()];
-
-    let mut input = vec![
-        rule![
-            is_family(table, V6),
-            has_icmpv6_type(ND_SOLICITATION),
-            jump(ND_TARGET)
-        ],
-        Field::Destination(V4).fence(table),
-        Field::Destination(V6).fence(table),
-    ];
-    input.extend(fence_services());
-    // IPVS forwards from this hook.
-    input.extend([tag_source(V4), tag_source(V6)]);
-
-    let forward = vec![tag_source(V4), tag_source(V6)];
-
-    [
-        base("prerouting", PREROUTING, FIRST, prerouting),
-        base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
-        base("prerouting_end", PREROUTING, LAST, prerouting_end),
-        base("input", INPUT, BEFORE_IPVS, input),
-        base("forward", FORWARD, FIRST, forward),
-    ]
-}
-
-/// The base chains for packets that this host sends or forwards.
-fn outbound_chains(guard_mode: bool) -> [Chain; 4] {
-    use Family::{V4, V6};
-
     const OUTPUT: u32 = 3;
     const POSTROUTING: u32 = 4;
 
-    let table = Table::Inet;
-    let output = vec![
-        // A packet that is already tagged has been redirected by IPVS. With a running daemon that
-        // is a synchronized connection of the holder. Otherwise it may be a stale service.
-        rule![has_tag(DESTINATION_TAG), jump(LEASE)],
-        rule![has_tag(DESTINATION_TAG), set_tag(NO_TAG), accept()],
-        tag_destination(V4),
-        tag_destination(V6),
-        rule![is_from_mesh(V4), jump(TAG_MESH)],
-        rule![is_from_mesh(V6), jump(TAG_MESH)],
-    ];
+    let mut prerouting = vec![Field::InputDevice.fence(Table::Inet)];
+    prerouting.extend(check_destination(tagging));
 
-    let mut output_end = Vec::new();
-    if guard_mode {
-        output_end.extend(record_adverts());
-    }
-    output_end.push(verify_destination());
-    output_end.extend(fence_announcements(table));
-
-    let postrouting = vec![
-        Field::OutputDevice.fence(table),
-        rule![has_tag(SOURCE_TAG), jump(VERIFY_SOURCE)],
-        rule![has_tag(MESH_TAG), jump(VERIFY_MESH)],
-        Field::Source(V4).fence(table),
-        Field::Source(V6).fence(table),
-    ];
-
-    [
-        base("output", OUTPUT, FIRST, output),
+    let mut chains = vec![
+        base("prerouting", PREROUTING, FIRST, prerouting),
+        base("input", INPUT, BEFORE_IPVS, input_rules(usage, tagging)),
+        base("output", OUTPUT, FIRST, output_rules(usage, tagging)),
         base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
-        base("output_end", OUTPUT, LAST, output_end),
-        base("postrouting", POSTROUTING, LAST, postrouting),
-    ]
+        base("postrouting", POSTROUTING, LAST, postrouting_rules(tagging)),
+    ];
+
+    if tagging == Tagging::On {
+        let verify = || vec![verify_destination()];
+
+        // A QoS rule in a mangle chain may have overwritten the tag.
+        let mut retag = verify();
+        retag.extend(Family::ALL.map(retag_destination));
+
+        chains.extend([
+            base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
+            base("prerouting_end", PREROUTING, LAST, verify()),
+            base(
+                "forward",
+                FORWARD,
+                FIRST,
+                Family::ALL.map(tag_source).into(),
+            ),
+            base("output_end", OUTPUT, LAST, verify()),
+        ]);
+    }
+
+    omit_unused_rules(&mut chains, Table::Inet, usage);
+    chains.retain(|chain| !chain.rules.is_empty());
+    chains
+}
+
+/// Requires the lease for a held destination, and tags an idle one. These rules end their chain.
+fn check_destination(tagging: Tagging) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for family in Family::ALL {
+        let destination = Field::Destination(family);
+        let is_vip = destination.is(Table::Inet, Scope::Guarded);
+        match tagging {
+            Tagging::Off => {
+                rules.extend([accept_for_localnode(family), rule![is_vip, goto(LEASE)]])
+            }
+            Tagging::On => rules.push(rule![is_vip, goto(destination.chain_name())]),
+        }
+    }
+
+    rules
+}
+
+/// The rules for packets that are about to reach a socket or IPVS.
+fn input_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
+    let table = Table::Inet;
+    let mut rules = Vec::new();
+
+    if tagging == Tagging::On && !usage.is_empty(Set::NdTargets(Scope::Guarded)) {
+        rules.push(rule![
+            is_family(table, Family::V6),
+            has_icmpv6_type(ND_SOLICITATION),
+            jump(ND_TARGET)
+        ]);
+    }
+
+    for family in Family::ALL {
+        let destination = Field::Destination(family);
+        let may_be_refused = match tagging {
+            Tagging::Off => rule![destination.load(table), is_in(Set::NoAccept(family).name())],
+            Tagging::On => Rule::new(),
+        };
+        rules.push(rule![
+            may_be_refused,
+            destination.is(table, Scope::Guarded),
+            jump(delivery_chain_name(family))
+        ]);
+    }
+
+    rules.extend(fence_services());
+
+    // IPVS forwards from this hook.
+    if tagging == Tagging::On {
+        rules.extend(Family::ALL.map(tag_source));
+    }
+
+    rules
+}
+
+/// The rules for packets that this host has just sent.
+fn output_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
+    let mut rules = Vec::new();
+
+    // A packet that is already tagged has been redirected by IPVS. With a running daemon that is a
+    // synchronized connection of the holder. Otherwise it may be a stale service.
+    if tagging == Tagging::On {
+        rules.push(rule![has_tag(DESTINATION_TAG), jump(LEASE)]);
+        rules.push(rule![has_tag(DESTINATION_TAG), set_tag(NO_TAG), accept()]);
+    }
+
+    if usage.guard_mode {
+        rules.extend(record_adverts());
+    }
+    rules.push(fence_announcements());
+    if let Some(ports) = &usage.mesh_ports {
+        rules.extend(Family::ALL.map(|family| rule![is_from_mesh(family, ports), jump(TAG_MESH)]));
+    }
+    rules.extend(check_destination(tagging));
+
+    rules
+}
+
+/// The rules for all packets that leave this host, after source NAT.
+fn postrouting_rules(tagging: Tagging) -> Vec<Rule> {
+    let table = Table::Inet;
+    let mut rules = vec![Field::OutputDevice.fence(table)];
+
+    if tagging == Tagging::On {
+        rules.push(rule![has_tag(SOURCE_TAG), jump(VERIFY_SOURCE)]);
+    }
+    rules.push(rule![is_tagged_exactly(MESH_TAG), jump(VERIFY_MESH)]);
+
+    for family in Family::ALL {
+        let source = Field::Source(family);
+        match tagging {
+            Tagging::Off => rules.extend([
+                rule![
+                    source.load(table),
+                    is_in(Set::Localnode(family).name()),
+                    accept()
+                ],
+                rule![source.is(table, Scope::Guarded), goto(LEASE)],
+            ]),
+            Tagging::On => rules.push(source.fence(table)),
+        }
+    }
+
+    rules
 }
 
 /// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a
@@ -491,8 +591,6 @@ fn fence_services() -> Vec<Rule> {
 
 /// The chain [`EGRESS`], which fences the frames that local packet sockets send.
 pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
-    const HOOK: u32 = 1;
-
     let table = Table::Netdev;
     // The comparison is always true, but loading the key fails for a packet that lacks it.
     let has = |key| rule![meta(key), at_least(&[0; 4])];
@@ -513,17 +611,68 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     let local = senders
         .map(|field| field.fence(table))
         .into_iter()
-        .chain(fence_announcements(table));
+        .chain([fence_announcements()]);
     rules.extend(local.map(|fence| rule![has(MetaKey::SocketUserId), fence]));
 
-    base(EGRESS, HOOK, LAST, rules)
+    base(EGRESS, NETDEV_EGRESS, LAST, rules)
 }
 
-/// Sends a packet for a VIP to the chain that tags its destination.
-fn tag_destination(family: Family) -> Rule {
+/// The chain [`FLOW_INGRESS`], which runs before the flowtables of its devices.
+///
+/// A flowtable translates and forwards a packet without the hooks of the `inet` table. This chain
+/// therefore checks and tags the destination, and [`FLOW_EGRESS`] verifies the tag.
+///
+/// Sources are tagged the other way round: a packet that arrives from another address than a VIP
+/// must not leave from one. The holder's traffic then needs no tag, whichever path it takes.
+pub(super) fn flow_ingress_chain() -> Chain {
+    let table = Table::Netdev;
+
+    let mut rules = Vec::new();
+    for family in Family::ALL {
+        let source = Field::Source(family);
+        rules.push(rule![
+            source.load(table),
+            is_not_in(source.set(Scope::Guarded).name()),
+            is_tagged_exactly(NO_TAG),
+            set_tag(FLOW_TAG)
+        ]);
+
+        let destination = Field::Destination(family);
+        rules.push(rule![
+            destination.is(table, Scope::Guarded),
+            goto(destination.chain_name())
+        ]);
+    }
+
+    base(FLOW_INGRESS, NETDEV_INGRESS, FIRST, rules)
+}
+
+/// The chain [`FLOW_EGRESS`], which sees the packets that a flowtable has translated.
+pub(super) fn flow_egress_chain() -> Chain {
+    let mut rules = vec![
+        verify_destination(),
+        rule![is_tagged_exactly(FLOW_TAG), goto(VERIFY_FLOW)],
+    ];
+    for source in Family::ALL.map(Field::Source) {
+        let is_held = source.is(Table::Netdev, Scope::Held);
+        rules.push(rule![is_held, goto(source.chain_name())]);
+    }
+
+    base(FLOW_EGRESS, NETDEV_EGRESS, LAST, rules)
+}
+
+/// The chain that requires the lease if a packet with the [`FLOW_TAG`] now comes from a VIP.
+fn verify_flow_chain() -> Chain {
+    let mut rules = vec![set_tag(NO_TAG)];
+    rules.extend(Family::ALL.map(|family| Field::Source(family).fence(Table::Netdev)));
+    regular(VERIFY_FLOW, rules)
+}
+
+/// Sends a packet for a VIP to the chain that tags it again if that VIP is idle.
+fn retag_destination(family: Family) -> Rule {
     rule![
         Field::Destination(family).is(Table::Inet, Scope::Guarded),
-        jump(destination_tagger(family))
+        goto(retag_chain_name(family))
     ]
 }
 
@@ -531,7 +680,7 @@ fn tag_destination(family: Family) -> Rule {
 fn tag_source(family: Family) -> Rule {
     rule![
         Field::Source(family).is(Table::Inet, Scope::Guarded),
-        jump(source_tagger(family))
+        jump(tag_source_chain_name(family))
     ]
 }
 
@@ -540,14 +689,21 @@ fn verify_destination() -> Rule {
     rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)]
 }
 
-/// The name of the chain that tags packets with their destination VIP.
-fn destination_tagger(family: Family) -> &'static str {
-    by_family(family, "tag_destination4", "tag_destination6")
+fn retag_chain_name(family: Family) -> &'static str {
+    by_family(family, "retag4", "retag6")
 }
 
-/// The name of the chain that tags packets with their source VIP.
-fn source_tagger(family: Family) -> &'static str {
+fn delivery_chain_name(family: Family) -> &'static str {
+    by_family(family, "deliver4", "deliver6")
+}
+
+fn tag_source_chain_name(family: Family) -> &'static str {
     by_family(family, "tag_source4", "tag_source6")
+}
+
+/// Matches packets with a tag that numbers no VIP.
+fn is_tagged_exactly(tag: u32) -> Rule {
+    rule![meta(MetaKey::Priority), equal(&tag.to_ne_bytes())]
 }
 
 /// Matches packets with a tag of this `kind`, for any VIP.
@@ -574,83 +730,112 @@ fn toggle_tag_kind() -> Rule {
     ]
 }
 
-/// The chains that tag a packet before address translation, and verify the tag afterwards.
-///
-/// A changed destination is dropped, because this host translated a VIP without the lease. An
-/// unchanged destination returns, because the remaining rules of the base chain still apply.
+/// The chain for packets to a VIP, before any translation. It requires the lease if the VIP is
+/// held, and otherwise tags the packet.
+fn destination_chain(table: Table, family: Family) -> Chain {
+    let destination = Field::Destination(family);
+
+    let mut rules = Vec::new();
+    if table == Table::Inet {
+        rules.push(accept_for_localnode(family));
+    }
+    rules.push(rule![destination.is(table, Scope::Held), goto(LEASE)]);
+    rules.push(destination.tag(table, family));
+
+    regular(destination.chain_name(), rules)
+}
+
+/// As [`destination_chain`], without a second check of the lease.
+fn retag_chain(family: Family) -> Chain {
+    let destination = Field::Destination(family);
+    let rules = vec![
+        rule![destination.is(Table::Inet, Scope::Held), leave_chain()],
+        goto(destination.chain_name()),
+    ];
+
+    regular(retag_chain_name(family), rules)
+}
+
+/// The chain that drops a packet with a destination tag if this host has translated its idle VIP.
+/// Otherwise it returns, because the remaining rules of the base chain still apply.
+fn verify_destination_chain(table: Table) -> Chain {
+    let mut rules = Vec::new();
+    for family in Family::ALL {
+        let is_unchanged = Field::Destination(family).is_unchanged(table, family);
+        rules.push(rule![is_unchanged, set_tag(NO_TAG), leave_chain()]);
+    }
+    rules.push(drop_packet());
+
+    regular(VERIFY_DESTINATION, rules)
+}
+
+/// The chain that keeps local sockets and IPVS from receiving the packets of a VIP that is idle or
+/// has `accept = false`.
+fn delivery_chain(family: Family) -> Chain {
+    let destination = Field::Destination(family);
+    let mut rules = vec![
+        accept_for_localnode(family),
+        destination.drop_unless_held(Table::Inet),
+    ];
+
+    // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).
+    if family == Family::V6 {
+        for kind in [ND_SOLICITATION, ND_ADVERTISEMENT] {
+            rules.push(rule![has_icmpv6_type(kind), leave_chain()]);
+        }
+    }
+    rules.push(rule![
+        destination.load(Table::Inet),
+        is_in(Set::NoAccept(family).name()),
+        drop_packet()
+    ]);
+
+    regular(delivery_chain_name(family), rules)
+}
+
+/// The chain that tags a packet with its source VIP, if that is idle.
+fn tag_source_chain(family: Family) -> Chain {
+    let source = Field::Source(family);
+    let rules = vec![
+        rule![source.is(Table::Inet, Scope::Held), leave_chain()],
+        rule![source.tag(Table::Inet, family), toggle_tag_kind()],
+    ];
+
+    regular(tag_source_chain_name(family), rules)
+}
+
+/// The chain that verifies a source tag after source NAT.
 ///
 /// An unchanged source is accepted: the host only forwards the holder's traffic, which the
 /// following rules of `postrouting` would drop. A changed source only loses its tag. Those rules
 /// then require the lease if the new source is a VIP.
-fn translation_chains() -> Vec<Chain> {
-    let mut chains = Vec::new();
-    let mut destination_rules = Vec::new();
-    // `Set::Tags` only holds destination tags, so a source tag is converted before the lookup.
-    let mut source_rules = vec![toggle_tag_kind()];
+fn verify_source_chain() -> Chain {
+    // `Set::Tags` only holds destination tags, so the tag is converted before the lookup.
+    let mut rules = vec![toggle_tag_kind()];
     for family in Family::ALL {
-        chains.extend(tagging_chains(family));
-
-        let destination = Field::Destination(family);
-        let source = Field::Source(family);
-        let is_unchanged = |field: Field| {
-            rule![
-                field.load(Table::Inet),
-                append_meta(family, MetaKey::Priority),
-                is_in(Set::Tags(family).name())
-            ]
-        };
-        destination_rules.push(rule![
-            is_unchanged(destination),
-            set_tag(NO_TAG),
-            leave_chain()
-        ]);
-        source_rules.push(rule![is_unchanged(source), set_tag(NO_TAG), accept()]);
+        let is_unchanged = Field::Source(family).is_unchanged(Table::Inet, family);
+        rules.push(rule![is_unchanged, set_tag(NO_TAG), accept()]);
     }
+    rules.push(set_tag(NO_TAG));
 
-    destination_rules.push(drop_packet());
-    source_rules.push(set_tag(NO_TAG));
-    chains.extend([
-        regular(VERIFY_DESTINATION, destination_rules),
-        regular(VERIFY_SOURCE, source_rules),
-    ]);
-
-    chains
-}
-
-/// The chains that tag a packet with its destination VIP or its source VIP, unless it is leased.
-fn tagging_chains(family: Family) -> [Chain; 2] {
-    let table = Table::Inet;
-    let skip_leased = |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
-    let tag = |field: Field| {
-        rule![
-            field.load(table),
-            map(Set::TagMap(family).name()),
-            store_meta(MetaKey::Priority)
-        ]
-    };
-
-    let destination = Field::Destination(family);
-    let destination_rules = vec![
-        skip_leased(destination),
-        accept_for_localnode(family),
-        tag(destination),
-    ];
-
-    let source = Field::Source(family);
-    let source_rules = vec![skip_leased(source), rule![tag(source), toggle_tag_kind()]];
-
-    [
-        regular(destination_tagger(family), destination_rules),
-        regular(source_tagger(family), source_rules),
-    ]
+    regular(VERIFY_SOURCE, rules)
 }
 
 /// Matches the packets that this node's mesh sockets send.
-fn is_from_mesh(family: Family) -> Rule {
+///
+/// Comparing the port with `ports` first saves other UDP packets the lookup.
+fn is_from_mesh(family: Family, ports: &RangeInclusive<u16>) -> Rule {
+    let has_mesh_port = rule![
+        source_port(),
+        at_least(&ports.start().to_be_bytes()),
+        at_most(&ports.end().to_be_bytes())
+    ];
     let endpoint = rule![ip_source(family), append_source_port(family)];
+
     rule![
-        is_family(Table::Inet, family),
         has_protocol(UDP),
+        has_mesh_port,
+        is_family(Table::Inet, family),
         endpoint,
         is_in(Set::Mesh(family).name())
     ]
@@ -692,7 +877,13 @@ fn advert_chain(family: Family) -> &'static str {
 }
 
 /// Fences the packets that claim a VIP in their payload, whatever their source address.
-fn fence_announcements(table: Table) -> Vec<Rule> {
+fn fence_announcements() -> Rule {
+    // One comparison excludes TCP and UDP. AH has the lowest number of the protocols in question.
+    rule![meta(MetaKey::L4Proto), at_least(&[AH]), jump(ANNOUNCEMENTS)]
+}
+
+/// The rules of the chain [`ANNOUNCEMENTS`].
+fn announcement_rules(table: Table) -> Vec<Rule> {
     use Family::{V4, V6};
     vec![
         rule![
@@ -714,8 +905,8 @@ fn fence_announcements(table: Table) -> Vec<Rule> {
     ]
 }
 
-/// The chains that the rules of [`fence_announcements`] jump to.
-fn announcement_chains() -> [Chain; 4] {
+/// The chains behind [`fence_announcements`].
+fn announcement_chains(table: Table) -> [Chain; 5] {
     /// The header's length field counts 32-bit words, less two.
     const AH_WORDS: u8 = 4;
 
@@ -736,6 +927,7 @@ fn announcement_chains() -> [Chain; 4] {
     let nd_target = transport(ND_TARGET_OFFSET, ND_TARGET_LENGTH);
 
     [
+        regular(ANNOUNCEMENTS, announcement_rules(table)),
         regular(advert_chain(Family::V4), fence_advert(0, Family::V4)),
         regular(advert_chain(Family::V6), fence_advert(0, Family::V6)),
         regular(ADVERT_AH, ah_rules),

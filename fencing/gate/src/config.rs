@@ -42,14 +42,14 @@ impl GateConfig {
                 .all(|address| self.exempt_addresses.contains(address))
     }
 
-    /// The interfaces of the egress chain, without duplicates, which the kernel rejects.
-    pub(super) fn egress_interfaces(&self) -> Vec<String> {
-        let mut names: BTreeSet<_> = self.vrrp_interfaces.iter().collect();
+    /// The interfaces on which the frames of packet sockets are fenced.
+    pub(super) fn egress_interfaces(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<_> = self.vrrp_interfaces.iter().cloned().collect();
         if !self.guard_mode {
-            names.extend(self.virtual_macs.iter().map(|mac| &mac.device));
+            names.extend(self.virtual_macs.iter().map(|mac| mac.device.clone()));
         }
 
-        names.into_iter().cloned().collect()
+        names
     }
 }
 

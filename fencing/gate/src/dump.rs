@@ -1,22 +1,19 @@
 //! Reads the gate's current state from the kernel.
 
-use super::chains::{ACCEPT_IF_LEASED, EGRESS, LEASE};
-use super::config::GateConfig;
+use super::chains::{FLOW_EGRESS, LEASE};
 use super::expression::drop_packet;
+use super::flowtable;
 use super::netlink::{self, NFNL_SUBSYS_NFTABLES, NftSocket, Request};
 use super::requests;
 use super::sets::{self, Elements, Resources, RouterId, Scope, Set, device_name};
-use super::table::{KernelFeatures, TABLE_NAME, Table};
+use super::table::{TABLE_NAME, Table};
 use hamesh_state::command::{Family, GateId};
-use netlink_packet_core::{DecodeError, NetlinkBuffer, Nla, NlasIterator, Parseable};
-use netlink_packet_netfilter::NetfilterProtoFamily;
+use netlink_packet_core::{DecodeError, NetlinkBuffer, NlasIterator, Parseable};
 use netlink_packet_netfilter::nftables::*;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
-/// The number of rules in the lease chains of a disarmed table: the final drop.
-const DISARMED_LEASE_RULES: usize = 1;
 /// The number of rules in an armed [`LEASE`] chain. Arming adds one before the final drop.
 const ARMED_LEASE_RULES: usize = 2;
 
@@ -82,42 +79,39 @@ pub(super) fn table_deletions(socket: &mut NftSocket) -> io::Result<Vec<Request>
     Ok(requests)
 }
 
-/// The request that deletes the egress chain, if it exists. The kernel may have removed it with its
-/// last interface.
-pub(super) fn egress_deletion(socket: &mut NftSocket) -> io::Result<Vec<Request>> {
+/// The names of the base chains that `table` has now.
+pub(super) fn base_chains(socket: &mut NftSocket, table: Table) -> io::Result<Vec<String>> {
     let query = NfTablesMessage::GetChain(ChainMessage {
         attributes: Vec::new(),
     });
-    let expected = [
-        ChainAttribute::Table(TABLE_NAME.into()),
-        ChainAttribute::Name(EGRESS.into()),
-    ];
-    let is_egress = |reply: &NfTablesMessage| {
-        let NfTablesMessage::NewChain(chain) = reply else {
-            return false;
-        };
-        expected
-            .iter()
-            .all(|attribute| chain.attributes.contains(attribute))
-    };
+    let in_gate = ChainAttribute::Table(TABLE_NAME.into());
+    let is_hook = |attribute: &ChainAttribute| matches!(attribute, ChainAttribute::Hook(_));
 
-    let chains = socket.dump(Table::Netdev.family(), &query)?;
-    if !chains.iter().any(is_egress) {
-        return Ok(Vec::new());
+    let mut names = Vec::new();
+    for reply in socket.dump(table.family(), &query)? {
+        let NfTablesMessage::NewChain(ChainMessage { attributes }) = reply else {
+            continue;
+        };
+        if !attributes.contains(&in_gate) || !attributes.iter().any(is_hook) {
+            continue;
+        }
+
+        for attribute in attributes {
+            if let ChainAttribute::Name(name) = attribute {
+                names.push(name);
+            }
+        }
     }
 
-    Ok(vec![requests::delete_chain(Table::Netdev, EGRESS)])
+    Ok(names)
 }
 
-/// The configured interfaces that this kernel can attach the egress chain to.
-pub(super) fn egress_interfaces(
-    socket: &NftSocket,
-    config: &GateConfig,
-    features: KernelFeatures,
-) -> Vec<String> {
-    let mut names = config.egress_interfaces();
-    names.retain(|name| features.missing_interfaces || socket.has_interface(name));
-    names
+/// The requests that delete the base chains of the `netdev` table. The kernel may have removed one
+/// with its last interface.
+pub(super) fn device_chain_deletions(socket: &mut NftSocket) -> io::Result<Vec<Request>> {
+    let names = base_chains(socket, Table::Netdev)?;
+    let delete = |name: &String| requests::delete_chain(Table::Netdev, name);
+    Ok(names.iter().map(delete).collect())
 }
 
 /// Whether the `lease` chain has the rules of an armed or a disarmed gate. An empty chain would
@@ -156,18 +150,14 @@ fn rules(
 
 /// Whether the tables contain exactly `elements`, and the expected number of rules.
 ///
-/// `expected_rules` is the number for a disarmed gate. The rules that arming adds are not counted.
+/// `expected_rules` excludes the rules of the [`LEASE`] chains.
 pub(super) fn is_intact(
     socket: &mut NftSocket,
     expected_rules: usize,
     elements: &Elements,
 ) -> io::Result<bool> {
-    let lease_chains = [LEASE, ACCEPT_IF_LEASED].map(|chain| RuleAttribute::Chain(chain.into()));
-    let is_lease_rule = |rule: &RuleMessage| {
-        lease_chains
-            .iter()
-            .any(|chain| rule.attributes.contains(chain))
-    };
+    let lease_chain = RuleAttribute::Chain(LEASE.into());
+    let is_lease_rule = |rule: &RuleMessage| rule.attributes.contains(&lease_chain);
 
     let mut rule_count = 0;
     for table in Table::ALL {
@@ -177,8 +167,7 @@ pub(super) fn is_intact(
         }
 
         let rules = rules(socket, table, None)?;
-        rule_count +=
-            DISARMED_LEASE_RULES + rules.iter().filter(|rule| !is_lease_rule(rule)).count();
+        rule_count += rules.iter().filter(|rule| !is_lease_rule(rule)).count();
     }
     if rule_count != expected_rules {
         return Ok(false);
@@ -306,35 +295,35 @@ fn parse_element_list(payload: &[u8]) -> Result<Vec<Vec<SetElementAttribute>>, D
     Ok(elements)
 }
 
-/// The names of all flowtables in this network namespace. The flows in a flowtable bypass the gate.
+/// The names of the flowtables in this network namespace whose flows bypass the gate.
+///
+/// These are the flowtables with hardware offload, and all others if an installed gate has no
+/// chains for them, as before Linux 5.16.
 ///
 /// # Errors
 /// The ruleset cannot be read.
-pub fn flowtables() -> io::Result<Vec<String>> {
+pub fn unfenced_flowtables() -> io::Result<Vec<String>> {
     let Some(mut socket) = NftSocket::open_if_supported()? else {
         return Ok(Vec::new());
     };
 
-    let query = NfTablesMessage::GetFlowTable(Vec::new());
-    let messages = socket.dump(NetfilterProtoFamily::Unspec, &query)?;
-    Ok(messages.into_iter().filter_map(flowtable_name).collect())
+    let mut flowtables = flowtable::list(&mut socket)?;
+    flowtables.retain(|flowtable| !flowtable.devices.is_empty());
+    if !flowtables.is_empty() && !lacks_flow_chains(&mut socket)? {
+        flowtables.retain(|flowtable| flowtable.is_offloaded);
+    }
+
+    Ok(flowtables
+        .into_iter()
+        .map(|flowtable| flowtable.name)
+        .collect())
 }
 
-fn flowtable_name(message: NfTablesMessage) -> Option<String> {
-    const NFTA_FLOWTABLE_NAME: u16 = 2;
-
-    let NfTablesMessage::NewFlowTable(attributes) = message else {
-        return None;
-    };
-    let attribute = attributes
-        .iter()
-        .find(|attribute| attribute.kind() == NFTA_FLOWTABLE_NAME)?;
-
-    let mut bytes = vec![0; attribute.value_len()];
-    attribute.emit_value(&mut bytes);
-
-    let name = String::from_utf8_lossy(&bytes);
-    Some(name.trim_end_matches('\0').to_owned())
+/// Whether a gate is installed, and has no chains for flowtables.
+fn lacks_flow_chains(socket: &mut NftSocket) -> io::Result<bool> {
+    let is_installed = table_info(socket, Table::Netdev)?.is_some();
+    let chains = base_chains(socket, Table::Netdev)?;
+    Ok(is_installed && chains.iter().all(|name| name != FLOW_EGRESS))
 }
 
 /// Whether source NAT to a VIP has matched a mesh packet, so that the gate exempts the mesh from

@@ -79,6 +79,11 @@ pub(super) fn ip_destination(family: Family) -> Part {
     }
 }
 
+/// Loads the source port of a TCP or UDP packet.
+pub(super) fn source_port() -> Part {
+    transport(0, 2)
+}
+
 /// Loads a property of the packet, such as its mark or its interface.
 pub(super) fn meta(key: MetaKey) -> Part {
     vec![Expressions::Meta(vec![
@@ -216,6 +221,10 @@ pub(super) fn at_least(value: &[u8]) -> Part {
     compare(Operator::GreatherThanEqual, value)
 }
 
+pub(super) fn at_most(value: &[u8]) -> Part {
+    compare(Operator::LessThanEqual, value)
+}
+
 fn lookup(set: &str, option: Lookup) -> Part {
     vec![Expressions::Lookup(vec![
         Lookup::Set(set.into()),
@@ -307,6 +316,14 @@ pub(super) fn leave_chain() -> Part {
 pub(super) fn jump(chain: &str) -> Part {
     verdict(vec![
         VerdictAttribute::Code(Verdict::Jump),
+        VerdictAttribute::Chain(chain.into()),
+    ])
+}
+
+/// As [`jump`], but the end of `chain` also ends the calling chain.
+pub(super) fn goto(chain: &str) -> Part {
+    verdict(vec![
+        VerdictAttribute::Code(Verdict::Goto),
         VerdictAttribute::Chain(chain.into()),
     ])
 }

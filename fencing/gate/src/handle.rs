@@ -6,7 +6,9 @@
 //! them, which is possible before Linux 6.9.
 
 use super::advertisements::AdvertisementLog;
+use super::chains;
 use super::config::GateConfig;
+use super::devices::Devices;
 use super::dump::{self, TableInfo};
 use super::error::GateError;
 use super::lock::Lock;
@@ -14,7 +16,7 @@ use super::netlink::{CommitError, NftSocket, Rejection, Request};
 use super::requests;
 use super::sets::{self, Elements, Resources, Scope, Set};
 use super::table::{KernelFeatures, Table};
-use super::usage::Usage;
+use super::usage::{Tagging, Usage};
 use super::wall_clock::WallClock;
 use crate::clock::lease_now;
 use hamesh_fencing::clock::LeaseInstant;
@@ -66,6 +68,14 @@ pub struct Gate {
     options: Elements,
     /// The usage that the rules in the kernel were written for.
     usage: Usage,
+    /// Whether the rules in the kernel tag idle VIPs. `Off` if that is unknown after an I/O error,
+    /// so that the next release writes them.
+    tagging: Tagging,
+    /// Whether the last idle address may have gone since [`Gate::adapt`] last checked. The check
+    /// takes too long to repeat it at every renewal.
+    needs_idle_check: bool,
+    /// The devices that the chains in the kernel were attached to.
+    devices: Devices,
     /// The deadline that the gate was last armed for.
     deadline: Option<LeaseInstant>,
     /// The last generation of the ruleset at which the gate was known to be intact.
@@ -77,7 +87,7 @@ pub struct Gate {
 
 /// The requests for an empty gate, encoded in advance so that a repair is fast.
 pub(super) struct RepairTemplate {
-    interfaces: Vec<String>,
+    devices: Devices,
     usage: Usage,
     pub(super) requests: Vec<Request>,
 }
@@ -85,19 +95,14 @@ pub(super) struct RepairTemplate {
 impl RepairTemplate {
     /// Encodes the template. Returns `None` for a persistent gate, which other
     /// processes cannot damage.
-    fn new(
-        id: GateId,
-        features: KernelFeatures,
-        interfaces: Vec<String>,
-        usage: &Usage,
-    ) -> Option<Self> {
+    fn new(id: GateId, features: KernelFeatures, devices: &Devices, usage: &Usage) -> Option<Self> {
         if features.persistent {
             return None;
         }
 
-        let requests = requests::create_gate(id, features, &interfaces, usage);
+        let requests = requests::create_gate(id, features, devices, usage);
         Some(Self {
-            interfaces,
+            devices: devices.clone(),
             usage: usage.clone(),
             requests,
         })
@@ -274,6 +279,7 @@ impl Gate {
         let held_before = self.held.clone();
         let added = groups.iter().filter(|group| !held_before.contains(group));
         self.held.extend(added.cloned());
+        self.needs_idle_check = true;
 
         let add = sets::add(&resources.elements(Scope::Held));
         // Adding elements that exist may leave the generation unchanged.
@@ -320,7 +326,8 @@ impl Gate {
             return Ok(());
         }
 
-        let result = self.commit_change(&requests);
+        self.needs_idle_check = true;
+        let result = self.commit_release(requests);
         match self.repair_if_rejected(result) {
             // `Late` means that a repair applied the change and left the gate disarmed.
             Ok(()) | Err(GateError::Late) => Ok(()),
@@ -366,7 +373,7 @@ impl Gate {
         let held_before = std::mem::replace(&mut self.held, kept);
 
         let remove = sets::remove(&resources.elements(Scope::Held));
-        let result = self.commit_change(&remove);
+        let result = self.commit_release(remove);
         match self.repair_if_rejected(result) {
             // `Late` means that a repair applied the change and left the gate disarmed.
             Ok(()) | Err(GateError::Late) => Ok(()),
@@ -383,10 +390,7 @@ impl Gate {
         let held_before = std::mem::take(&mut self.held);
         let deadline_before = self.deadline.take();
 
-        let mut requests = for_all_tables(requests::disarm);
-        requests.extend(sets::replace(&Resources::default().elements(Scope::Held)));
-
-        let result = self.commit_change(&requests);
+        let result = self.commit_release(close_requests());
         let result = self.repair_if_rejected(result);
         if result.is_err() {
             self.held = held_before;
@@ -394,6 +398,73 @@ impl Gate {
         }
 
         result
+    }
+
+    /// Commits `requests`, which remove held elements. If that leaves an address idle, the same
+    /// transaction turns tagging on.
+    ///
+    /// Registering the hooks takes about a millisecond. The groups are served until the commit, so
+    /// that delays a planned move without lengthening its outage.
+    fn commit_release(&mut self, mut requests: Vec<Request>) -> Result<(), GateError> {
+        if self.tagging == Tagging::On || !self.has_idle_address() {
+            return self.commit_change(&requests);
+        }
+
+        let chains = chains::inet_base_chains(&self.usage, Tagging::On);
+        requests.extend(requests::replace_chains(
+            Table::Inet,
+            &chains,
+            &[],
+            Vec::new(),
+        ));
+        self.commit_change(&requests)?;
+
+        self.tagging = Tagging::On;
+        Ok(())
+    }
+
+    /// Whether a guarded address is not held.
+    fn has_idle_address(&self) -> bool {
+        let held = Resources::of(&self.held, &self.config).addresses;
+        !held.is_superset(&self.addresses())
+    }
+}
+
+/// Adapting the rules to the held groups and to the host.
+impl Gate {
+    /// Fences the flowtables that other programs have added, and removes the tagging hooks once no
+    /// address is idle.
+    ///
+    /// Call this after each [`Gate::arm`]. Most of the lease remains then, and a failover does not
+    /// wait for the change.
+    pub fn adapt(&mut self) -> Result<(), GateError> {
+        if self.find_devices()? != self.devices {
+            self.attach_devices(&self.config.clone())?;
+        }
+
+        let has_changed = std::mem::take(&mut self.needs_idle_check);
+        if has_changed && self.tagging == Tagging::On && !self.has_idle_address() {
+            self.stop_tagging()?;
+        }
+
+        Ok(())
+    }
+
+    fn stop_tagging(&mut self) -> Result<(), GateError> {
+        let old_hooks = dump::base_chains(&mut self.socket, Table::Inet).map_err(read_error)?;
+        let chains = chains::inet_base_chains(&self.usage, Tagging::Off);
+        let requests = requests::replace_chains(Table::Inet, &chains, &old_hooks, Vec::new());
+
+        let result = self.commit_change(&requests);
+        if !matches!(result, Err(GateError::Rejected { .. })) {
+            self.tagging = Tagging::Off;
+        }
+
+        result
+    }
+
+    fn find_devices(&mut self) -> Result<Devices, GateError> {
+        Devices::find(&mut self.socket, &self.config, self.features).map_err(read_error)
     }
 }
 
@@ -406,7 +477,7 @@ impl Gate {
         groups: &[GroupDefinition],
         config: &GateConfig,
     ) -> Result<(), GateError> {
-        self.attach_egress(config)?;
+        self.attach_devices(config)?;
 
         let held: Vec<_> = self
             .held
@@ -418,7 +489,7 @@ impl Gate {
         let held_before = std::mem::replace(&mut self.held, held);
 
         let elements = sets::group_elements(&self.groups, &self.held, config);
-        let result = self.replace_elements(&elements, requests::rewrite_table);
+        let result = self.replace_elements(&elements, requests::resize_sets);
         if result.is_err() {
             self.groups = groups_before;
             self.held = held_before;
@@ -456,7 +527,7 @@ impl Gate {
         let before = self.options.clone();
         self.options.extend(elements.clone());
 
-        let result = self.replace_elements(&elements, requests::rewrite_rules);
+        let result = self.replace_elements(&elements, |_, _| Vec::new());
         if result.is_err() {
             self.options = before;
         }
@@ -465,20 +536,34 @@ impl Gate {
     }
 
     /// Replaces the contents of some sets, and adapts the `inet` table to them in the same
-    /// transaction.
+    /// transaction. `change_sets` returns the requests that must precede the new rules.
     fn replace_elements(
         &mut self,
         elements: &Elements,
-        rewrite: fn(Table, KernelFeatures, &Usage) -> Vec<Request>,
+        change_sets: fn(Table, &Usage) -> Vec<Request>,
     ) -> Result<(), GateError> {
-        let before = self.usage.clone();
-        self.usage.guard_mode = self.config.guard_mode;
-        self.usage.update(elements);
+        let table = Table::Inet;
+        let old_hooks = dump::base_chains(&mut self.socket, table).map_err(read_error)?;
 
-        let mut requests = rewrite(Table::Inet, self.features, &self.usage);
+        let before = self.usage.clone();
+        self.usage.update(&self.config, elements);
+        self.needs_idle_check = true;
+
+        let tagging = if self.has_idle_address() {
+            Tagging::On
+        } else {
+            self.tagging
+        };
+        let chains = chains::chains(table, self.features, &self.usage, tagging);
+        let set_changes = change_sets(table, &self.usage);
+        let mut requests = requests::replace_chains(table, &chains, &old_hooks, set_changes);
         requests.extend(sets::replace(elements));
 
         let result = self.commit(&requests);
+        if result.is_ok() {
+            self.tagging = tagging;
+        }
+
         let result = self.repair_if_rejected(result);
         if result.is_err() {
             self.usage = before;
@@ -488,26 +573,26 @@ impl Gate {
         result
     }
 
-    /// Encodes the template again if the interfaces or the usage have changed.
+    /// Encodes the template again if the devices or the usage have changed.
     fn update_template(&mut self) {
-        let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
         if let Some(old) = &self.template
-            && (old.interfaces != interfaces || old.usage != self.usage)
+            && (old.devices != self.devices || old.usage != self.usage)
         {
-            self.template = RepairTemplate::new(self.id, self.features, interfaces, &self.usage);
+            self.template = RepairTemplate::new(self.id, self.features, &self.devices, &self.usage);
         }
     }
 
-    /// Stores `config` and recreates the egress chain on its interfaces.
-    fn attach_egress(&mut self, config: &GateConfig) -> Result<(), GateError> {
-        let mut requests = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
-        let interfaces = dump::egress_interfaces(&self.socket, config, self.features);
-        requests.extend(requests::create_egress(self.features, &interfaces));
+    /// Stores `config`, and recreates the base chains of the `netdev` table for it.
+    fn attach_devices(&mut self, config: &GateConfig) -> Result<(), GateError> {
+        let devices = Devices::find(&mut self.socket, config, self.features).map_err(read_error)?;
+        let mut requests = dump::device_chain_deletions(&mut self.socket).map_err(read_error)?;
+        requests.extend(requests::create_device_chains(self.features, &devices));
         if !requests.is_empty() {
             self.commit(&requests)?;
         }
 
         self.config = config.clone();
+        self.devices = devices;
         self.update_template();
         Ok(())
     }
@@ -520,7 +605,7 @@ impl Gate {
         if self.features.missing_interfaces {
             Ok(())
         } else {
-            self.attach_egress(&self.config.clone())
+            self.attach_devices(&self.config.clone())
         }
     }
 }
@@ -529,9 +614,9 @@ impl Gate {
 impl Gate {
     /// Whether the tables are unchanged by other processes. If not, call [`Gate::repair`].
     pub fn is_intact(&mut self) -> Result<bool, GateError> {
-        let Some(template) = &self.template else {
+        if self.is_persistent() {
             return Ok(true);
-        };
+        }
 
         let generation = self.socket.generation().map_err(read_error)?;
         if self.generation == Some(generation) {
@@ -539,11 +624,8 @@ impl Gate {
         }
 
         // Most changes concern other tables, and a needless repair would interrupt traffic.
-        let rule_count = template
-            .requests
-            .iter()
-            .filter(|request| request.is_rule())
-            .count();
+        let rule_count =
+            requests::count_rules(self.features, &self.devices, &self.usage, self.tagging);
         let elements = self.expected_elements();
         match dump::is_intact(&mut self.socket, rule_count, &elements) {
             Ok(true) => self.generation = Some(generation),
@@ -568,6 +650,7 @@ impl Gate {
     /// # Errors
     /// As [`Gate::arm`].
     pub fn repair(&mut self) -> Result<(), GateError> {
+        self.devices = self.find_devices()?;
         self.update_template();
         let requests = self.repair_requests();
 
@@ -576,6 +659,8 @@ impl Gate {
         // `max_arm_latency`.
         self.socket.commit(&requests)?;
         self.generation = Some(next_generation(generation));
+        self.tagging = Tagging::On;
+        self.needs_idle_check = true;
 
         match self.deadline {
             Some(deadline) if arm_timeout(lease_now(), deadline).is_some() => {
@@ -597,10 +682,7 @@ impl Gate {
 
         let empty_gate = match &self.template {
             Some(template) => template.requests.clone(),
-            None => {
-                let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
-                requests::create_gate(self.id, self.features, &interfaces, &self.usage)
-            }
+            None => requests::create_gate(self.id, self.features, &self.devices, &self.usage),
         };
         requests.extend(empty_gate);
         requests.extend(sets::add(&self.expected_elements()));
@@ -683,6 +765,13 @@ pub(super) fn arm_timeout(now: LeaseInstant, deadline: LeaseInstant) -> Option<D
 /// past the deadline.
 pub(super) fn max_arm_latency(remaining: Duration) -> Duration {
     ARM_MARGIN / 2 + remaining * LATENCY_PERCENT / 100
+}
+
+/// Disarms the gate, and empties its held sets.
+fn close_requests() -> Vec<Request> {
+    let mut requests = for_all_tables(requests::disarm);
+    requests.extend(sets::replace(&Resources::default().elements(Scope::Held)));
+    requests
 }
 
 /// Concatenates the `requests` for each of the gate's tables.
@@ -801,23 +890,29 @@ impl LockedRuleset {
             }
         }
 
-        let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
+        let deletions = dump::device_chain_deletions(&mut self.socket).map_err(read_error)?;
+        let inet_hooks = dump::base_chains(&mut self.socket, Table::Inet).map_err(read_error)?;
 
-        // The kernel cannot change a table's owner and its chains in the same transaction.
         let features = KernelFeatures::all(persistent);
-        let takeover = Table::ALL.map(|table| requests::create_table(table, id, features));
-        self.socket.commit(&takeover)?;
+        self.take_ownership(id, features)?;
 
         let adopted = Adopted {
             held,
             options: dump::options(&mut self.socket).map_err(read_error)?,
         };
-        let build = |features, interfaces: &[String], usage: &Usage| {
-            let mut requests = deletion.clone();
+        let build = |features, devices: &Devices, usage: &Usage| {
+            let mut requests = deletions.clone();
             requests.extend(for_all_tables(|table| {
-                requests::rewrite_table(table, features, usage)
+                let chains = chains::chains(table, features, usage, Tagging::On);
+                let old_hooks = if table == Table::Inet {
+                    &inet_hooks[..]
+                } else {
+                    &[]
+                };
+                let set_changes = requests::resize_sets(table, usage);
+                requests::replace_chains(table, &chains, old_hooks, set_changes)
             }));
-            requests.extend(requests::create_egress(features, interfaces));
+            requests.extend(requests::create_device_chains(features, devices));
             requests
         };
 
@@ -832,9 +927,9 @@ impl LockedRuleset {
         config: &GateConfig,
     ) -> Result<Gate, GateError> {
         let deletions = dump::table_deletions(&mut self.socket).map_err(read_error)?;
-        let build = |features, interfaces: &[String], usage: &Usage| {
+        let build = |features, devices: &Devices, usage: &Usage| {
             let mut requests = deletions.clone();
-            requests.extend(requests::create_gate(id, features, interfaces, usage));
+            requests.extend(requests::create_gate(id, features, devices, usage));
             requests
         };
 
@@ -844,14 +939,45 @@ impl LockedRuleset {
         self.into_gate(id, features, groups, config, Adopted::default(), build)
     }
 
+    /// As [`Gate::close`], for the gate of an earlier process. This host can then reach the next
+    /// holder of its VIPs. Does nothing if there is no intact gate.
+    pub fn close(&mut self) -> Result<(), GateError> {
+        let Some(TableInfo {
+            id: Some(id),
+            persistent,
+            ..
+        }) = self.existing
+        else {
+            return Ok(());
+        };
+        self.take_ownership(id, KernelFeatures::all(persistent))?;
+
+        // Without a configuration, the chains keep the rules for all sets.
+        let chains = chains::inet_base_chains(&Usage::default(), Tagging::On);
+        let mut requests = close_requests();
+        requests.extend(requests::replace_chains(
+            Table::Inet,
+            &chains,
+            &[],
+            Vec::new(),
+        ));
+        self.socket.commit(&requests)
+    }
+
+    /// The kernel cannot change a table's owner and its chains in the same transaction.
+    fn take_ownership(&mut self, id: GateId, features: KernelFeatures) -> Result<(), GateError> {
+        let requests = Table::ALL.map(|table| requests::create_table(table, id, features));
+        self.socket.commit(&requests)
+    }
+
     /// Deletes all tables of the gate, even if it is damaged or a restored copy.
     pub fn remove(mut self) -> Result<(), GateError> {
         let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
         self.socket.commit(&requests)
     }
 
-    /// Commits the requests that `build` returns for the given features and egress interfaces, and
-    /// fills the sets. The gate has those of `features` that the kernel supports.
+    /// Commits the requests that `build` returns for the given features and devices, and fills the
+    /// sets. They must leave tagging on. The gate has those of `features` that the kernel supports.
     pub(super) fn into_gate(
         mut self,
         id: GateId,
@@ -859,15 +985,15 @@ impl LockedRuleset {
         groups: &[GroupDefinition],
         config: &GateConfig,
         Adopted { held, options }: Adopted,
-        build: impl Fn(KernelFeatures, &[String], &Usage) -> Vec<Request>,
+        build: impl Fn(KernelFeatures, &Devices, &Usage) -> Vec<Request>,
     ) -> Result<Gate, GateError> {
         let mut elements = options.clone();
         elements.extend(sets::group_elements(groups, &held, config));
-        let usage = Usage::new(config.guard_mode, &elements);
+        let usage = Usage::new(config, &elements);
         let wall_clock = WallClock::watch()?;
 
-        let committed = self.commit_with_fallback(features, config, |features, interfaces| {
-            let mut requests = build(features, interfaces, &usage);
+        let committed = self.commit_with_fallback(features, config, |features, devices| {
+            let mut requests = build(features, devices, &usage);
             requests.extend(sets::replace(&elements));
             requests
         })?;
@@ -885,8 +1011,11 @@ impl LockedRuleset {
             deadline: None,
             generation: Some(committed.generation),
             advertisements: AdvertisementLog::default(),
-            template: RepairTemplate::new(id, committed.features, committed.interfaces, &usage),
+            template: RepairTemplate::new(id, committed.features, &committed.devices, &usage),
             usage,
+            tagging: Tagging::On,
+            needs_idle_check: true,
+            devices: committed.devices,
         })
     }
 
@@ -895,17 +1024,17 @@ impl LockedRuleset {
         &mut self,
         mut features: KernelFeatures,
         config: &GateConfig,
-        build: impl Fn(KernelFeatures, &[String]) -> Vec<Request>,
+        build: impl Fn(KernelFeatures, &Devices) -> Vec<Request>,
     ) -> Result<CommittedTables, GateError> {
         loop {
             let generation = self.socket.generation().map_err(read_error)?;
-            let interfaces = dump::egress_interfaces(&self.socket, config, features);
-            let requests = build(features, &interfaces);
+            let devices = Devices::find(&mut self.socket, config, features).map_err(read_error)?;
+            let requests = build(features, &devices);
 
             let Err(error) = self.socket.try_commit(&requests) else {
                 return Ok(CommittedTables {
                     features,
-                    interfaces,
+                    devices,
                     generation: next_generation(generation),
                 });
             };
@@ -921,8 +1050,7 @@ impl LockedRuleset {
 /// The form of the tables that the kernel has accepted.
 struct CommittedTables {
     features: KernelFeatures,
-    /// The interfaces of the egress chain.
-    interfaces: Vec<String>,
+    devices: Devices,
     /// The generation of the ruleset after the commit.
     generation: u32,
 }

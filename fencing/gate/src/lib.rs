@@ -18,13 +18,14 @@
 //! IPVS services that belong to no VIP group need only conditions 2 and 3. The gate matches them by
 //! address, protocol and port, or by firewall mark ([`GateConfig`]).
 //!
-//! A closed gate passes traffic to and from the holder, including routed and bridged traffic, and
+//! For a VIP that is not held, the gate passes traffic to and from the holder, including routed and
+//! bridged traffic. For a held VIP whose lease has ended, it drops that traffic too. It always passes
 //! the packets that other directors forward to a local real server ([`Gate::set_localnode`]).
 //! `chains.rs` explains the rules.
 //!
 //! Limits: another process can change the tables before Linux 6.9 ([`RulesetMonitor`]), and on any
-//! kernel while no daemon runs. [`flowtables`], XDP and tc programs bypass the gate. So do packet
-//! sockets before Linux 5.16.
+//! kernel while no daemon runs. [`unfenced_flowtables`], XDP and tc programs bypass the gate. So do
+//! packet sockets before Linux 5.16.
 //!
 //! This crate also has the other system calls of the lease protocol: [`lease_now`] and
 //! [`RecordFile`].
@@ -35,9 +36,11 @@ mod clock;
 mod config;
 mod conntrack;
 mod datatype;
+mod devices;
 mod dump;
 mod error;
 mod expression;
+mod flowtable;
 mod handle;
 mod lock;
 mod monitor;
@@ -54,7 +57,7 @@ mod wall_clock;
 pub use clock::lease_now;
 pub use config::{GateConfig, ServiceEndpoint, VirtualMac};
 pub use conntrack::delete_nat_mappings;
-pub use dump::{flowtables, is_mesh_untracked};
+pub use dump::{is_mesh_untracked, unfenced_flowtables};
 pub use error::GateError;
 pub use handle::{Gate, LockedRuleset};
 pub use monitor::RulesetMonitor;

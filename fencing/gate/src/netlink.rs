@@ -24,6 +24,9 @@ use rustix::net::sockopt;
 use std::{fmt, io};
 
 pub(super) const NFNL_SUBSYS_NFTABLES: u16 = 10;
+// The attributes in the device list of a chain or a flowtable.
+pub(super) const NFTA_DEVICE_NAME: u16 = 1;
+pub(super) const NFTA_DEVICE_PREFIX: u16 = 2;
 /// Enough for a transaction with 100,000 addresses, or for as many error replies.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 /// A dump is repeated if another process commits during it.
@@ -50,10 +53,6 @@ impl Request {
             kind: message.message_type(),
             bytes: encode(table.family(), NO_RESOURCE, message, flags),
         }
-    }
-
-    pub(super) fn is_rule(&self) -> bool {
-        self.kind == NfTablesMessageType::NewRule
     }
 }
 
@@ -194,9 +193,9 @@ impl NftSocket {
         self.port
     }
 
-    /// Whether the interface exists in the socket's network namespace.
-    pub(super) fn has_interface(&self, name: &str) -> bool {
-        name_to_index(&self.socket, name).is_ok()
+    /// The index of an interface, if it exists in the socket's network namespace.
+    pub(super) fn interface_index(&self, name: &str) -> Option<u32> {
+        name_to_index(&self.socket, name).ok()
     }
 
     /// Commits `requests` in order, as one atomic transaction.

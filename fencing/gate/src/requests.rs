@@ -1,12 +1,13 @@
 //! The requests that create, arm and disarm the gate's tables.
 
-use super::chains::{self, ACCEPT_IF_LEASED, Chain, ChainHook, LEASE, Rule};
+use super::chains::{self, Chain, ChainHook, LEASE, Rule};
 use super::datatype::record;
+use super::devices::Devices;
 use super::expression::*;
-use super::netlink::Request;
+use super::netlink::{NFTA_DEVICE_NAME, NFTA_DEVICE_PREFIX, Request};
 use super::sets::{self, Set, element_message, flush};
 use super::table::{KernelFeatures, TABLE_NAME, Table};
-use super::usage::Usage;
+use super::usage::{Tagging, Usage};
 use hamesh_state::command::GateId;
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE};
 use netlink_packet_netfilter::nftables::*;
@@ -14,25 +15,16 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// The comment of each table. A gate with another layout number is replaced instead of adopted.
-const COMMENT: &str = "hamesh gate, layout 11. Do not edit or save this table.\0";
+const COMMENT: &str = "hamesh gate, layout 12. Do not edit or save this table.\0";
 
 /// The key of the only element in [`Set::Session`].
 const SESSION_KEY: [u8; 4] = [0; 4];
 
-/// The chains that [`arm`] rewrites.
-fn lease_chains(table: Table) -> &'static [&'static str] {
-    if table == Table::Inet {
-        &[LEASE, ACCEPT_IF_LEASED]
-    } else {
-        &[LEASE]
-    }
-}
-
-/// Creates a closed gate with empty sets. The tables must not exist.
+/// Creates a closed gate with empty sets and [`Tagging::On`]. The tables must not exist.
 pub(super) fn create_gate(
     id: GateId,
     features: KernelFeatures,
-    interfaces: &[String],
+    devices: &Devices,
     usage: &Usage,
 ) -> Vec<Request> {
     let mut requests = Vec::new();
@@ -43,60 +35,101 @@ pub(super) fn create_gate(
             requests.push(sets::declare(table, set, set_id, capacity));
         }
 
-        let mut chains = chains::chains(table, features, usage);
-        chains.extend(lease_chains(table).iter().map(|name| Chain {
-            name,
+        let mut chains = chains::chains(table, features, usage, Tagging::On);
+        chains.push(Chain {
+            name: LEASE,
             hook: None,
-            rules: Vec::new(),
-        }));
+            rules: vec![drop_packet()],
+        });
 
         // All chains must exist before a rule can jump to one.
         requests.extend(chains.iter().map(|chain| create_chain(table, chain, &[])));
         requests.extend(chains.iter().flat_map(|chain| append_rules(table, chain)));
-        requests.push(rule(table, LEASE, drop_packet()));
     }
 
-    requests.extend(create_egress(features, interfaces));
+    requests.extend(create_device_chains(features, devices));
     requests
 }
 
-/// Rewrites the rules of an existing table, except for its lease and the egress chain.
-pub(super) fn rewrite_rules(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Request> {
-    replace_rules(table, &chains::chains(table, features, usage), Vec::new())
+/// The number of rules in an intact gate, without those of the [`LEASE`] chains.
+pub(super) fn count_rules(
+    features: KernelFeatures,
+    devices: &Devices,
+    usage: &Usage,
+    tagging: Tagging,
+) -> usize {
+    let attached = device_chains(features, devices).map(|(chain, _)| chain);
+    Table::ALL
+        .into_iter()
+        .flat_map(|table| chains::chains(table, features, usage, tagging))
+        .chain(attached)
+        .map(|chain| chain.rules.len())
+        .sum()
 }
 
-/// As [`rewrite_rules`], but also recreates the sets that have a fixed capacity. They are empty
-/// afterwards.
-pub(super) fn rewrite_table(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Request> {
-    let mut set_changes = Vec::new();
+/// Recreates the sets of `table` that have a fixed capacity. They are empty afterwards.
+pub(super) fn resize_sets(table: Table, usage: &Usage) -> Vec<Request> {
+    let mut requests = Vec::new();
     for (id, set) in (1..).zip(Set::all(table)) {
         if let Some(capacity) = usage.capacity(table, set) {
-            set_changes.push(sets::delete(table, set));
-            set_changes.push(sets::declare(table, set, id, Some(capacity)));
+            requests.push(sets::delete(table, set));
+            requests.push(sets::declare(table, set, id, Some(capacity)));
         }
     }
 
-    replace_rules(table, &chains::chains(table, features, usage), set_changes)
+    requests
 }
 
-/// Flushes `chains`, applies `set_changes`, and appends the new rules.
+/// Gives `chains` their rules, and applies `set_changes` while no rule refers to a set.
 ///
-/// The order matters, because the kernel does not delete a set that a rule refers to.
-fn replace_rules(table: Table, chains: &[Chain], set_changes: Vec<Request>) -> Vec<Request> {
-    let flushes = chains.iter().map(|chain| flush_chain(table, chain.name));
-    let rules = chains.iter().flat_map(|chain| append_rules(table, chain));
-    flushes.chain(set_changes).chain(rules).collect()
-}
-
-/// Creates the egress chain, which can only exist with at least one interface.
-pub(super) fn create_egress(features: KernelFeatures, interfaces: &[String]) -> Vec<Request> {
-    if interfaces.is_empty() || !features.egress {
-        return Vec::new();
+/// Missing base chains are created. Those of `old_hooks` that are not among `chains` are deleted.
+pub(super) fn replace_chains(
+    table: Table,
+    chains: &[Chain],
+    old_hooks: &[String],
+    set_changes: Vec<Request>,
+) -> Vec<Request> {
+    let mut requests = Vec::new();
+    for name in old_hooks {
+        if chains.iter().all(|chain| chain.name != name) {
+            requests.extend([flush_chain(table, name), delete_chain(table, name)]);
+        }
     }
 
-    let chain = chains::egress_chain(features);
-    let mut requests = vec![create_chain(Table::Netdev, &chain, interfaces)];
-    requests.extend(append_rules(Table::Netdev, &chain));
+    for chain in chains {
+        // This has no effect on a chain that exists.
+        if chain.hook.is_some() {
+            requests.push(create_chain(table, chain, &[]));
+        }
+        requests.push(flush_chain(table, chain.name));
+    }
+
+    requests.extend(set_changes);
+    requests.extend(chains.iter().flat_map(|chain| append_rules(table, chain)));
+    requests
+}
+
+/// The base chains of the `netdev` table that have a device, each with its devices.
+fn device_chains(
+    features: KernelFeatures,
+    devices: &Devices,
+) -> impl Iterator<Item = (Chain, &Vec<String>)> {
+    let chains = [
+        (chains::egress_chain(features), &devices.egress),
+        (chains::flow_ingress_chain(), &devices.flow_ingress),
+        (chains::flow_egress_chain(), &devices.flow_egress),
+    ];
+    chains.into_iter().filter(|(_, names)| !names.is_empty())
+}
+
+/// Creates the base chains of the `netdev` table, which must not exist.
+pub(super) fn create_device_chains(features: KernelFeatures, devices: &Devices) -> Vec<Request> {
+    let mut requests = Vec::new();
+    for (chain, names) in device_chains(features, devices) {
+        requests.push(create_chain(Table::Netdev, &chain, names));
+        requests.extend(append_rules(Table::Netdev, &chain));
+    }
+
     requests
 }
 
@@ -152,7 +185,6 @@ pub(super) fn gate_id(data: &[u8]) -> Option<GateId> {
 /// Creates `chain` without its rules. A base chain of the `netdev` table is attached to
 /// `interfaces`, which all other chains ignore.
 fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
-    const DEVICE_NAME: u16 = 1;
     const ACCEPT: u32 = 1;
 
     let mut attributes = vec![
@@ -166,9 +198,8 @@ fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
             Hook::Priority(priority.cast_unsigned()),
         ];
         if table == Table::Netdev {
-            let device =
-                |name: &String| DefaultNla::new(DEVICE_NAME, format!("{name}\0").into_bytes());
-            hook.push(Hook::NetDevices(interfaces.iter().map(device).collect()));
+            let devices = interfaces.iter().map(|name| device_attribute(name));
+            hook.push(Hook::NetDevices(devices.collect()));
         }
 
         attributes.extend([
@@ -183,6 +214,15 @@ fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
         NfTablesMessage::NewChain(ChainMessage { attributes }),
         NLM_F_CREATE,
     )
+}
+
+/// Encodes a device name, or a wildcard that ends with `*`.
+fn device_attribute(name: &str) -> DefaultNla {
+    let (kind, text) = match name.strip_suffix('*') {
+        Some(prefix) => (NFTA_DEVICE_PREFIX, prefix),
+        None => (NFTA_DEVICE_NAME, name),
+    };
+    DefaultNla::new(kind, format!("{text}\0").into_bytes())
 }
 
 pub(super) fn delete_chain(table: Table, name: &str) -> Request {
@@ -246,13 +286,9 @@ pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Ve
     let mut requests = clear_lease(table);
     requests.extend([
         Request::new(table, add_session, NLM_F_CREATE),
-        rule(table, LEASE, [is_valid.clone(), leave_chain()].concat()),
+        rule(table, LEASE, [is_valid, leave_chain()].concat()),
         rule(table, LEASE, drop_packet()),
     ]);
-    if table == Table::Inet {
-        requests.push(rule(table, ACCEPT_IF_LEASED, [is_valid, accept()].concat()));
-    }
-
     requests
 }
 
@@ -284,12 +320,8 @@ pub(super) fn disarm(table: Table) -> Vec<Request> {
     [clear_lease(table), vec![rule(table, LEASE, drop_packet())]].concat()
 }
 
-/// Empties the lease chains and the session set. The same transaction must add rules again, because
-/// an empty [`LEASE`] chain passes every packet.
+/// Empties the [`LEASE`] chain and the session set. The same transaction must add rules again,
+/// because an empty chain passes every packet.
 fn clear_lease(table: Table) -> Vec<Request> {
-    lease_chains(table)
-        .iter()
-        .map(|chain| flush_chain(table, chain))
-        .chain([flush(table, Set::Session)])
-        .collect()
+    vec![flush_chain(table, LEASE), flush(table, Set::Session)]
 }

@@ -93,16 +93,12 @@ impl Set {
 
         if table != Table::Arp {
             sets.extend(Family::ALL.map(Self::Localnode));
+            sets.extend(Family::ALL.map(Self::TagMap));
+            sets.extend(Family::ALL.map(Self::Tags));
         }
 
         if table == Table::Inet {
-            let kinds = [
-                Self::TagMap,
-                Self::Tags,
-                Self::NoAccept,
-                Self::Mesh,
-                Self::Adverts,
-            ];
+            let kinds = [Self::NoAccept, Self::Mesh, Self::Adverts];
             sets.extend(kinds.into_iter().flat_map(|set| Family::ALL.map(set)));
             sets.extend(Family::ALL.map(Self::Services));
             sets.extend(Family::ALL.map(Self::WildcardServices));

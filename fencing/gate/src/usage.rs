@@ -4,40 +4,61 @@
 //! empty. The `inet` table therefore omits the rules that need an element of an empty set. Its
 //! rules are rewritten in every transaction that changes such a set.
 
+use super::config::GateConfig;
 use super::expression::is_in;
 use super::sets::{Elements, Scope, Set};
 use super::table::Table;
 use netlink_packet_netfilter::nftables::Expressions;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+/// Whether the `inet` table has the hooks that tag the packets of idle VIPs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tagging {
+    /// Correct in every state.
+    On,
+    /// The rules treat every guarded address as held, so this is only correct while all are.
+    Off,
+}
 
 /// The inputs of the gate's rules and set declarations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     /// Whether the rules record keepalived's advertisements.
     pub(super) guard_mode: bool,
+    /// The lowest and the highest port of the mesh, if it has any.
+    pub(super) mesh_ports: Option<RangeInclusive<u16>>,
     /// The number of elements in each configured set. The rules assume nothing about a set that is
     /// missing here.
     sizes: BTreeMap<Set, usize>,
 }
 
 impl Usage {
-    pub(super) fn new(guard_mode: bool, elements: &Elements) -> Self {
-        let mut usage = Self {
-            guard_mode,
-            sizes: BTreeMap::new(),
-        };
-        usage.update(elements);
+    pub(super) fn new(config: &GateConfig, elements: &Elements) -> Self {
+        let mut usage = Self::default();
+        usage.update(config, elements);
         usage
     }
 
-    /// Records the new contents of some sets. Held elements are ignored, because they change while
-    /// the rules stay.
-    pub(super) fn update(&mut self, elements: &Elements) {
+    /// Records `config` and the new contents of some sets. Held elements are ignored, because they
+    /// change while the rules stay.
+    pub(super) fn update(&mut self, config: &GateConfig, elements: &Elements) {
+        self.guard_mode = config.guard_mode;
+
+        let ports = || config.mesh_endpoints.iter().map(|endpoint| endpoint.port());
+        let bounds = ports().min().zip(ports().max());
+        self.mesh_ports = bounds.map(|(lowest, highest)| lowest..=highest);
+
         for (set, members) in elements {
             if set.scope() != Some(Scope::Held) {
                 self.sizes.insert(*set, members.len());
             }
         }
+    }
+
+    /// Whether `set` is known to be empty.
+    pub(super) fn is_empty(&self, set: Set) -> bool {
+        self.sizes.get(&set) == Some(&0)
     }
 
     /// The lookups in empty sets, which no packet can pass. Rules that contain one are omitted.

@@ -53,9 +53,14 @@ pub fn netfilter_paths_are_fenced(dir: &Path, attachment: Attachment, fault: Fau
 pub fn all_paths_are_fenced(dir: &Path, fault: Fault) -> Result<()> {
     let mut fixture = Fixture::start(dir, Attachment::Routed, &(config() + &services_toml()))?;
     install_rules(&fixture)?;
-    add_flowtable(&fixture.lb1)?;
+    for director in [&fixture.lb1, &fixture.lb2] {
+        add_flowtable(&director.daemon.host)?;
+    }
+
     let mut flows = open_netfilter_flows(&fixture)?;
     flows.extend(open_ipvs_flows(&fixture)?);
+    check_offloaded(&fixture.lb1.daemon.host)?;
+
     check_fencing(&mut fixture, &flows, fault)
 }
 
@@ -71,7 +76,10 @@ fn check_fencing(fixture: &mut Fixture, flows: &[Flow], fault: Fault) -> Result<
     check_blocked(flows).context("at the failover")?;
     wait_for("the addresses to expire", || check_no_vips(&lb1.host))?;
     check_blocked(flows).context("without the addresses")?;
-    check_reaches_holder(&fixture.lb1, &fixture.lb2)?;
+    // Only a running process can release the VIPs. Until then, the gate drops all their packets.
+    if let Fault::Partition = fault {
+        check_reaches_holder(&fixture.lb1, &fixture.lb2)?;
+    }
     // The addresses may have gone before the first check.
     add_addresses(&fixture.lb1.daemon.host, "eth0", &VIP)?;
     check_blocked(flows).context("with the addresses")
@@ -253,24 +261,34 @@ fn open_netfilter_flows(fixture: &Fixture) -> Result<Vec<Flow>> {
     Ok(flows.into_iter().flatten().collect())
 }
 
-/// Adds a flowtable with the exemptions that the manual recommends, and expects a warning about it.
-fn add_flowtable(director: &Director) -> Result<()> {
-    let [vip4, vip6] = VIP;
-    let table = format!(
-        "table inet fast {{
-            flowtable fastpath {{ hook ingress priority 0; devices = {{ eth0, br0 }}; }}
-            chain forward {{
-                type filter hook forward priority 0
-                ct original ip daddr {vip4} accept
-                ct reply ip daddr {vip4} accept
-                ct original ip6 daddr {vip6} accept
-                ct reply ip6 daddr {vip6} accept
-                meta l4proto {{ tcp, udp }} flow add @fastpath
-            }}
-        }}"
-    );
-    nft(&director.daemon.host, &table)?;
-    director.daemon.wait_warning("flowtable fastpath")
+/// Adds a flowtable for all forwarded connections, and waits until the gate has noticed it.
+fn add_flowtable(host: &Host) -> Result<()> {
+    let table = "table inet fast {
+        flowtable fastpath { hook ingress priority 0; devices = { eth0, br0 }; }
+        chain forward {
+            type filter hook forward priority 0
+            meta l4proto { tcp, udp } flow add @fastpath
+        }
+    }";
+    nft(host, table)?;
+
+    wait_for("the gate's chains for the flowtable", || {
+        host.bash("nft list chain netdev hamesh flow_egress")
+    })
+    .map(drop)
+}
+
+/// Fails unless the flowtable forwards connections that are translated from and to each VIP.
+fn check_offloaded(host: &Host) -> Result<()> {
+    for port in [DNAT, FORWARDED_SNAT] {
+        for family in ["ipv4", "ipv6"] {
+            let connection = format!("^{family} .* dport={port} .*OFFLOAD");
+            host.bash(&format!("grep '{connection}' /proc/net/nf_conntrack"))
+                .with_context(|| format!("no {family} flow to port {port} is in the flowtable"))?;
+        }
+    }
+
+    Ok(())
 }
 
 fn services_toml() -> String {

@@ -7,7 +7,7 @@ use std::process::Command;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-fn nft(host: &Host, script: &str) -> String {
+pub(super) fn nft(host: &Host, script: &str) -> String {
     let mut command = Command::new("nft");
     command.arg(script);
     let output = host.run(move || command.output().unwrap());
@@ -19,7 +19,7 @@ fn nft(host: &Host, script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn bind(host: &Host, address: impl Into<IpAddr>, port: u16) -> UdpSocket {
+pub(super) fn bind(host: &Host, address: impl Into<IpAddr>, port: u16) -> UdpSocket {
     let address = address.into();
     let socket = host.run(move || UdpSocket::bind((address, port)).unwrap());
     socket.set_read_timeout(Some(DROP_WINDOW)).unwrap();
@@ -27,13 +27,17 @@ fn bind(host: &Host, address: impl Into<IpAddr>, port: u16) -> UdpSocket {
 }
 
 /// Sends a datagram, and returns its source address as `receiver` sees it.
-fn transfer(sender: &UdpSocket, target: (Ipv4Addr, u16), receiver: &UdpSocket) -> Option<IpAddr> {
+pub(super) fn transfer(
+    sender: &UdpSocket,
+    target: (Ipv4Addr, u16),
+    receiver: &UdpSocket,
+) -> Option<IpAddr> {
     sender.send_to(b"x", target).ok()?;
     Some(receiver.recv_from(&mut [0]).ok()?.1.ip())
 }
 
 /// An open gate with elements in every set that the daemon fills, and with recorded advertisements.
-fn populated_gate(lan: &Lan) -> Gate {
+pub(super) fn populated_gate(lan: &Lan) -> Gate {
     let ipv6 = GroupDefinition {
         family: Family::V6,
         vrid: 200,

@@ -284,14 +284,13 @@ fn packet_sockets_are_fenced_on_interface_created_later() {
             ..GateConfig::default()
         };
         let mut gate = lan.director.run(move || {
-            let build = |mut features: KernelFeatures, names: &[String], usage: &Usage| {
+            let build = |mut features: KernelFeatures, devices: &Devices, usage: &Usage| {
                 features.missing_interfaces = auto_attach;
-                let names = if auto_attach {
-                    names
-                } else {
-                    &["eth0".to_owned()]
-                };
-                requests::create_gate(ID, features, names, usage)
+                let mut devices = devices.clone();
+                if !auto_attach {
+                    devices.egress = vec!["eth0".to_owned()];
+                }
+                requests::create_gate(ID, features, &devices, usage)
             };
             let mut gate = acquire()
                 .into_gate(

@@ -348,7 +348,9 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
 fn feature_is_disabled_only_if_kernel_lacks_it() {
     use rustix::io::Errno;
     let all = KernelFeatures::all(true);
-    let requests = requests::create_gate(ID, all, &config().egress_interfaces(), &Usage::default());
+    let mut devices = Devices::default();
+    devices.egress = config().vrrp_interfaces;
+    let requests = requests::create_gate(ID, all, &devices, &Usage::default());
     let index = |matches: &dyn Fn(&str) -> bool| {
         let requests: Vec<_> = requests.iter().map(ToString::to_string).collect();
         requests
@@ -456,8 +458,8 @@ fn without_egress_hook_only_packet_sockets_bypass_gate() {
     };
     let lan = Lan::new();
     let mut gate = lan.director.run(move || {
-        let build = |features: KernelFeatures, names: &[String], usage: &Usage| {
-            let mut requests = requests::create_gate(ID, features, names, usage);
+        let build = |features: KernelFeatures, devices: &Devices, usage: &Usage| {
+            let mut requests = requests::create_gate(ID, features, devices, usage);
             requests.iter_mut().for_each(remove_egress_hook);
             requests
         };

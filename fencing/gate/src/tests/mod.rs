@@ -9,8 +9,10 @@ mod ipv6;
 mod lab;
 mod lifecycle;
 mod monitor;
+mod tagging;
 mod virtual_mac;
 
+use super::devices::Devices;
 use super::handle::{
     Adopted, arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation,
 };
@@ -82,8 +84,8 @@ fn install() -> Gate {
 
 /// Installs a gate that other processes can change, as before Linux 6.9.
 fn install_unprotected() -> Gate {
-    let build = |features, names: &[String], usage: &Usage| {
-        requests::create_gate(ID, features, names, usage)
+    let build = |features, devices: &Devices, usage: &Usage| {
+        requests::create_gate(ID, features, devices, usage)
     };
     acquire()
         .into_gate(

@@ -20,8 +20,8 @@ pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
     Ok(gate.remove()?)
 }
 
-/// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate and
-/// `[static]` stay in place.
+/// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate is closed,
+/// and `[static]` stays in place.
 ///
 /// Fails, and changes nothing, while a daemon runs in this network namespace.
 pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
@@ -31,9 +31,12 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
         .write(None)
         .map_err(FailoverError::io("delete the lease record"))?;
 
+    // Each of the following steps runs even if an earlier one has failed.
+    let gate_closed = ruleset.close();
+
     // In guard mode, the addresses and routes belong to keepalived.
     if config.node.guard {
-        return Ok(());
+        return Ok(gate_closed?);
     }
 
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
@@ -42,12 +45,12 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
     vips.extend(ruleset.stale_addresses(&[])?);
     let vips: Vec<_> = vips.into_iter().collect();
 
-    // Each step runs even if an earlier one has failed.
     let routes = Routes::new(links);
     let addresses_removed = addresses.remove_everywhere(&vips).await;
     let local_routes_set = routes.set_local(&localnode_addresses(config)).await;
     routes.remove_all_except(&config.statics.routing).await?;
-    Ok(addresses_removed.and(local_routes_set)?)
+    addresses_removed.and(local_routes_set)?;
+    Ok(gate_closed?)
 }
 
 /// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.

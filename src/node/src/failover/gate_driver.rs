@@ -44,6 +44,8 @@ pub(super) struct GateDriver {
     record: RecordFile,
     /// The deadline of the last successful [`FenceOp::Arm`].
     armed_until: LeaseInstant,
+    /// Keeps a lasting failure of [`Gate::adapt`] from being logged at every renewal.
+    has_failed_to_adapt: bool,
 }
 
 /// A gate, and the sources of the external changes that can break it.
@@ -79,6 +81,7 @@ impl GateDriver {
             status,
             record,
             armed_until: LeaseInstant::default(),
+            has_failed_to_adapt: false,
         })
     }
 
@@ -152,7 +155,21 @@ impl GateDriver {
             result => result,
         })?;
         self.armed_until = deadline;
+
+        self.adapt();
         Ok(())
+    }
+
+    /// Adapts the rules to the held groups and to the host's flowtables. After a failure the
+    /// previous rules stay in effect.
+    fn adapt(&mut self) {
+        let result = self.update(Gate::adapt);
+        if let Err(error) = &result
+            && !self.has_failed_to_adapt
+        {
+            tracing::warn!(%error, "cannot adapt the gate's rules");
+        }
+        self.has_failed_to_adapt = result.is_err();
     }
 
     /// Applies `change` to the gate. Succeeds without effect if there is no gate.

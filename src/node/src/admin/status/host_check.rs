@@ -2,7 +2,7 @@
 
 use crate::host::privsep;
 use hamesh_config::{Config, InstanceConfig};
-use hamesh_gate::{TABLE_NAME, flowtables, is_mesh_untracked};
+use hamesh_gate::{TABLE_NAME, is_mesh_untracked, unfenced_flowtables};
 use hamesh_kernel::address::Addresses;
 use hamesh_kernel::{link, thread};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +66,8 @@ impl HostFinding {
     pub fn advice(&self) -> String {
         match self {
             Self::Flowtable { .. } => {
-                "Make sure that `flow add` skips connections that are translated from or to a VIP"
+                "The gate needs Linux 5.16 for flowtables, and cannot fence hardware offload. \
+                 Make sure that `flow add` skips connections that are translated from or to a VIP"
                     .to_owned()
             }
             Self::IngressProgram { .. } => {
@@ -146,7 +147,7 @@ pub async fn check(
         findings.insert(HostFinding::SavedGate { file });
     }
 
-    for name in flowtables()? {
+    for name in unfenced_flowtables()? {
         findings.insert(HostFinding::Flowtable { name });
     }
 
