@@ -14,8 +14,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a link stays up without a datagram. Keep-alives are sent every 500 ms.
-const LINK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a link stays up without a datagram. Keep-alives are sent every second.
+const LINK_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The discard-only prefix 100::/64 (RFC 6666).
 const IPV6_ALIAS_PREFIX: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0);
 /// The port of a reserved alias. It is arbitrary, but quinn does not dial port 0.

@@ -32,8 +32,8 @@ impl ConnectionTiming {
         connect_timeout: Duration::from_millis(300),
         backoff_min: Duration::from_millis(50),
         backoff_max: Duration::from_millis(500),
-        idle_timeout: Duration::from_millis(1000),
-        keepalive: Duration::from_millis(500),
+        idle_timeout: Duration::from_millis(1500),
+        keepalive: Duration::from_millis(1000),
     };
 
     /// The timeouts of the lease endpoint, which reconnects faster and tolerates more loss.
@@ -41,8 +41,8 @@ impl ConnectionTiming {
         connect_timeout: Duration::from_millis(300),
         backoff_min: Duration::from_millis(10),
         backoff_max: Duration::from_millis(50),
-        idle_timeout: Duration::from_millis(1250),
-        keepalive: Duration::from_millis(500),
+        idle_timeout: Duration::from_millis(1750),
+        keepalive: Duration::from_millis(1000),
     };
 }
 

@@ -5,8 +5,8 @@ use crate::pki::authority::{AuthorityError, PrivateKey};
 use crate::pki::tls::TlsError;
 use hamesh_kernel::random;
 use quinn::{
-    ConnectionError, ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout,
-    TransportConfig, VarInt,
+    AckFrequencyConfig, ConnectionError, ConnectionId, ConnectionIdGenerator, EndpointConfig,
+    IdleTimeout, TransportConfig, VarInt,
 };
 use std::io;
 use std::net::SocketAddr;
@@ -27,8 +27,14 @@ const RTTS_PER_CONNECT_TIMEOUT: u32 = 30;
 
 /// Returns the transport parameters that all connections share.
 pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
+    // Most packets have no successor to share an acknowledgement with. A delayed one would only
+    // cost another wake-up.
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
+
     let mut transport = TransportConfig::default();
     transport
+        .ack_frequency_config(Some(acknowledgements))
         .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle_timeout)?))
         .keep_alive_interval(Some(timing.keepalive))
         .initial_rtt(timing.connect_timeout / RTTS_PER_CONNECT_TIMEOUT)
