@@ -12,6 +12,7 @@ mod schedule;
 
 use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
+use crate::pace::{Pace, stale_limit};
 use crate::placement::{LanFailover, LanReachability};
 use candidates::{Candidates, Challenger};
 use hamesh_state::cause::{FenceCause, ReleaseCause};
@@ -53,11 +54,6 @@ const MAX_CONCURRENT_TRANSFERS: usize = 128;
 /// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive
 /// together.
 const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The number of renewal intervals in a lease of the configured length.
-const RENEWALS_PER_LEASE: u32 = 5;
-/// A session is stale after this many renewal intervals without a renewal. A lengthened lease
-/// scales that time.
-const STALE_RENEWALS: u32 = 2;
 
 /// An input to [`Grantor::handle`].
 #[derive(Clone, Debug, Hash)]
@@ -114,6 +110,8 @@ pub struct Grantor {
     /// Sessions that hold groups, with the index of the latest entry that granted one or named its
     /// successor.
     latest_grants: BTreeMap<SessionId, u64>,
+    /// The sessions that hold a group or are named as its successor.
+    grantees: BTreeSet<SessionId>,
     losses: LossHistory,
     /// The highest [`Suspect::round`] so far.
     round: u64,
@@ -334,6 +332,7 @@ impl Grantor {
             groups: BTreeMap::new(),
             queued_transfers: BTreeSet::new(),
             latest_grants: BTreeMap::new(),
+            grantees: BTreeSet::new(),
             losses: LossHistory::new(max_hold_down),
             round: 0,
             schedule: Schedule::default(),
@@ -464,6 +463,7 @@ impl Grantor {
         }
 
         self.latest_grants = latest_grants(&self.state);
+        self.grantees = self.state.grantees();
 
         let changed: Vec<GroupName> = self
             .state
@@ -700,8 +700,15 @@ impl Grantor {
             return None;
         }
 
+        // A new holder keeps the pace of a standby until it has applied its grant.
+        let pace = if self.latest_grants.contains_key(&sid) && self.has_acted(sid) {
+            Pace::Full
+        } else {
+            Pace::Standby
+        };
+
         let age = activity.renewal_age?;
-        stale_limit(session)
+        stale_limit(session.ttl, pace)
             .checked_sub(age)
             .filter(|remaining| !remaining.is_zero())
     }
@@ -715,11 +722,23 @@ impl Grantor {
             .is_some_and(|activity| activity.acted_index >= latest)
     }
 
-    /// Whether the local voter has received no renewal of the session for a whole lease.
+    /// The idle time after which the session has ended for its holder too, so that a Fence
+    /// interrupts nothing. The promises last slightly longer, which leaves time to commit the Fence.
+    fn idle_limit(&self, sid: SessionId, session: &Session) -> Duration {
+        let pace = if self.grantees.contains(&sid) {
+            Pace::Full
+        } else {
+            Pace::Standby
+        };
+
+        promise_duration(session.ttl, Duration::ZERO) + pace.extra_time(session.ttl)
+    }
+
+    /// Whether the local voter has received no renewal of the session for [`Self::idle_limit`].
     fn is_idle(&self, sid: SessionId, session: &Session) -> bool {
         self.local_activity
             .get(&sid)
-            .is_none_or(|activity| activity.idle_time >= idle_limit(session))
+            .is_none_or(|activity| activity.idle_time >= self.idle_limit(sid, session))
     }
 
     /// The cause for which the voters' reports justify a Fence, if they do. `overdue` is an entry
@@ -737,7 +756,7 @@ impl Grantor {
             let idle_voters = suspect.idle_voters(now, session, duration);
             self.membership.intersects_every_quorum(&idle_voters)
         };
-        if self.is_idle(sid, session) && lacks_quorum_for(idle_limit(session)) {
+        if self.is_idle(sid, session) && lacks_quorum_for(self.idle_limit(sid, session)) {
             return Some(FenceCause::Idle);
         }
 
@@ -747,7 +766,7 @@ impl Grantor {
         }
 
         // Only a renewal reports that a session has acted. Without renewals, it may well have.
-        if lacks_quorum_for(stale_limit(session)) {
+        if lacks_quorum_for(stale_limit(session.ttl, Pace::Full)) {
             Some(FenceCause::Idle)
         } else {
             Some(FenceCause::Lagging)
@@ -817,16 +836,19 @@ impl Grantor {
     fn is_worth_fencing(&self, now: LeaseInstant, sid: SessionId) -> bool {
         let held_addresses = OnceCell::new();
 
-        let mut all_have_standby = true;
-        for (group, holder) in self.state.held_by(sid) {
-            let candidates = self.candidates(group, &self.state, &held_addresses);
-            if candidates.can_replace_unreachable(now, holder) {
-                return true;
-            }
-            all_have_standby &= candidates.standbys(holder).next().is_some();
-        }
+        let has_standby = |(group, holder): (&GroupName, &Grant)| {
+            self.candidates(group, &self.state, &held_addresses)
+                .standbys(holder)
+                .next()
+                .is_some()
+        };
+        let is_unreachable = |(group, holder): (&GroupName, &Grant)| {
+            self.candidates(group, &self.state, &held_addresses)
+                .can_replace_unreachable(now, holder)
+        };
 
-        all_have_standby
+        // The second test is slower, because it ranks the challengers.
+        self.state.held_by(sid).all(has_standby) || self.state.held_by(sid).any(is_unreachable)
     }
 
     /// The earliest time at which a session may become stale, idle, due for a query or ready to
@@ -846,7 +868,9 @@ impl Grantor {
                 timers.push(now + delay);
             }
             if let Some(local) = self.local_activity.get(sid) {
-                let until_idle = idle_limit(session).saturating_sub(local.idle_time);
+                let until_idle = self
+                    .idle_limit(*sid, session)
+                    .saturating_sub(local.idle_time);
                 timers.push(now + until_idle);
             }
 
@@ -1195,17 +1219,6 @@ impl Grantor {
             losses: &self.losses,
         }
     }
-}
-
-/// The idle time after which the holder's own deadline has passed, so that a Fence interrupts
-/// nothing. The promises last slightly longer, which leaves time to commit the Fence.
-fn idle_limit(session: &Session) -> Duration {
-    promise_duration(session.ttl, Duration::ZERO)
-}
-
-/// The age of its last renewal at which a session receives no more grants.
-fn stale_limit(session: &Session) -> Duration {
-    session.ttl * STALE_RENEWALS / RENEWALS_PER_LEASE
 }
 
 /// How long a holder's log may make no progress while it has not acted on an entry.

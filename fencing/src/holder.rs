@@ -116,6 +116,9 @@ pub enum Event {
     /// Write the lease record now, so that the next process can resume the session even if it never
     /// claims a group.
     RecordSession,
+    /// Whether the gate must stay armed even while the session has no grant. The default is false,
+    /// with which such a session renews less often.
+    SetLeaseNeeded(bool),
     /// Hand over all groups and close the session.
     Stop,
 }
@@ -208,6 +211,8 @@ pub struct Holder {
     stopping_since: Option<LeaseInstant>,
 
     renewals: Renewals,
+    /// See [`Event::SetLeaseNeeded`].
+    is_lease_needed: bool,
     claims: Claims,
     relay: RelayTimer,
     /// When a resumed session ends if the applied state is still too old to act on.
@@ -220,6 +225,8 @@ pub struct Holder {
     applied: u64,
     state: Arc<State>,
     membership: Membership,
+    /// Whether `state` names a session of this node as a holder or successor.
+    is_granted: bool,
 
     scan: Scan,
     /// When the next retry, backoff or timeout expires, as of the last scan.
@@ -263,6 +270,7 @@ impl Holder {
             attempt: 0,
             stopping_since: None,
             renewals: Renewals::default(),
+            is_lease_needed: false,
             claims: Claims::default(),
             relay: RelayTimer::default(),
             catch_up_deadline: None,
@@ -271,6 +279,7 @@ impl Holder {
             applied: 0,
             state: Arc::new(State::default()),
             membership: Membership::default(),
+            is_granted: false,
             scan: Scan::Due,
             timer: None,
         }
@@ -322,6 +331,10 @@ impl Holder {
             let is_idle_tick = self.scan == Scan::Idle && matches!(event, Event::Tick);
             if !is_idle_tick && !matches!(event, Event::AckReceived(..)) {
                 self.scan = Scan::Due;
+            }
+            // Any other event may announce a grant, which needs a fresh lease.
+            if !matches!(event, Event::Tick | Event::AckReceived(..)) {
+                self.renewals.speed_up(now);
             }
             self.apply_event(now, event, &mut actions);
         }
@@ -511,6 +524,7 @@ impl Holder {
                     actions.push(self.claims.write_record(&self.empty_record(sid)));
                 }
             }
+            Event::SetLeaseNeeded(is_needed) => self.is_lease_needed = is_needed,
             Event::Stop => self.handle_stop(now, actions),
         }
     }
@@ -521,6 +535,12 @@ impl Holder {
         self.applied = index;
         self.state = state;
         self.membership = membership;
+
+        let is_own = |sid| {
+            let session = self.state.sessions.get(sid);
+            session.is_some_and(|session| session.node == self.identity.node)
+        };
+        self.is_granted = self.state.grantees().iter().any(is_own);
 
         self.claims.prune_ready_transfers(index, &self.state);
         if self.is_registered() {
@@ -881,7 +901,7 @@ impl Holder {
         self.shorten_lease(now, sid, actions);
 
         let scan_due = self.scan == Scan::Due;
-        let may_act = scan_due && self.renewals.deadline().is_some() && self.is_state_current(sid);
+        let may_act = scan_due && self.renewals.is_fresh() && self.is_state_current(sid);
         if may_act {
             self.reconcile_claims(now, sid, actions);
         }
@@ -907,6 +927,21 @@ impl Holder {
         }
 
         self.send_due_renewal(now, sid, actions);
+        if self.is_quiet_standby() {
+            self.renewals.slow_down(self.timing.ttl);
+        }
+    }
+
+    /// Whether the session has no grant, nothing to do, and no other use for its lease.
+    ///
+    /// A lengthened lease needs every renewal to find out whether the stalls continue.
+    fn is_quiet_standby(&self) -> bool {
+        self.scan == Scan::Idle
+            && self.claims.are_all_closed()
+            && !self.is_granted
+            && !self.is_lease_needed
+            && !self.is_lengthened()
+            && self.shortening.is_none()
     }
 
     /// Whether the applied state is new enough to act on.

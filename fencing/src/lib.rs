@@ -9,6 +9,7 @@ pub mod clock;
 pub mod grantor;
 pub mod holder;
 pub mod message;
+pub mod pace;
 pub mod placement;
 pub mod power;
 pub mod record;

@@ -7,10 +7,12 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ack, Message, Renew, SessionActivity, SessionQuery, SessionReport};
+use crate::pace::silence_limit;
 use hamesh_state::command::{Command, GateId, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// An input to [`Voter::handle`].
 #[derive(Clone, Debug, Hash)]
@@ -62,6 +64,8 @@ pub struct Voter {
     pending_ends: BTreeMap<u64, SessionEnd>,
     /// The log is on disk up to this index.
     flushed_index: u64,
+    /// When [`Self::poll_silence`] last returned true.
+    silence_reported_at: LeaseInstant,
 }
 
 /// A session of the applied state, and this voter's promises to it.
@@ -77,6 +81,8 @@ struct TrackedSession {
     acted_index: u64,
     /// The log index of the applied Fence.
     fenced: Option<u64>,
+    /// The time without a renewal after which the session is silent. `None` unless it has a grant.
+    silence_limit: Option<Duration>,
 }
 
 /// An unapplied log entry that ends sessions. Their renewals are no longer acknowledged.
@@ -112,6 +118,7 @@ impl Voter {
             sessions: BTreeMap::new(),
             pending_ends: BTreeMap::new(),
             flushed_index: 0,
+            silence_reported_at: started_at,
         }
     }
 
@@ -176,6 +183,32 @@ impl Voter {
             .collect()
     }
 
+    /// When to call [`Self::poll_silence`]. Any event can change the result.
+    pub fn silence_deadline(&self) -> Option<LeaseInstant> {
+        let earliest_start = self.voting_since?.later(self.silence_reported_at);
+        let deadlines = self.sessions.values().filter_map(|tracked| {
+            let renewed_at = tracked.promised_at.unwrap_or(tracked.opened_at);
+            Some(renewed_at.later(earliest_start) + tracked.silence_limit?)
+        });
+
+        deadlines.reduce(LeaseInstant::earlier)
+    }
+
+    /// Whether a session with a grant has stopped renewing. The caller must then wake Raft, which
+    /// may soon have to commit a Fence.
+    ///
+    /// While the silence lasts, this returns true again after each further period.
+    pub fn poll_silence(&mut self, now: LeaseInstant) -> bool {
+        let is_silent = self
+            .silence_deadline()
+            .is_some_and(|deadline| now.reached(deadline));
+        if is_silent {
+            self.silence_reported_at = now;
+        }
+
+        is_silent
+    }
+
     /// The sessions in the applied state.
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.sessions.keys().copied()
@@ -233,6 +266,7 @@ impl Voter {
 
         self.sessions
             .retain(|sid, _| state.sessions.contains_key(sid));
+        let grantees = state.grantees();
         for (sid, session) in &state.sessions {
             let tracked = self.sessions.entry(*sid).or_insert_with(|| TrackedSession {
                 node: session.node,
@@ -241,8 +275,10 @@ impl Voter {
                 promised_at: None,
                 acted_index: 0,
                 fenced: None,
+                silence_limit: None,
             });
             tracked.fenced = session.fenced.map(|fence| fence.index);
+            tracked.silence_limit = grantees.contains(sid).then(|| silence_limit(session.ttl));
         }
 
         self.pending_ends.retain(|at, _| *at > index);

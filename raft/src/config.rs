@@ -24,8 +24,9 @@ pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
     Config {
         cluster_name: "hamesh".into(),
         heartbeat_interval: ms(timing.heartbeat),
-        // The module `election` replaces openraft's election timer, pre-vote and leader lease.
-        // The election timeout then only limits vote requests. Its range must not be empty.
+        // The module `election` replaces openraft's timers, pre-vote and leader lease. The
+        // election timeout then only limits vote requests. Its range must not be empty.
+        enable_tick: false,
         enable_elect: false,
         election_timeout_min: ms(VOTE_TIMEOUT),
         election_timeout_max: ms(VOTE_TIMEOUT) + 1,

@@ -1,4 +1,4 @@
-//! Decides when to start an election, and when a leader counts as alive.
+//! Decides when to send heartbeats, when to start an election, and when a leader counts as alive.
 //!
 //! openraft derives its election timer, the leader lease and the timeout of a vote request from one
 //! setting. A vote that takes longer than the timer to flush could then never be counted. openraft
@@ -12,8 +12,11 @@
 //! The *leader lease* is unrelated to the leases of VIPs. It lasts [`Timing::election_max`],
 //! counted on a follower from the last append, and on the leader from the last request that a
 //! quorum accepted. While it is valid, a node only votes in a leadership transfer.
+//!
+//! An idle leader sends few heartbeats, and has a longer lease until a node needs it; see
+//! [`Followers`] and [`LeaderContact`].
 
-use crate::adapter::OpenRaft;
+use crate::adapter::{OpenRaft, from_openraft};
 use crate::store::Store;
 use futures_util::{Stream, StreamExt};
 use hamesh_state::ClusterView;
@@ -21,12 +24,14 @@ use hamesh_state::Timing;
 use hamesh_state::command::{Leadership, NodeId};
 use hamesh_state::entry::LogId;
 use hamesh_state::followers::Followers;
+use hamesh_state::leader_contact::LeaderContact;
+use hamesh_state::membership::Membership;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
 
 /// After a vote is flushed, the winner has this many heartbeat intervals to announce itself.
@@ -43,6 +48,10 @@ pub(crate) struct Election {
     pub(crate) store: Store,
     view: watch::Receiver<ClusterView>,
     contacts: Mutex<Contacts>,
+    /// Signals each change of `contacts`, which can move the deadline of a timer.
+    contact_changes: watch::Sender<()>,
+    /// Notified when a wake request must be sent to the voters.
+    pub(crate) wake_due: Notify,
 }
 
 /// This node's recent exchanges with the leader, or with its own followers.
@@ -52,12 +61,6 @@ struct Contacts {
     leader: Option<LeaderContact>,
     /// The responses to this node's latest leadership, which may have ended.
     followers: Option<Followers>,
-}
-
-#[derive(Clone, Copy)]
-struct LeaderContact {
-    node: NodeId,
-    received_at: Instant,
 }
 
 impl Election {
@@ -73,18 +76,36 @@ impl Election {
             store,
             view,
             contacts: Mutex::default(),
+            contact_changes: watch::Sender::new(()),
+            wake_due: Notify::new(),
         }
     }
 
     /// Restarts the election timer, unless `sender` is outdated.
-    pub(crate) fn append_received(&self, sender: Leadership) {
+    pub(crate) fn append_received(&self, sender: Leadership, is_idle: bool) {
         let vote = self.store.vote();
         if vote.is_none_or(|vote| vote.leadership <= sender) {
-            self.contacts().leader = Some(LeaderContact {
-                node: sender.node,
-                received_at: Instant::now(),
-            });
+            let contact = LeaderContact::new(Instant::now(), sender.node, is_idle);
+            self.change_contacts(|contacts| contacts.leader = Some(contact));
         }
+    }
+
+    /// Ends the idle state, whether this node leads or follows.
+    pub(crate) fn wake(&self) {
+        let now = Instant::now();
+        self.change_contacts(|contacts| {
+            if let Some(followers) = &mut contacts.followers {
+                followers.wake(now);
+            }
+
+            let Some(leader) = &mut contacts.leader else {
+                return;
+            };
+            let needs_request = leader.wake(now);
+            if needs_request {
+                self.wake_due.notify_one();
+            }
+        });
     }
 
     /// Calls `update` on the record of the followers of `leadership`, and creates it if necessary.
@@ -95,17 +116,19 @@ impl Election {
         leadership: Leadership,
         update: impl FnOnce(&mut Followers),
     ) {
-        let followers = &mut self.contacts().followers;
-        if let Some(known) = followers
-            && known.leadership() < leadership
-        {
-            *followers = None;
-        }
+        self.change_contacts(|Contacts { followers, .. }| {
+            if let Some(known) = followers
+                && known.leadership() < leadership
+            {
+                *followers = None;
+            }
 
-        let followers = followers.get_or_insert_with(|| Followers::new(leadership, Instant::now()));
-        if followers.leadership() == leadership {
-            update(followers);
-        }
+            let followers = followers
+                .get_or_insert_with(|| Followers::new(leadership, self.timing, Instant::now()));
+            if followers.leadership() == leadership {
+                update(followers);
+            }
+        });
     }
 
     /// The last entry that `follower` has confirmed to `leadership`.
@@ -133,7 +156,7 @@ impl Election {
     /// The leader, if it is another node and its lease is valid.
     pub(crate) fn remote_leader(&self) -> Option<NodeId> {
         let leader = self.contacts().leader?;
-        (leader.received_at.elapsed() < self.timing.election_max).then_some(leader.node)
+        (Instant::now() < leader.lease_end(&self.timing)).then_some(leader.node())
     }
 
     /// Whether this node or another one holds a valid leader lease.
@@ -176,13 +199,30 @@ impl Election {
 
     /// Calls `read` on the record of the followers, if this node's current vote is for the
     /// leadership that it belongs to.
-    fn read_followers<T>(&self, read: impl FnOnce(&Followers) -> T) -> Option<T> {
+    pub(crate) fn read_followers<T>(&self, read: impl FnOnce(&Followers) -> T) -> Option<T> {
         let leadership = self.store.vote()?.leadership;
         self.contacts()
             .followers
             .as_ref()
             .filter(|followers| followers.leadership() == leadership)
             .map(read)
+    }
+
+    /// The other voters of the effective membership.
+    pub(crate) fn other_voters(&self) -> BTreeSet<NodeId> {
+        let mut voters = self.view.borrow().effective.voters();
+        voters.remove(&self.me);
+        voters
+    }
+
+    /// Subscribes to the changes of this node's contacts with its leader or its followers.
+    pub(crate) fn contact_changes(&self) -> watch::Receiver<()> {
+        self.contact_changes.subscribe()
+    }
+
+    fn change_contacts(&self, change: impl FnOnce(&mut Contacts)) {
+        change(&mut self.contacts());
+        self.contact_changes.send_replace(());
     }
 
     fn contacts(&self) -> MutexGuard<'_, Contacts> {
@@ -220,6 +260,7 @@ impl Election {
         S: Stream<Item = NodeId> + Unpin,
     {
         let mut server = raft.server_metrics();
+        let mut contact_changes = self.contact_changes();
         let mut last_round = Instant::now();
         let mut timeout = self.random_timeout();
 
@@ -229,6 +270,7 @@ impl Election {
             if role == ServerState::Leader || Instant::now() < due {
                 tokio::select! {
                     changed = server.changed() => if changed.is_err() { return },
+                    Ok(()) = contact_changes.changed(), if role != ServerState::Leader => {}
                     () = sleep_until(due.into()), if role != ServerState::Leader => {}
                 }
                 continue;
@@ -303,7 +345,7 @@ impl Election {
         let lease_end = self
             .contacts()
             .leader
-            .map(|leader| leader.received_at + self.timing.election_max);
+            .map(|leader| leader.lease_end(&self.timing));
         lease_end
             .into_iter()
             .chain(self.store.voted_at())
@@ -326,17 +368,56 @@ impl Election {
     }
 }
 
-/// Enables openraft's timer only while this node is the leader, which needs it for heartbeats.
-///
-/// The timer wakes five times per heartbeat interval, which would be wasted on a follower.
-pub(crate) async fn tick_while_leading(raft: OpenRaft) {
-    let mut server = raft.server_metrics();
-    loop {
-        let is_leader = server.borrow_watched().state == ServerState::Leader;
-        raft.runtime_config().tick(is_leader);
+/// The heartbeat timer.
+impl Election {
+    /// Sends a heartbeat whenever one is due and this node is the leader, until Raft stops.
+    pub(crate) async fn run_heartbeats(&self, raft: &OpenRaft) {
+        let mut server = raft.server_metrics();
+        let mut contact_changes = self.contact_changes();
 
-        if server.changed().await.is_err() {
-            return;
+        loop {
+            let leadership = {
+                let metrics = server.borrow_watched();
+                let is_leader = metrics.state == ServerState::Leader;
+                is_leader.then(|| from_openraft::leadership(&metrics.vote.leader_id))
+            };
+            let Some(leadership) = leadership else {
+                if server.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            };
+
+            let membership = self.view.borrow().effective.clone();
+            let now = Instant::now();
+            let mut next = self.next_heartbeat(leadership, &membership).unwrap_or(now);
+            if next <= now {
+                self.update_followers(leadership, |followers| {
+                    followers.start_heartbeat(now, &membership);
+                });
+                if raft.trigger().heartbeat().await.is_err() {
+                    return;
+                }
+                next = now + self.timing.heartbeat;
+            }
+
+            tokio::select! {
+                changed = server.changed() => if changed.is_err() { return },
+                Ok(()) = contact_changes.changed() => {}
+                () = sleep_until(next.into()) => {}
+            }
         }
+    }
+
+    /// When `leadership` must send its next heartbeat. `None` before its first request.
+    fn next_heartbeat(&self, leadership: Leadership, membership: &Membership) -> Option<Instant> {
+        let contacts = self.contacts();
+        let followers = contacts.followers.as_ref()?;
+        if followers.leadership() > leadership {
+            // The metrics are outdated, and about to change.
+            return Some(Instant::now() + self.timing.heartbeat);
+        }
+
+        (followers.leadership() == leadership).then(|| followers.next_heartbeat(membership))
     }
 }

@@ -4,7 +4,7 @@ use crate::adapter::{
     LogNotifier, LogStore, OpenRaft, Proposal, StateMachine, TypeConfig, to_openraft,
 };
 use crate::config::openraft_config;
-use crate::election::{self, Election};
+use crate::election::Election;
 use crate::error::{
     BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped,
     change_error, fatal_cause, write_error,
@@ -12,7 +12,7 @@ use crate::error::{
 use crate::log_guard::LogGuard;
 use crate::observer::LogObserver;
 use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
-use crate::status::{self, RaftStatus, ReplicationStatus, StatusWatches};
+use crate::status::{RaftStatus, ReplicationStatus, StatusWatches};
 use crate::store::Store;
 use futures_util::future::BoxFuture;
 use hamesh_state::ClusterView;
@@ -28,9 +28,9 @@ use openraft::raft::ClientWriteResult;
 use openraft::{ChangeMembers, EmptyNode, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -63,6 +63,8 @@ pub struct Raft {
     notifier: Arc<LogNotifier>,
     watches: StatusWatches,
     election: Arc<Election>,
+    /// Passes calls of [`Self::wake`] to Raft's runtime.
+    wake_calls: Arc<Notify>,
     /// The tasks of [`spawn_timers`], which are aborted when the last handle is dropped.
     _timers: Arc<JoinSet<()>>,
     guard: LogGuard,
@@ -112,7 +114,8 @@ impl Raft {
                 .map_err(|fatal| StartError::Raft(fatal_cause(&fatal)))?;
 
             let watches = StatusWatches::spawn(&inner, election.clone());
-            let timers = spawn_timers(&inner, clients);
+            let wake_calls = Arc::new(Notify::new());
+            let timers = spawn_timers(&inner, clients, wake_calls.clone());
             let runtime = Handle::current();
             let guard = LogGuard::new(store.clone(), notifier.clone());
 
@@ -122,6 +125,7 @@ impl Raft {
                 notifier,
                 watches,
                 election,
+                wake_calls,
                 _timers: Arc::new(timers),
                 guard,
                 store,
@@ -189,7 +193,7 @@ impl Raft {
     ) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
             let command = self.at_cluster_level(&command)?;
-            self.check_quorum()?;
+            self.prepare_write()?;
 
             let (responder, response) =
                 ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
@@ -227,11 +231,13 @@ impl Raft {
             .map_err(|_| ProposeError::NeedsNewerFormat(level))
     }
 
-    /// Fails if this node is a leader that has lost its quorum.
+    /// Wakes an idle leader. Fails if this node is a leader that has lost its quorum.
     ///
     /// An entry appended then could be committed much later, when its proposer no
     /// longer expects it.
-    fn check_quorum(&self) -> Result<(), ProposeError> {
+    fn prepare_write(&self) -> Result<(), ProposeError> {
+        self.election.wake();
+
         if self.election.has_lost_quorum() {
             Err(ProposeError::NoQuorum)
         } else {
@@ -251,6 +257,14 @@ impl Raft {
         Box::pin(async move {
             rpc::serve(&self.inner, &self.election, &self.guard, from, &request).await
         })
+    }
+
+    /// Ends the idle state of the Raft group, because it will probably need a leader soon.
+    ///
+    /// The leader returns to the full heartbeat rate for a while, or is replaced within an election
+    /// timeout if it does not respond. Never blocks, and may be called from any thread.
+    pub fn wake(&self) {
+        self.wake_calls.notify_one();
     }
 
     /// Retries RPCs to `node` immediately. Call this when the connection to it is restored.
@@ -284,7 +298,7 @@ impl Raft {
         node: NodeId,
     ) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
         Box::pin(async move {
-            self.check_quorum()?;
+            self.prepare_write()?;
 
             let wait_for_catch_up = false;
             let written = self
@@ -343,7 +357,7 @@ impl Raft {
         former_voters: FormerVoters,
         expected: &Membership,
     ) -> BoxFuture<'static, Result<Applied, MembershipChangeError>> {
-        if let Err(error) = self.check_quorum() {
+        if let Err(error) = self.prepare_write() {
             return Box::pin(std::future::ready(Err(error.into())));
         }
 
@@ -379,6 +393,7 @@ impl Raft {
     ///
     /// Proposals fail until the transfer completes or times out. [`Self::status`] shows the result.
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), Stopped>> {
+        self.election.wake();
         Box::pin(async move { Ok(self.inner.trigger().transfer_leader(to.0).await?) })
     }
 }
@@ -406,10 +421,13 @@ impl Raft {
         self.watches.replication.clone()
     }
 
-    /// Whether this node is the leader, and the follower `node` has acknowledged an RPC sent within
-    /// the last `span`.
+    /// Whether this node is the leader, and has had contact with the follower `node` within the
+    /// last `span`. An idle leader's contact lasts from one heartbeat to the next.
     pub fn responded_within(&self, node: NodeId, span: Duration) -> bool {
-        status::responded_within(&self.inner, node, span)
+        let age = self
+            .election
+            .read_followers(|followers| followers.contact_age(Instant::now(), node));
+        age.flatten().is_some_and(|age| age < span)
     }
 
     /// The members that have not confirmed the committed entries for several seconds. Empty unless
@@ -429,15 +447,35 @@ impl Raft {
     }
 
     #[cfg(test)]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.election
+            .read_followers(|followers| followers.is_idle())
+            == Some(true)
+    }
+
+    #[cfg(test)]
     pub(crate) fn openraft(&self) -> &OpenRaft {
         &self.inner
     }
 }
 
-/// Spawns the election timer, and the task that controls openraft's heartbeat timer.
-fn spawn_timers(raft: &OpenRaft, clients: ClientFactory) -> JoinSet<()> {
+/// Spawns the heartbeat timer, the task that wakes the group, and the election timer.
+fn spawn_timers(raft: &OpenRaft, clients: ClientFactory, wake_calls: Arc<Notify>) -> JoinSet<()> {
     let mut timers = JoinSet::new();
-    timers.spawn(election::tick_while_leading(raft.clone()));
+
+    let election = clients.election.clone();
+    let leader = raft.clone();
+    timers.spawn(async move { election.run_heartbeats(&leader).await });
+
+    let waker = clients.clone();
+    timers.spawn(async move {
+        loop {
+            tokio::select! {
+                () = wake_calls.notified() => waker.election.wake(),
+                () = waker.election.wake_due.notified() => waker.request_wake(),
+            }
+        }
+    });
 
     let raft = raft.clone();
     timers.spawn(async move {

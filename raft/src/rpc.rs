@@ -81,6 +81,8 @@ pub enum Request {
         committed: Option<LogId>,
         /// An entry that the recipient has confirmed to this leader.
         acknowledged: Option<LogId>,
+        /// Whether the leader is idle, so that its next heartbeat comes late.
+        is_idle: bool,
     },
     /// Requests a vote.
     Vote {
@@ -102,6 +104,8 @@ pub enum Request {
         to: NodeId,
         last: Option<LogId>,
     },
+    /// Ends the recipient's idle state, because `sender` needs a leader.
+    Wake { sender: NodeId },
 }
 
 /// The response to a [`Request`]. `Vote` also answers a pre-vote.
@@ -118,6 +122,7 @@ pub enum Response {
         vote: Vote,
     },
     Transfer(TransferResult),
+    Awake,
 }
 
 /// A follower's response to an append.
@@ -161,6 +166,7 @@ impl Request {
             }
             | Self::Snapshot { leader: vote, .. }
             | Self::Transfer { leader: vote, .. } => vote.leadership.node,
+            Self::Wake { sender } => *sender,
         }
     }
 
@@ -169,7 +175,10 @@ impl Request {
         match self {
             Self::Append { entries, .. } => entries.iter().filter_map(LogEntry::raised_level).max(),
             Self::Snapshot { snapshot, .. } => Some(snapshot.state.format_level()),
-            Self::Vote { .. } | Self::PreVote { .. } | Self::Transfer { .. } => None,
+            Self::Vote { .. }
+            | Self::PreVote { .. }
+            | Self::Transfer { .. }
+            | Self::Wake { .. } => None,
         }
     }
 
@@ -197,6 +206,7 @@ impl Request {
             Self::Vote { candidate, .. } | Self::PreVote { candidate, .. } => candidate
                 .committed
                 .then_some("requested vote is already committed"),
+            Self::Wake { .. } => None,
         }
     }
 }
@@ -308,10 +318,11 @@ fn admit_request(
             previous,
             entries,
             acknowledged,
+            is_idle,
             ..
         } => {
             guard.check_replication(*leader, *acknowledged, log_ids(*previous, entries))?;
-            election.append_received(leader.leadership);
+            election.append_received(leader.leadership, *is_idle);
             Ok(())
         }
         Request::Snapshot { leader, snapshot } => {
@@ -320,6 +331,7 @@ fn admit_request(
         Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => {
             guard.check_vote()
         }
+        Request::Wake { .. } => Ok(()),
     }
 }
 
@@ -349,11 +361,19 @@ async fn dispatch_request(
             let request = vote_request(candidate, last, ignores_lease);
             vote_response(&raft.vote(request).await?)
         }
-        Request::PreVote { candidate, last } => Response::Vote {
-            vote: election.store.vote().unwrap_or(candidate),
-            granted: election.grants_pre_vote(last),
-            last: election.store.log_bounds().last,
-        },
+        Request::PreVote { candidate, last } => {
+            // The sender misses the leader. Its next attempt succeeds if that is really gone.
+            election.wake();
+            Response::Vote {
+                vote: election.store.vote().unwrap_or(candidate),
+                granted: election.grants_pre_vote(last),
+                last: election.store.log_bounds().last,
+            }
+        }
+        Request::Wake { .. } => {
+            election.wake();
+            Response::Awake
+        }
         Request::Snapshot { leader, snapshot } => {
             let snapshot = to_openraft::snapshot(&snapshot);
             let response = raft
@@ -492,6 +512,22 @@ impl ClientFactory {
             transport: self.transport.clone(),
             election: self.election.clone(),
             max_entries: usize::MAX,
+        }
+    }
+
+    /// Sends a wake request to the other voters, in the background.
+    ///
+    /// A lost request is not repeated. If no heartbeat follows, the pre-vote has the same effect.
+    pub(crate) fn request_wake(&self) {
+        let sender = self.election.me;
+        let timeout = self.election.timing.election_max;
+
+        for voter in self.election.other_voters() {
+            let request = WIRE.encode(
+                self.transport.format_level(voter),
+                &Request::Wake { sender },
+            );
+            tokio::spawn(self.transport.call(voter, request, timeout));
         }
     }
 
@@ -717,9 +753,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
             from_start: rpc.prev_log_id.is_none(),
             is_truncated,
         };
+        let mut is_idle = false;
         self.election
             .update_followers(leader.leadership, |followers| {
                 followers.request_sent(append.sent_at, self.to);
+                is_idle = followers.is_idle();
             });
 
         // Silence lets the followers elect a leader that works.
@@ -734,6 +772,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             previous: rpc.prev_log_id.as_ref().map(from_openraft::log_id),
             entries: rpc.entries.into_iter().map(from_openraft::entry).collect(),
             committed: rpc.leader_commit.as_ref().map(from_openraft::log_id),
+            is_idle,
         };
         let result = self.send_append(request, count, option.hard_ttl()).await?;
         self.record_response(&append, &result);

@@ -8,15 +8,13 @@ use crate::election::Election;
 use crate::error::fatal_cause;
 use hamesh_state::command::{Leadership, NodeId};
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Instant, RaftMetrics, ServerState};
+use openraft::{RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// A follower becomes unresponsive after this many heartbeat intervals without an acknowledgement.
-const UNRESPONSIVE_HEARTBEATS: u32 = 4;
 /// How often the status is recomputed to notice a change in the disk's health. The metrics cannot
 /// trigger that update, because they stop changing when the disk hangs.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,12 +87,13 @@ pub struct ReplicationStatus {
     pub applied: u64,
     /// The index up to which each follower's log matches the leader's, or 0 if unknown.
     pub matched: BTreeMap<NodeId, u64>,
-    /// The followers that have acknowledged an RPC sent within the last four heartbeat intervals.
+    /// The followers that have acknowledged an RPC sent within the last four heartbeat intervals,
+    /// or the last heartbeat of an idle leader.
     pub responsive: BTreeSet<NodeId>,
 }
 
 impl ReplicationStatus {
-    fn new(metrics: &Metrics, timeout: Duration) -> Self {
+    fn new(metrics: &Metrics, responsive: &BTreeMap<NodeId, Duration>) -> Self {
         let Some(replication) = &metrics.replication else {
             return Self::default();
         };
@@ -104,16 +103,12 @@ impl ReplicationStatus {
             .filter(|(node, _)| **node != metrics.id)
             .map(|(node, id)| (NodeId(*node), id.map_or(0, |id| id.index)))
             .collect();
-        let responsive = ack_ages(metrics)
-            .filter(|ack| ack.age < timeout)
-            .map(|ack| ack.follower)
-            .collect();
 
         Self {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied: metrics.last_applied.map_or(0, |id| id.index),
             matched,
-            responsive,
+            responsive: responsive.keys().copied().collect(),
         }
     }
 }
@@ -128,7 +123,7 @@ pub(crate) struct StatusWatches {
 impl StatusWatches {
     /// Spawns the task that updates both watches.
     pub(crate) fn spawn(raft: &OpenRaft, election: Arc<Election>) -> Self {
-        let timeout = election.timing.heartbeat * UNRESPONSIVE_HEARTBEATS;
+        let mut contact_changes = election.contact_changes();
         let mut updates = raft.metrics();
         let mut running = true;
 
@@ -140,11 +135,15 @@ impl StatusWatches {
             loop {
                 // Cloned because openraft blocks while its metrics are borrowed.
                 let metrics = updates.borrow_watched().clone();
-                let next_timeout = next_check(&metrics, timeout, &election);
+                let responsive = responsive_followers(&metrics, &election);
+                let next_timeout = next_check(&metrics, &responsive, &election);
 
                 // Replication comes first, so that it is already current when a watcher sees a
                 // new leadership.
-                send_if_changed(&replication_tx, ReplicationStatus::new(&metrics, timeout));
+                send_if_changed(
+                    &replication_tx,
+                    ReplicationStatus::new(&metrics, &responsive),
+                );
                 send_if_changed(&status_tx, RaftStatus::new(&metrics, running, &election));
                 if !running {
                     break;
@@ -152,6 +151,7 @@ impl StatusWatches {
 
                 tokio::select! {
                     changed = updates.changed() => running = changed.is_ok(),
+                    Ok(()) = contact_changes.changed() => {}
                     () = sleep(next_timeout.unwrap_or_default()), if next_timeout.is_some() => {}
                 }
             }
@@ -168,41 +168,32 @@ impl StatusWatches {
 }
 
 /// The time after which the status must be computed again, even if the metrics do not change.
-fn next_check(metrics: &Metrics, timeout: Duration, election: &Election) -> Option<Duration> {
-    let until_unresponsive = ack_ages(metrics)
-        .filter_map(|ack| timeout.checked_sub(ack.age))
-        .min();
+fn next_check(
+    metrics: &Metrics,
+    responsive: &BTreeMap<NodeId, Duration>,
+    election: &Election,
+) -> Option<Duration> {
+    let until_unresponsive = responsive.values().copied().min();
     let checks_disk = metrics.state == ServerState::Leader || !election.store.can_write();
 
     until_unresponsive.or(checks_disk.then_some(DISK_CHECK_INTERVAL))
 }
 
-/// See [`crate::Raft::responded_within`].
-pub(crate) fn responded_within(raft: &OpenRaft, node: NodeId, span: Duration) -> bool {
-    ack_ages(&raft.metrics().borrow_watched()).any(|ack| ack.follower == node && ack.age < span)
-}
+/// The responsive followers, each with the time until it becomes unresponsive. Empty unless this
+/// node is the leader.
+fn responsive_followers(metrics: &Metrics, election: &Election) -> BTreeMap<NodeId, Duration> {
+    let now = Instant::now();
+    let members = metrics.replication.iter().flatten();
 
-/// The time since the leader sent the last RPC that `follower` has acknowledged.
-struct AckAge {
-    follower: NodeId,
-    age: Duration,
-}
-
-/// The ages of all followers that have acknowledged an RPC. Empty unless this node is the leader.
-fn ack_ages(metrics: &Metrics) -> impl Iterator<Item = AckAge> {
-    let followers = metrics
-        .heartbeat
-        .iter()
-        .flatten()
-        .filter(|(node, _)| **node != metrics.id);
-
-    followers.filter_map(|(node, sent)| {
-        let sent_at = (*sent)?.into_inner();
-        Some(AckAge {
-            follower: NodeId(*node),
-            age: sent_at.elapsed(),
-        })
-    })
+    let responsive = election.read_followers(|followers| {
+        members
+            .filter_map(|(node, _)| {
+                let until = followers.responsive_until(NodeId(*node))?;
+                (now < until).then(|| (NodeId(*node), until - now))
+            })
+            .collect()
+    });
+    responsive.unwrap_or_default()
 }
 
 fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {

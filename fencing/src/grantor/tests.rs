@@ -253,6 +253,32 @@ fn fence_needs_idle_reports_that_intersect_every_quorum() {
 }
 
 #[test]
+fn standby_may_be_silent_for_longer_than_a_holder() {
+    let is_suspected = |idle| {
+        let mut fixture = Fixture::new();
+        let standby = fixture.sids[1];
+        fixture
+            .local_activity
+            .insert(standby, activity(idle, 99, false));
+        fixture.tick(2000, &[]);
+        fixture.grantor.suspects.contains_key(&standby)
+    };
+    assert_eq!([1020, 1590, 1620].map(is_suspected), [false, false, true]);
+}
+
+#[test]
+fn standby_between_two_renewals_is_responsive() {
+    let mut fixture = Fixture::new();
+    for (sid, idle) in fixture.sids.clone().into_iter().zip([500, 900, 1000]) {
+        fixture
+            .local_activity
+            .insert(sid, activity(idle, 99, false));
+    }
+    fixture.tick(2000, &[]);
+    assert_eq!(fixture.grantor.responsive, [fixture.sids[1]].into());
+}
+
+#[test]
 fn outdated_report_does_not_count_towards_fence() {
     let mut fixture = Fixture::new();
     let idle = activity(1020, 99, false);
@@ -538,7 +564,7 @@ fn release_names_a_responsive_candidate() {
         release(Some(second))
     );
     for (activity, reason) in [
-        (activity(500, 99, false), "has missed two renewals"),
+        (activity(1100, 99, false), "has missed its renewal"),
         (activity(10, 0, false), "has no quorum yet"),
     ] {
         fixture.local_activity.insert(third, activity);
@@ -872,7 +898,7 @@ fn grant_to_another_candidate_resets_backoff() {
     }
     fixture
         .local_activity
-        .insert(third, activity(500, 99, false));
+        .insert(third, activity(1100, 99, false));
     assert_eq!(fixture.tick(1710, &[]), grant(second));
     assert_eq!(fixture.tick(1720, &[]), []);
 }

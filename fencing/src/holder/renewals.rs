@@ -2,6 +2,7 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::Ack;
+use crate::pace::Pace;
 use hamesh_state::command::NodeId;
 use hamesh_state::membership::Membership;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,8 @@ pub(super) struct Renewals {
     /// When the session ends if no quorum has acknowledged any renewal.
     first_quorum_deadline: Option<LeaseInstant>,
     next_send: Option<LeaseInstant>,
+    /// Set from [`Self::slow_down`] until the next quorum, or until [`Self::speed_up`] undoes it.
+    slowdown: Option<Slowdown>,
     /// The sequence number of the last transmission.
     seq: u64,
     /// The transmissions that a quorum may still acknowledge, by sequence number.
@@ -37,6 +40,15 @@ pub(super) struct Renewals {
     /// The newest membership seen in an acknowledgement.
     acked_membership: Membership,
     stopped: bool,
+}
+
+/// A renewal that was postponed to [`Pace::Standby`].
+#[derive(Clone, Copy, Debug, Hash)]
+struct Slowdown {
+    /// When it was due at the full pace.
+    regular_send: LeaseInstant,
+    /// The session outlasts its lease by this much. That is harmless, because it has no claim.
+    grace: Duration,
 }
 
 /// One `Renew`, which was sent to all voters.
@@ -92,11 +104,58 @@ impl Renewals {
         self.deadline
     }
 
-    /// Whether the lease has ended, or the first quorum has not replied in time.
+    /// Whether the session has a lease that was renewed at the full pace. Only then may it claim.
+    pub(super) fn is_fresh(&self) -> bool {
+        self.deadline.is_some() && self.slowdown.is_none()
+    }
+
+    /// Whether the session is over, because its lease has ended or the first quorum has not replied
+    /// in time.
     pub(super) fn has_expired(&self, now: LeaseInstant) -> bool {
-        self.deadline
-            .or(self.first_quorum_deadline)
-            .is_none_or(|end| now.reached(end))
+        self.session_end().is_none_or(|end| now.reached(end))
+    }
+
+    fn session_end(&self) -> Option<LeaseInstant> {
+        let end = self.deadline.or(self.first_quorum_deadline)?;
+        Some(
+            end + self
+                .slowdown
+                .map_or(Duration::ZERO, |slowdown| slowdown.grace),
+        )
+    }
+
+    /// Postpones the next renewal to [`Pace::Standby`], unless one awaits its quorum. The session
+    /// must have no claim.
+    pub(super) fn slow_down(&mut self, ttl: Duration) {
+        if !self.is_fresh() || !self.in_flight.is_empty() {
+            return;
+        }
+        let Some(regular_send) = self.next_send else {
+            return;
+        };
+
+        let grace = Pace::Standby.extra_time(ttl);
+        self.next_send = Some(regular_send + grace);
+        self.slowdown = Some(Slowdown {
+            regular_send,
+            grace,
+        });
+    }
+
+    /// Returns to the full pace. If a renewal is overdue at that pace, the lease is not
+    /// [fresh](Self::is_fresh) until a quorum has acknowledged it.
+    pub(super) fn speed_up(&mut self, now: LeaseInstant) {
+        let Some(Slowdown { regular_send, .. }) = self.slowdown else {
+            return;
+        };
+        if !self.in_flight.is_empty() {
+            return;
+        }
+
+        self.next_send = Some(regular_send);
+        if !now.reached(regular_send) {
+            self.slowdown = None;
+        }
     }
 
     /// Stops renewing and ignores outstanding acknowledgements, so that the lease expires.
@@ -121,7 +180,7 @@ impl Renewals {
 
     /// The next transmission or the end of the session, whichever comes first.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        let end = self.deadline.or(self.first_quorum_deadline);
+        let end = self.session_end();
         if self.stopped {
             return end;
         }
@@ -207,6 +266,7 @@ impl Renewals {
             sent_at + timing.renew_interval
         });
         self.deadline = Some(renewed);
+        self.slowdown = None;
 
         Some(renewed)
     }

@@ -1,5 +1,6 @@
 mod deadlines;
 mod overload;
+mod standby;
 
 use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};

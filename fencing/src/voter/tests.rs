@@ -1,7 +1,7 @@
 use super::*;
 use crate::testing::first_member;
 use hamesh_state::cause::FenceCause;
-use hamesh_state::command::Leadership;
+use hamesh_state::command::{Family, GroupDefinition, Leadership};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -278,4 +278,35 @@ fn renewal_from_another_node_is_ignored() {
             .handle(at(1), Event::Received(NodeId(2), &message))
             .is_empty()
     );
+}
+
+#[test]
+fn only_a_session_with_a_grant_falls_silent() {
+    let mut state = state();
+    let mut voter = voter(&state);
+    assert_eq!(voter.silence_deadline(), None);
+
+    let definition = GroupDefinition {
+        family: Family::V4,
+        vrid: 1,
+        addresses: vec![[203, 0, 113, 1].into()],
+    };
+    let candidacy = Command::DeclareCandidacy {
+        sid: SID,
+        group: "web".to_owned(),
+        definition,
+        priority: 100,
+        preempt: false,
+    };
+    let grant = Command::Grant {
+        grants: vec![("web".to_owned(), SID)],
+    };
+    let membership = voters(1, &[1, 2, 3]);
+    state.apply(4, membership.leadership, &candidacy);
+    state.apply(5, membership.leadership, &grant);
+    voter.handle(at(10), Event::Applied(5, &state, &membership));
+    renew(&mut voter, at(100));
+
+    let polls = [399, 400, 401, 699, 700].map(|millis| voter.poll_silence(at(millis)));
+    assert_eq!(polls, [false, true, false, false, true]);
 }

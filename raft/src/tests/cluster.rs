@@ -545,6 +545,7 @@ async fn follower_does_not_store_a_level_that_it_lacks() {
             entries: vec![entry],
             committed: None,
             acknowledged: None,
+            is_idle: false,
         },
         crate::RaftRequest::Snapshot { leader, snapshot },
     ] {

@@ -3,6 +3,7 @@
 mod cluster;
 mod crash;
 mod disks;
+mod idle;
 mod suite;
 
 use crate::store::Store;

@@ -14,6 +14,7 @@ pub mod command;
 pub mod disk;
 pub mod entry;
 pub mod followers;
+pub mod leader_contact;
 pub mod log_status;
 pub mod membership;
 pub mod paths;
@@ -24,5 +25,5 @@ pub mod voters;
 
 pub use entry::{EntryPayload, LogEntry};
 pub use log_status::{LogFault, LogStatus};
-pub use timing::Timing;
+pub use timing::{IDLE_HEARTBEAT_INTERVAL, Timing};
 pub use view::ClusterView;

@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+/// The time between the heartbeats of an idle leader. It is shorter than the mesh's keep-alive
+/// interval, so that the leader's connections need no further packets.
+pub const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(800);
+/// A leader becomes idle this many leader leases after it was last needed.
+const LEASES_BEFORE_IDLE: u32 = 4;
+
 /// Raft timeouts, in whole milliseconds. Requires `heartbeat` < `election_min` < `election_max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
@@ -15,6 +21,11 @@ pub struct Timing {
 }
 
 impl Timing {
+    /// How long a leader keeps the full heartbeat rate after it was last needed.
+    pub fn idle_delay(&self) -> Duration {
+        self.election_max * LEASES_BEFORE_IDLE
+    }
+
     /// Whether the timeouts are in the required order.
     pub fn is_ordered(&self) -> bool {
         self.heartbeat < self.election_min && self.election_min < self.election_max

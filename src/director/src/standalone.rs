@@ -9,12 +9,16 @@ use hamesh_config::Config;
 use hamesh_fencing::holder;
 use hamesh_model::ipvs::ServiceGroup;
 
-/// The two conditions under which the standalone services are programmed.
+/// The conditions under which the standalone services are programmed.
 pub(super) struct StandaloneServices {
     /// True if the configuration has any standalone service.
     configured: bool,
     /// True from the first renewal of a session until its end.
     leased: bool,
+    /// See [`Config::needs_lease_without_vips`].
+    needs_lease: bool,
+    /// The value of `needs_lease` that the holder has.
+    holder_needs_lease: bool,
 }
 
 impl StandaloneServices {
@@ -24,6 +28,8 @@ impl StandaloneServices {
         Self {
             configured: config.standalone_services().next().is_some(),
             leased: resumed,
+            needs_lease: config.needs_lease_without_vips(),
+            holder_needs_lease: false,
         }
     }
 
@@ -34,13 +40,23 @@ impl StandaloneServices {
 
     /// Follows a reload. Call this once the gate guards the services of `config`.
     pub(super) fn set_config(&mut self, cx: &mut Context, config: &Config) {
-        self.change_to(cx, Self::new(config, self.leased));
+        let next = Self {
+            holder_needs_lease: self.holder_needs_lease,
+            ..Self::new(config, self.leased)
+        };
+        self.change_to(cx, next);
     }
 
     /// Moves to the state `next`, and enables or disables the services if that requires it.
     fn change_to(&mut self, cx: &mut Context, next: Self) {
         let was_enabled = self.is_enabled();
         *self = next;
+
+        if self.holder_needs_lease != self.needs_lease {
+            self.holder_needs_lease = self.needs_lease;
+            cx.push_holder_event(holder::Event::SetLeaseNeeded(self.needs_lease));
+        }
+
         if self.is_enabled() == was_enabled {
             return;
         }

@@ -109,6 +109,8 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "raft: election forced",
     "raft: leader elected",
     "raft: disk stalled",
+    "raft: follower woke an idle leader",
+    "raft: idle heartbeat",
     "raft: log compacted",
     "raft: log truncated",
     "raft: slow flush",

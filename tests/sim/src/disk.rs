@@ -14,9 +14,15 @@ const DISK_SIZE: u64 = 1 << 30;
 
 /// Converts virtual time for the types of `hamesh_state`, which only use differences.
 pub fn instant(time: Time) -> Instant {
-    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     *ORIGIN + time
 }
+
+/// The inverse of [`instant`].
+pub fn time(instant: Instant) -> Time {
+    instant - *ORIGIN
+}
+
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// A fault that lasts until it is removed from the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -72,8 +72,8 @@ impl Node {
         )
     }
 
-    pub fn propose(&self, env: &mut Environment, command: Command) {
-        if let Some(process) = &self.process {
+    pub fn propose(&mut self, env: &mut Environment, command: Command) {
+        if let Some(process) = &mut self.process {
             process.replica.propose(env, command);
         }
     }

@@ -1,6 +1,7 @@
 //! A model of Raft, with the behaviour that affects leases: truncation, applying before flushing,
 //! snapshots, joint consensus, and two leaders in one term as in openraft. It omits leader leases
-//! and pre-vote, which could hide bugs.
+//! and pre-vote, which could hide bugs. The replica decides when to send heartbeats, with the same
+//! code as the daemon.
 
 use crate::clocks::Time;
 use crate::log::{Disk, Entry, Payload, Snapshot, membership_of};
@@ -29,6 +30,8 @@ pub enum Rpc {
         prev: (Leadership, u64),
         entries: Vec<Arc<Entry>>,
         commit: u64,
+        /// Filled in by the sender's replica.
+        is_idle: bool,
     },
     Matched {
         leadership: Leadership,
@@ -44,6 +47,8 @@ pub enum Rpc {
     },
     /// Transfers the leadership: the receiver starts an election immediately.
     TimeoutNow(Leadership),
+    /// Ends the idle state of the receiver's replica.
+    Wake,
 }
 
 /// A message to send or a change of the log, in the order in which the real store reports them.
@@ -69,7 +74,6 @@ enum Role {
         blank: u64,
         next: BTreeMap<NodeId, u64>,
         matched: BTreeMap<NodeId, u64>,
-        last_response: BTreeMap<NodeId, Time>,
     },
 }
 
@@ -93,15 +97,12 @@ pub struct Raft {
     effective: Arc<Membership>,
     pub leader: Option<NodeId>,
     pub election_at: Time,
-    /// The heartbeat interval.
-    heartbeat: Duration,
-    heartbeat_at: Time,
     outputs: Vec<Output>,
 }
 
 impl Raft {
     /// Loads the disk and reports its contents, as the real store does.
-    pub fn start(me: NodeId, disk: &Disk, heartbeat: Duration, election_at: Time) -> Self {
+    pub fn start(me: NodeId, disk: &Disk, election_at: Time) -> Self {
         let Snapshot {
             index,
             leadership,
@@ -123,8 +124,6 @@ impl Raft {
             membership: Arc::new(membership),
             leader: None,
             election_at,
-            heartbeat,
-            heartbeat_at: Time::ZERO,
             outputs: vec![Output::Applied],
         };
         raft.durable = raft.last().1;
@@ -225,7 +224,7 @@ impl Raft {
     }
 
     /// Appends an entry. Returns false if the leadership `under` has ended.
-    pub fn propose(&mut self, now: Time, under: Leadership, payload: Payload) -> bool {
+    pub fn propose(&mut self, under: Leadership, payload: Payload) -> bool {
         if !self.is_leader() || self.vote != under {
             return false;
         }
@@ -233,32 +232,30 @@ impl Raft {
             leadership: under,
             payload,
         }));
-        self.replicate(now);
+        self.replicate();
         true
     }
 
-    /// When to call [`Self::tick`].
-    pub fn next_deadline(&self) -> Time {
-        match self.role {
-            Role::Leader { .. } => self.heartbeat_at,
-            Role::Follower | Role::Candidate(_) => self.election_at,
+    /// Sends a heartbeat, and completes a change of voters. This node must be the leader.
+    pub fn heartbeat(&mut self) {
+        self.replicate();
+
+        let effective = self.effective();
+        if effective.index > self.applied {
+            return;
+        }
+
+        if let [_, new] = &effective.voter_sets[..] {
+            let learners = effective.members().difference(new).copied().collect();
+            self.propose(self.vote, Payload::Membership(vec![new.clone()], learners));
+        } else if !effective.is_voter(self.me) {
+            self.role = Role::Follower;
         }
     }
 
+    /// Starts an election if [`Self::election_at`] has been reached.
     pub fn tick(&mut self, now: Time, timeout: Duration) {
         match self.role {
-            Role::Leader { .. } if now >= self.heartbeat_at => {
-                self.heartbeat_at = now + self.heartbeat;
-                self.replicate(now);
-                let effective = self.effective();
-                if effective.index <= self.applied && effective.voter_sets.len() == 2 {
-                    let new = effective.voter_sets[1].clone();
-                    let learners = effective.members().difference(&new).copied().collect();
-                    self.propose(now, self.vote, Payload::Membership(vec![new], learners));
-                } else if effective.index <= self.applied && !effective.is_voter(self.me) {
-                    self.role = Role::Follower;
-                }
-            }
             Role::Follower | Role::Candidate(_) if now >= self.election_at => {
                 self.election_at = now + timeout;
                 let effective = self.effective();
@@ -279,7 +276,7 @@ impl Raft {
                         self.outputs
                             .push(Output::Send(node, Rpc::RequestVote { leadership, last }));
                     }
-                    self.count_votes(now);
+                    self.count_votes();
                 }
             }
             Role::Leader { .. } | Role::Follower | Role::Candidate(_) => {}
@@ -318,12 +315,13 @@ impl Raft {
                     self.tick(now, timeout);
                 }
             }
+            Rpc::Wake => {}
             Rpc::Voted(leadership) => {
                 if leadership == self.vote
                     && let Role::Candidate(votes) = &mut self.role
                 {
                     votes.insert(from);
-                    self.count_votes(now);
+                    self.count_votes();
                 }
             }
             Rpc::Rejected(vote) => {
@@ -345,6 +343,7 @@ impl Raft {
                 prev,
                 entries,
                 commit,
+                ..
             } => {
                 self.append_entries(now, from, leadership, prev, entries, commit, timeout);
             }
@@ -361,16 +360,11 @@ impl Raft {
                 self.install(snapshot);
                 self.acknowledge();
             }
-            Rpc::Matched { leadership, index } => self.matched(now, from, leadership, index),
+            Rpc::Matched { leadership, index } => self.matched(from, leadership, index),
             Rpc::Mismatch { leadership, last } => {
                 if leadership == self.vote
-                    && let Role::Leader {
-                        next,
-                        last_response,
-                        ..
-                    } = &mut self.role
+                    && let Role::Leader { next, .. } = &mut self.role
                 {
-                    last_response.insert(from, now);
                     next.insert(from, last + 1);
                     self.send_to(from);
                 }
@@ -379,11 +373,11 @@ impl Raft {
     }
 
     /// Reports that the log is on disk up to `index`.
-    pub fn flushed(&mut self, now: Time, index: u64) {
+    pub fn flushed(&mut self, index: u64) {
         self.durable = self.durable.max(index);
         self.outputs.push(Output::Flushed(index));
         if self.is_leader() {
-            self.advance_commit(now);
+            self.advance_commit();
         } else {
             self.acknowledge();
         }
@@ -475,17 +469,10 @@ impl Raft {
     fn append(&mut self, entry: Arc<Entry>) {
         self.log.push(entry.clone());
         if let Some(membership) = membership_of(self.last().1, &entry) {
-            if let Role::Leader {
-                next,
-                matched,
-                last_response,
-                ..
-            } = &mut self.role
-            {
+            if let Role::Leader { next, matched, .. } = &mut self.role {
                 for removed in &self.effective.members() - &membership.members() {
                     next.remove(&removed);
                     matched.remove(&removed);
-                    last_response.remove(&removed);
                 }
             }
             self.effective = Arc::new(membership);
@@ -591,20 +578,6 @@ impl Raft {
 
 // Elections and replication.
 impl Raft {
-    /// The leader and the followers that have responded since `since`. Empty on other nodes.
-    pub fn responsive(&self, since: Time) -> BTreeSet<NodeId> {
-        match &self.role {
-            Role::Leader { last_response, .. } => {
-                let fresh = last_response
-                    .iter()
-                    .filter(|(_, at)| **at >= since)
-                    .map(|(node, _)| *node);
-                fresh.chain([self.me]).collect()
-            }
-            Role::Follower | Role::Candidate(_) => BTreeSet::new(),
-        }
-    }
-
     pub fn progress(&self) -> LogProgress {
         let Role::Leader { next, matched, .. } = &self.role else {
             return LogProgress::default();
@@ -620,32 +593,18 @@ impl Raft {
         }
     }
 
-    /// Compares with earlier results of [`Self::progress`] and [`Self::responsive`], without
-    /// allocating.
-    pub fn is_replication_unchanged(
-        &self,
-        progress: &LogProgress,
-        responsive: &BTreeSet<NodeId>,
-        since: Time,
-    ) -> bool {
-        let Role::Leader {
-            matched,
-            last_response,
-            ..
-        } = &self.role
-        else {
+    /// Compares with an earlier result of [`Self::progress`], without allocating.
+    pub fn is_progress_unchanged(&self, progress: &LogProgress) -> bool {
+        let Role::Leader { matched, .. } = &self.role else {
             return true;
         };
         (progress.appended, progress.applied) == (self.last().1, self.applied)
             && matched
                 .iter()
                 .all(|(node, index)| progress.matched.get(node) == Some(index))
-            && last_response
-                .iter()
-                .all(|(node, at)| responsive.contains(node) == (*at >= since))
     }
 
-    fn count_votes(&mut self, now: Time) {
+    fn count_votes(&mut self) {
         let effective = self.effective();
         if let Role::Candidate(votes) = &self.role
             && effective.is_quorum(votes)
@@ -660,36 +619,28 @@ impl Raft {
                 blank,
                 next,
                 matched: BTreeMap::new(),
-                last_response: BTreeMap::new(),
             };
             self.leader = Some(self.me);
             self.outputs.push(Output::Elected);
-            self.propose(now, self.vote, Payload::Blank);
+            self.propose(self.vote, Payload::Blank);
         }
     }
 
-    fn matched(&mut self, now: Time, from: NodeId, leadership: Leadership, index: u64) {
+    fn matched(&mut self, from: NodeId, leadership: Leadership, index: u64) {
         if leadership != self.vote {
             return;
         }
-        let Role::Leader {
-            next,
-            matched,
-            last_response,
-            ..
-        } = &mut self.role
-        else {
+        let Role::Leader { next, matched, .. } = &mut self.role else {
             return;
         };
-        last_response.insert(from, now);
         let known = matched.entry(from).or_default();
         *known = index.max(*known);
         let next = next.entry(from).or_insert(1);
         *next = (*next).max(index + 1);
-        self.advance_commit(now);
+        self.advance_commit();
     }
 
-    fn advance_commit(&mut self, now: Time) {
+    fn advance_commit(&mut self) {
         let effective = self.effective();
         let Role::Leader { matched, .. } = &self.role else {
             return;
@@ -709,15 +660,11 @@ impl Raft {
         if let Some(index) = committed {
             self.commit = index;
             self.apply();
-            self.replicate(now);
+            self.replicate();
         }
     }
 
-    fn replicate(&mut self, now: Time) {
-        // The heartbeat completes a change of voters, so a stream of entries must not postpone it.
-        if self.effective.voter_sets.len() == 1 {
-            self.heartbeat_at = now + self.heartbeat;
-        }
+    fn replicate(&mut self) {
         for node in self.effective().members() {
             if node != self.me {
                 self.send_to(node);
@@ -729,7 +676,7 @@ impl Raft {
     /// A sole voter commits as soon as it has flushed.
     fn commit_as_sole_voter(&mut self) {
         if self.durable > self.commit && self.effective().voters().len() == 1 {
-            self.advance_commit(self.heartbeat_at - self.heartbeat);
+            self.advance_commit();
         }
     }
 
@@ -761,6 +708,7 @@ impl Raft {
                 prev,
                 entries,
                 commit: self.commit,
+                is_idle: false,
             },
         ));
     }

@@ -23,6 +23,7 @@ use hamesh_fencing::voter::{self, Voter};
 use hamesh_state::command::{Command, Handover, Leadership, NodeId, SessionId};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::followers::Followers;
+use hamesh_state::leader_contact::LeaderContact;
 use hamesh_state::membership::Membership;
 use hamesh_state::{ClusterView, LogStatus};
 use std::collections::BTreeSet;
@@ -58,6 +59,8 @@ pub struct Replica {
     is_disk_stalled: bool,
     /// Of the latest leadership.
     followers: Followers,
+    /// Set while the last append has come from an idle leader.
+    idle_leader: Option<LeaderContact>,
     log_generation: u64,
     applied_membership: Arc<Membership>,
     grantor: Grantor,
@@ -91,15 +94,18 @@ enum Lifecycle {
 impl Replica {
     pub fn new(env: &mut Environment, host: &Host, pid: u64, now: LeaseInstant) -> Self {
         let timing = host.settings().profile.raft;
+
+        // The daemons wake when they see a new connection.
+        for peer in host.disk.snapshot.state.members.keys() {
+            if *peer != host.id {
+                env.send(host.id, *peer, Message::Raft(Rpc::Wake));
+            }
+        }
+
         let mut voter = Voter::new(host.id, now);
         voter.handle(now, voter::Event::VotesFrom(host.disk.status.votes_from()));
         Self {
-            raft: Raft::start(
-                host.id,
-                &host.disk,
-                timing.heartbeat,
-                env.now + election_timeout(env, timing),
-            ),
+            raft: Raft::start(host.id, &host.disk, env.now + election_timeout(env, timing)),
             voter,
             director_events: Vec::new(),
             log_status: host.disk.status,
@@ -114,7 +120,8 @@ impl Replica {
             register_at: env.now,
             writer: Writer::new(env.now),
             is_disk_stalled: disk::is_stalled(env, host),
-            followers: Followers::new(Leadership::default(), disk::instant(env.now)),
+            followers: Followers::new(Leadership::default(), timing, disk::instant(env.now)),
+            idle_leader: None,
             log_generation: 0,
             applied_membership: Arc::new(host.disk.snapshot.membership.clone()),
             grantor: Grantor::new(now, MAX_HOLD_DOWN),
@@ -138,7 +145,8 @@ impl Replica {
     }
 
     /// Sends a command to the leader, if one is known.
-    pub fn propose(&self, env: &mut Environment, command: Command) {
+    pub fn propose(&mut self, env: &mut Environment, command: Command) {
+        self.wake(env);
         if let Some(leader) = self.raft.leader {
             env.send(self.id, leader, Message::Propose { command, hops: 0 });
         }
@@ -173,7 +181,11 @@ impl Replica {
         if !self.may_vote() {
             self.raft.election_at = env.now + self.timing.election_max;
         }
+        if self.voter.poll_silence(now) {
+            self.wake(env);
+        }
         self.raft.tick(env.now, election_timeout(env, self.timing));
+        self.send_due_heartbeat(env);
         if env.now >= self.poll_at {
             self.poll_at = env.now + POLL_INTERVAL;
             self.register(env, host);
@@ -204,7 +216,7 @@ impl Replica {
             return;
         }
         if self.writer.finish_write(env, host) {
-            self.raft.flushed(env.now, index);
+            self.raft.flushed(index);
             self.raft.persist(&mut host.disk);
         } else {
             env.deliver(
@@ -264,15 +276,7 @@ impl Replica {
         if self.has_left_raft(env) {
             return;
         }
-        if let Rpc::Matched { leadership, index } = rpc
-            && leadership == self.followers.leadership()
-        {
-            self.followers.response_received(
-                disk::instant(env.now),
-                from,
-                index >= self.raft.applied,
-            );
-        }
+        self.record_contact(env, from, &rpc);
         // Until then, a node whose disk hangs responds to heartbeats, but it cannot vote or apply
         // entries as a follower.
         if self.is_disk_stalled {
@@ -282,11 +286,17 @@ impl Replica {
                 | Rpc::Voted(_)
                 | Rpc::Install { .. }
                 | Rpc::TimeoutNow(_) => return,
-                Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => {}
+                Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } | Rpc::Wake => {}
             }
         }
+
+        let is_current_append =
+            matches!(rpc, Rpc::Append { leadership, .. } if leadership >= self.raft.vote());
         self.raft
             .receive(env.now, from, rpc, election_timeout(env, self.timing));
+        if is_current_append {
+            self.wait_for_idle_leader(env);
+        }
     }
 
     fn receive_lease_message(
@@ -350,16 +360,19 @@ impl Replica {
             };
             env.deliver(delay, self.id, Some(self.pid), event);
         }
-        let grantor_delay = self
-            .grantor
-            .next_deadline(now)
-            .map_or(Duration::MAX, |deadline| now.until(deadline));
-        let delay = self
-            .raft
-            .next_deadline()
+        let lease_delay = [
+            self.grantor.next_deadline(now),
+            self.voter.silence_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .map(|deadline| now.until(deadline))
+        .min();
+        let raft_deadline = self.next_heartbeat().unwrap_or(self.raft.election_at);
+        let delay = raft_deadline
             .min(self.poll_at)
             .saturating_sub(env.now)
-            .min(grantor_delay);
+            .min(lease_delay.unwrap_or(Duration::MAX));
         if let Some(delay) = self.timer.set(env, delay) {
             env.deliver(delay, self.id, Some(self.pid), ProcessEvent::ReplicaTimer);
         }
@@ -414,7 +427,8 @@ impl Replica {
                 self.rewrite_log(host);
             }
             Output::Elected => {
-                self.followers = Followers::new(self.raft.vote(), disk::instant(env.now));
+                self.followers =
+                    Followers::new(self.raft.vote(), self.timing, disk::instant(env.now));
                 env.record(self.id, "raft: leader elected");
                 if self.version == Version::Older {
                     env.count("upgrade: older build elected");
@@ -425,7 +439,10 @@ impl Replica {
         }
     }
 
-    fn send_rpc(&mut self, env: &mut Environment, to: NodeId, rpc: Rpc) {
+    fn send_rpc(&mut self, env: &mut Environment, to: NodeId, mut rpc: Rpc) {
+        if let Rpc::Append { is_idle, .. } = &mut rpc {
+            *is_idle = self.followers.is_idle();
+        }
         if matches!(rpc, Rpc::Append { .. } | Rpc::Install { .. }) {
             self.followers.request_sent(disk::instant(env.now), to);
         }
@@ -496,6 +513,123 @@ impl Replica {
     }
 }
 
+// Heartbeats, and the idle state.
+impl Replica {
+    /// `None` unless this node is the leader.
+    fn next_heartbeat(&self) -> Option<Time> {
+        let next = || disk::time(self.followers.next_heartbeat(&self.raft.effective()));
+        self.raft.is_leader().then(next)
+    }
+
+    fn send_due_heartbeat(&mut self, env: &mut Environment) {
+        let is_current = self.followers.leadership() == self.raft.vote();
+        if !is_current || self.next_heartbeat().is_none_or(|due| env.now < due) {
+            return;
+        }
+
+        self.followers
+            .start_heartbeat(disk::instant(env.now), &self.raft.effective());
+        if self.followers.is_idle() {
+            env.count("raft: idle heartbeat");
+        }
+        self.raft.heartbeat();
+    }
+
+    /// Updates the records of the leader and of the followers with a received message.
+    fn record_contact(&mut self, env: &mut Environment, from: NodeId, rpc: &Rpc) {
+        let now = disk::instant(env.now);
+        let own = self.followers.leadership();
+
+        match *rpc {
+            Rpc::Matched { leadership, index } if leadership == own => {
+                let is_current = index >= self.raft.applied;
+                self.followers.response_received(now, from, is_current);
+            }
+            Rpc::Mismatch { leadership, .. } if leadership == own => {
+                self.followers.response_received(now, from, false);
+            }
+            Rpc::Append {
+                leadership,
+                is_idle,
+                ..
+            } if leadership >= self.raft.vote() => {
+                self.idle_leader = is_idle.then(|| LeaderContact::new(now, from, is_idle));
+            }
+            Rpc::RequestVote { .. } | Rpc::TimeoutNow(_) => self.idle_leader = None,
+            Rpc::Wake => self.wake(env),
+            Rpc::Append { .. }
+            | Rpc::Matched { .. }
+            | Rpc::Mismatch { .. }
+            | Rpc::Voted(_)
+            | Rpc::Rejected(_)
+            | Rpc::Install { .. } => {}
+        }
+    }
+
+    /// Starts the election timeout at the end of an idle leader's lease.
+    fn wait_for_idle_leader(&mut self, env: &mut Environment) {
+        if let Some(leader) = &self.idle_leader {
+            let lease_end = disk::time(leader.lease_end(&self.timing));
+            self.raft.election_at = lease_end + election_timeout(env, self.timing);
+        }
+    }
+
+    /// Ends the idle state, because a leader is needed.
+    fn wake(&mut self, env: &mut Environment) {
+        let now = disk::instant(env.now);
+        self.followers.wake(now);
+
+        let needs_request = self
+            .idle_leader
+            .as_mut()
+            .is_some_and(|leader| leader.wake(now));
+        if !needs_request {
+            return;
+        }
+
+        env.count("raft: follower woke an idle leader");
+        let previous = self.raft.election_at;
+        self.wait_for_idle_leader(env);
+        self.raft.election_at = self.raft.election_at.min(previous);
+
+        for voter in self.raft.effective().voters() {
+            if voter != self.id {
+                self.send_rpc(env, voter, Rpc::Wake);
+            }
+        }
+    }
+
+    /// Appends an entry, unless `leadership` has ended.
+    fn append_entry(&mut self, env: &Environment, leadership: Leadership, payload: Payload) {
+        self.followers.wake(disk::instant(env.now));
+        self.raft.propose(leadership, payload);
+    }
+
+    /// This node and the followers that match `condition`. Empty unless this node is the leader.
+    fn select_members(&self, condition: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
+        if !self.raft.is_leader() {
+            return BTreeSet::new();
+        }
+
+        let mut nodes = self.raft.effective().members();
+        nodes.retain(|node| condition(*node));
+        nodes.insert(self.id);
+        nodes
+    }
+
+    fn responsive_nodes(&self, env: &Environment) -> BTreeSet<NodeId> {
+        let now = disk::instant(env.now);
+        self.select_members(|node| self.followers.responsive_until(node) > Some(now))
+    }
+
+    fn reachable_nodes(&self, env: &Environment) -> BTreeSet<NodeId> {
+        self.select_members(|node| {
+            let age = self.followers.contact_age(disk::instant(env.now), node);
+            age.is_some_and(|age| age < REACHABLE_WINDOW)
+        })
+    }
+}
+
 // The grantor.
 impl Replica {
     fn is_grantor_due(&self, now: LeaseInstant) -> bool {
@@ -504,18 +638,12 @@ impl Replica {
             .is_some_and(|deadline| now.reached(deadline))
     }
 
-    fn responsive_nodes(&self, env: &Environment) -> BTreeSet<NodeId> {
-        self.raft
-            .responsive(env.now.saturating_sub(self.timing.heartbeat * 4))
-    }
-
     fn update_grantor(&mut self, env: &mut Environment, now: LeaseInstant) {
         let (leadership, last) = (self.raft.leading(), &self.grantor_inputs);
-        let since = env.now.saturating_sub(self.timing.heartbeat * 4);
+        let responsive = self.responsive_nodes(env);
         if leadership == last.leadership
-            && self
-                .raft
-                .is_replication_unchanged(&last.progress, &last.responsive, since)
+            && responsive == last.responsive
+            && self.raft.is_progress_unchanged(&last.progress)
         {
             return;
         }
@@ -524,7 +652,7 @@ impl Replica {
         if leadership != last.leadership {
             self.update_lan_reports(env, now);
         }
-        let (responsive, progress) = (self.responsive_nodes(env), self.raft.progress());
+        let progress = self.raft.progress();
         self.run_grantor(env, now, grantor::Event::LeadershipChanged(leadership));
         self.run_grantor(env, now, grantor::Event::ReachableNodes(responsive.clone()));
         self.run_grantor(env, now, grantor::Event::Progress(progress.clone()));
@@ -648,8 +776,7 @@ impl Replica {
                 leadership,
             });
         }
-        self.raft
-            .propose(env.now, leadership, Payload::Command(command));
+        self.append_entry(env, leadership, Payload::Command(command));
     }
 }
 
@@ -657,10 +784,7 @@ impl Replica {
 impl Replica {
     fn snapshot(&self, env: &Environment) -> ClusterSnapshot {
         let without_self = |nodes: BTreeSet<NodeId>| &nodes - &[self.id].into();
-        let responded = without_self(
-            self.raft
-                .responsive(env.now.saturating_sub(REACHABLE_WINDOW)),
-        );
+        let responded = without_self(self.reachable_nodes(env));
         let mesh_peers = &responded | &env.connected_peers(self.id);
         let is_blocked = |node| {
             env.persistent_faults
@@ -777,11 +901,7 @@ impl Replica {
             && keeps_leader
             && !self.raft.is_changing_voters()
             && self.raft.state.may_change_voters()
-            && target.is_subset(
-                &self
-                    .raft
-                    .responsive(env.now.saturating_sub(REACHABLE_WINDOW)),
-            )
+            && target.is_subset(&self.reachable_nodes(env))
         {
             self.change_voters(env, target.clone());
             env.count("membership: arbitrary voters forced");
@@ -797,8 +917,8 @@ impl Replica {
             )
         });
         let learners = &current.members() - &target;
-        self.raft.propose(
-            env.now,
+        self.append_entry(
+            env,
             self.raft.vote(),
             Payload::Membership(vec![current.voters(), target], learners),
         );
@@ -817,7 +937,11 @@ impl Replica {
                 matches!(self.log_status, LogStatus::Usable { .. })
             }
             Rpc::RequestVote { .. } | Rpc::TimeoutNow(_) => self.may_vote(),
-            Rpc::Voted(_) | Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => true,
+            Rpc::Voted(_)
+            | Rpc::Rejected(_)
+            | Rpc::Matched { .. }
+            | Rpc::Mismatch { .. }
+            | Rpc::Wake => true,
         }
     }
 
@@ -888,8 +1012,8 @@ impl Replica {
     fn change_learners(&mut self, env: &mut Environment, learners: BTreeSet<NodeId>) {
         env.trace(self.id, || format!("changes the learners to {learners:?}"));
         let voter_sets = self.raft.effective().voter_sets.clone();
-        self.raft.propose(
-            env.now,
+        self.append_entry(
+            env,
             self.raft.vote(),
             Payload::Membership(voter_sets, learners),
         );

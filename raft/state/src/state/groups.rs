@@ -4,7 +4,7 @@ use super::error::{CommandError, Result};
 use super::types::{Candidate, Grant, Group, State};
 use crate::cause::ReleaseCause;
 use crate::command::{FencingToken, GroupName, NodeId, Outcome, SessionId, anycast_group};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -53,6 +53,17 @@ impl State {
     /// Returns the groups that `sid` holds.
     pub fn held_by(&self, sid: SessionId) -> impl Iterator<Item = (&GroupName, &Grant)> {
         self.holders().filter(move |(_, holder)| holder.sid == sid)
+    }
+
+    /// Returns the sessions that hold a group or are named as its successor.
+    pub fn grantees(&self) -> BTreeSet<SessionId> {
+        let mut grantees = BTreeSet::new();
+        for group in self.groups.values() {
+            let grants = group.holder.iter().chain(&group.successor);
+            grantees.extend(grants.map(|grant| grant.sid));
+        }
+
+        grantees
     }
 
     fn holders(&self) -> impl Iterator<Item = (&GroupName, &Grant)> {

@@ -1,5 +1,6 @@
 //! Lease durations and the matching Raft timers.
 
+use hamesh_fencing::pace::RENEWALS_PER_LEASE;
 use std::time::Duration;
 
 pub use hamesh_state::Timing as RaftTiming;
@@ -79,7 +80,6 @@ const WAN: LeaseProfile = LeaseProfile {
 pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
 
 const DEFAULT_DAMPING: Duration = Duration::from_secs(30);
-const RENEWALS_PER_LEASE: u32 = 5;
 
 impl Default for LeaseProfile {
     fn default() -> Self {

@@ -13,6 +13,7 @@ use crate::diagnostic::Diagnostic;
 use hamesh_fencing::clock::MAX_CLOSE_DELAY;
 use hamesh_fencing::holder;
 use hamesh_model::InstanceName;
+use hamesh_model::ipvs::ServiceKey;
 use hamesh_state::command::{GroupDefinition, GroupName, public_name};
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -179,6 +180,15 @@ impl Config {
                 .services
                 .values()
                 .any(|service| service.vip.as_deref() == Some(instance))
+    }
+
+    /// Whether the gate passes some IPVS traffic whenever it is armed, whichever groups are held.
+    /// That applies to standalone services, and to those for a firewall mark.
+    pub fn needs_lease_without_vips(&self) -> bool {
+        let is_mark = |key: &ServiceKey| matches!(key, ServiceKey::Mark(..));
+        self.services
+            .values()
+            .any(|service| service.vip.is_none() || service.listen.iter().any(is_mark))
     }
 
     /// Iterates over the services that belong to no instance.

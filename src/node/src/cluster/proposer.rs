@@ -98,6 +98,9 @@ impl Proposer {
         let mut cursor = usize::from(fastrand::u8(..));
 
         loop {
+            // If an idle leader has failed, this starts its replacement.
+            self.cluster.raft.wake();
+
             let leader = self.known_leader();
             let target = redirect
                 .take()

@@ -15,6 +15,7 @@ use hamesh_mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, SendError}
 use hamesh_state::ClusterView;
 use hamesh_state::codec::WIRE;
 use hamesh_state::command::{Command, GroupName, Leadership, NodeId};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, watch};
@@ -40,7 +41,9 @@ pub(super) struct LeaseService {
     endpoint: LeaseEndpoint,
     inputs: LeaseInputs,
     /// When the grantor needs its next tick, as of the last event that it handled.
-    grantor_deadline: Option<LeaseInstant>,
+    grantor_deadline: Cell<Option<LeaseInstant>>,
+    /// The voter's [`Voter::silence_deadline`], as of this thread's last call of the voter.
+    silence_deadline: Cell<Option<LeaseInstant>>,
 }
 
 impl LeaseService {
@@ -48,7 +51,8 @@ impl LeaseService {
         Self {
             endpoint,
             inputs,
-            grantor_deadline: None,
+            grantor_deadline: Cell::new(None),
+            silence_deadline: Cell::new(None),
         }
     }
 
@@ -114,7 +118,15 @@ impl LeaseService {
         let mut voter = lock(&self.inputs.voter);
         // The clock is read under the lock, after the message was received (rule "atomic promise"
         // in `fencing/src/safety.md`).
-        let actions = voter.handle(lease_now(), voter::Event::Received(from, message));
+        let now = lease_now();
+        let actions = voter.handle(now, voter::Event::Received(from, message));
+        self.silence_deadline.set(voter.silence_deadline());
+
+        // The grantor learns of renewals through its ticks. An early one saves a wake-up.
+        if matches!(message, Message::Renew(_)) && self.grantor_deadline.get().is_some() {
+            self.grantor_deadline.set(Some(now));
+        }
+
         actions
             .into_iter()
             .map(|voter::Action::Reply(reply)| reply)
@@ -147,6 +159,7 @@ impl LeaseService {
             view.state.clone(),
             view.membership.clone(),
         ));
+        self.watch_for_silence();
     }
 
     /// Passes `event` to the grantor, and performs its actions. If it queries this node's own
@@ -170,20 +183,40 @@ impl LeaseService {
             }
         }
 
-        self.grantor_deadline = lock(&self.inputs.grantor).next_deadline(lease_now());
+        let deadline = lock(&self.inputs.grantor).next_deadline(lease_now());
+        self.grantor_deadline.set(deadline);
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.grantor_deadline
+        let deadlines = [self.grantor_deadline.get(), self.silence_deadline.get()];
+        deadlines
+            .into_iter()
+            .flatten()
+            .reduce(LeaseInstant::earlier)
     }
 
-    /// Ticks the grantor if its deadline has been reached.
+    /// Ticks the grantor and the voter, if their deadlines have been reached.
     pub(super) fn poll_timer(&mut self, now: LeaseInstant) {
-        if let Some(deadline) = self.grantor_deadline
-            && now.reached(deadline)
-        {
+        let is_due = |deadline: Option<LeaseInstant>| deadline.is_some_and(|due| now.reached(due));
+
+        if is_due(self.silence_deadline.get()) {
+            self.watch_for_silence();
+        }
+        if is_due(self.grantor_deadline.get()) {
             let activities = lock(&self.inputs.voter).activities(lease_now());
             self.run_grantor(grantor::Event::Tick(activities));
+        }
+    }
+
+    /// Wakes Raft if a holder has stopped renewing, so that a leader is ready to replace it.
+    fn watch_for_silence(&self) {
+        let mut voter = lock(&self.inputs.voter);
+        let is_silent = voter.poll_silence(lease_now());
+        self.silence_deadline.set(voter.silence_deadline());
+        drop(voter);
+
+        if is_silent {
+            self.inputs.cluster.raft.wake();
         }
     }
 

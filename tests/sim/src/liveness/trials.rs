@@ -498,6 +498,13 @@ fn crash_holder(world: &mut World) -> Option<()> {
                 .map(|session| session.promise)
                 .max()?,
     );
+
+    // The bound must also hold if the holder was an idle leader.
+    let leader = world.node(world.leader()?);
+    let idle_delay = leader.host.settings().profile.raft.idle_delay();
+    let quiet_time = idle_delay.mul_f64(world.env.rng.f64() * 3.0);
+    world.run_until(world.env.now + quiet_time);
+
     let holder = world
         .env
         .pick(&owners(world))

@@ -219,12 +219,13 @@ async fn save_lists(data_dir: PathBuf, mut lists: watch::Receiver<BTreeMap<NodeI
     }
 }
 
-/// Makes Raft contact a peer as soon as it reconnects.
+/// Wakes Raft when a connection changes, and makes it contact a peer as soon as that reconnects.
 pub async fn reset_backoff_on_reconnect(mesh: Mesh, raft: Raft) {
     let mut connectivity = mesh.connectivity();
     let mut previous = BTreeSet::new();
     while connectivity.changed().await.is_ok() {
         let connected = PeerConnectivity::connected_peers(&connectivity.borrow_and_update());
+        raft.wake();
         for node in connected.difference(&previous) {
             raft.reset_backoff(*node);
         }

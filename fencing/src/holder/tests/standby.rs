@@ -1,0 +1,102 @@
+//! The pace of a session without a grant.
+
+use super::*;
+
+/// A candidate for `web`, whose last renewal was sent at `at(5)`.
+fn standby() -> (Fixture, SessionId) {
+    let mut fixture = Fixture::new();
+    let open = fixture.deliver_state(at(0));
+    fixture.commit(&open);
+    let sid = SessionId(fixture.index);
+
+    fixture.handle(at(0), Event::Campaign(web(), candidate()));
+    let candidacy = fixture.deliver_state(at(0));
+    fixture.commit(&candidacy);
+    fixture.deliver_state(at(0));
+
+    // The first quorum causes a second renewal at once.
+    acknowledge(&mut fixture, at(5), sid);
+    acknowledge(&mut fixture, at(6), sid);
+    (fixture, sid)
+}
+
+/// Delivers a quorum for the last renewal.
+fn acknowledge(fixture: &mut Fixture, now: LeaseInstant, sid: SessionId) -> Vec<Action> {
+    let seq = fixture.seq;
+    let mut actions = Vec::new();
+    for voter in [2, 3] {
+        fixture.seq = seq;
+        actions.extend(fixture.ack(now, sid, voter, &voters(1, &[1, 2, 3])));
+    }
+
+    actions
+}
+
+fn has_claim(actions: &[Action]) -> bool {
+    actions
+        .iter()
+        .any(|action| matches!(action, Action::Claim(..)))
+}
+
+fn grant(fixture: &mut Fixture, now: LeaseInstant, sid: SessionId) -> Vec<Action> {
+    fixture.append(&Command::Grant {
+        grants: vec![(web(), sid)],
+    });
+    fixture.deliver_state(now)
+}
+
+#[test]
+fn standby_renews_once_per_lease() {
+    let (mut fixture, sid) = standby();
+    assert_eq!(fixture.holder.next_deadline(at(6)), Some(at(805)));
+
+    fixture.handle(at(805), Event::Tick);
+    assert_eq!(
+        acknowledge(&mut fixture, at(806), sid),
+        [Action::Arm(at(1805))]
+    );
+    assert_eq!(fixture.holder.next_deadline(at(806)), Some(at(1605)));
+}
+
+#[test]
+fn standby_that_needs_its_lease_keeps_the_full_pace() {
+    let (mut fixture, _) = standby();
+    fixture.handle(at(10), Event::SetLeaseNeeded(true));
+    assert_eq!(fixture.holder.next_deadline(at(10)), Some(at(205)));
+}
+
+#[test]
+fn standby_survives_the_same_stall_as_a_holder() {
+    let (mut fixture, sid) = standby();
+    fixture.handle(at(805 + 799), Event::Tick);
+    assert_eq!(fixture.holder.live_session(), Some(sid));
+
+    fixture.handle(at(805 + 800), Event::Tick);
+    assert_eq!(fixture.holder.live_session(), None);
+}
+
+#[test]
+fn grant_is_claimed_at_once_if_the_last_renewal_is_recent() {
+    let (mut fixture, sid) = standby();
+    assert!(has_claim(&grant(&mut fixture, at(100), sid)));
+}
+
+#[test]
+fn grant_waits_for_a_renewal_if_the_last_one_is_old() {
+    // At the second time, the lease has already ended.
+    for granted_at in [700, 1100] {
+        let (mut fixture, sid) = standby();
+        let actions = grant(&mut fixture, at(granted_at), sid);
+        assert!(
+            matches!(actions[..], [Action::SendRenew(..)]),
+            "{actions:?}"
+        );
+
+        let actions = acknowledge(&mut fixture, at(granted_at + 1), sid);
+        assert_eq!(actions[0], Action::Arm(at(granted_at) + TTL));
+        assert!(has_claim(&actions));
+
+        let next = fixture.holder.next_deadline(at(granted_at + 1));
+        assert_eq!(next, Some(at(granted_at + 200)));
+    }
+}
