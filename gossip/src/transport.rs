@@ -2,20 +2,61 @@
 
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
-use chitchat::{ChitchatMessage, Deserializable, Serializable};
+use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 use hamesh_state::command::NodeId;
+use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc, watch};
 
 /// The encoded length of a delta without changes, in bytes.
 const EMPTY_DELTA_LEN: usize = 1;
+
+/// The incarnation of each of a set of nodes.
+pub type Connections = BTreeMap<NodeId, u64>;
 
 /// Carries messages of up to 64 KiB between members. Messages may be lost or reordered.
 pub trait GossipTransport: Send + Sync + 'static {
     /// Sends without blocking. The recipient passes the message to [`crate::Gossip::receive`].
     fn send(&self, to: NodeId, bytes: Vec<u8>);
+
+    /// Watches the members that are connected in both directions.
+    ///
+    /// This is the only source of liveness, so the transport must remove a peer that has failed.
+    fn connections(&self) -> watch::Receiver<Connections>;
+}
+
+/// How a peer's digest compares with the facts that this node has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PeerProgress {
+    /// The peer has all of them.
+    UpToDate,
+    /// The peer lacked some. The reply may be lost, or too small for all of them.
+    Behind,
+}
+
+/// The state that the socket shares with the driver.
+#[derive(Default)]
+pub(crate) struct SocketMonitor {
+    state: Mutex<SocketState>,
+    /// Notified when chitchat has handled a message, a command or its timer. chitchat's own
+    /// listeners miss deleted keys and forgotten nodes.
+    pub(crate) activity: Notify,
+}
+
+#[derive(Default)]
+pub(crate) struct SocketState {
+    /// The result of the last exchange with each peer, until the driver takes it.
+    pub(crate) progress: BTreeMap<NodeId, PeerProgress>,
+    /// The incarnations that chitchat still stores, but that are not alive.
+    pub(crate) dead: Vec<ChitchatId>,
+}
+
+impl SocketMonitor {
+    pub(crate) fn state(&self) -> MutexGuard<'_, SocketState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// A received message that waits for chitchat to read it.
@@ -35,6 +76,78 @@ pub(crate) struct SocketAdapter {
     /// Messages that have waited longer than this are dropped. Replying to them would resend data,
     /// which makes an overload worse.
     pub(crate) max_age: Duration,
+    pub(crate) connections: watch::Receiver<Connections>,
+    pub(crate) monitor: Arc<SocketMonitor>,
+}
+
+impl SocketAdapter {
+    /// Returns `node` if it is connected, or else a random peer that is.
+    ///
+    /// chitchat selects the partners of its periodic exchange among all nodes. Without this, a node
+    /// with few connections would miss so many heartbeats that chitchat forgets live members.
+    fn select_partner(&self, node: NodeId) -> Option<NodeId> {
+        let connections = self.connections.borrow();
+        if connections.contains_key(&node) {
+            return Some(node);
+        }
+
+        fastrand::choice(connections.keys()).copied()
+    }
+
+    /// Records and returns the progress of `peer`, given the delta that answers its digest.
+    fn record_progress(&self, peer: NodeId, delta: &impl Serializable) -> PeerProgress {
+        let progress = match delta.serialized_len() {
+            EMPTY_DELTA_LEN => PeerProgress::UpToDate,
+            _ => PeerProgress::Behind,
+        };
+        self.monitor.state().progress.insert(peer, progress);
+        progress
+    }
+
+    /// Decodes a message for chitchat, and completes its digest.
+    fn prepare_message(&self, bytes: &[u8]) -> anyhow::Result<ChitchatMessage> {
+        let mut message = decode(bytes)?;
+        if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } =
+            &mut message
+        {
+            presume_known(digest, &self.monitor.state().dead)?;
+        }
+
+        Ok(message)
+    }
+}
+
+/// Adds each of the `dead` incarnations that `digest` lacks, with the highest possible version.
+///
+/// Nodes forget an incarnation at different times. In between, chitchat would fill every reply with
+/// its facts, ahead of those of live nodes, although the recipient discards them.
+///
+/// chitchat's digest has no public methods, so this edits its encoding: a count, then entries of
+/// which the last for each incarnation applies.
+fn presume_known<D>(digest: &mut D, dead: &[ChitchatId]) -> anyhow::Result<()>
+where
+    D: Serializable + Deserializable,
+{
+    if dead.is_empty() {
+        return Ok(());
+    }
+
+    let original = digest.serialize_to_vec();
+    let mut entries = original.as_slice();
+    let count = usize::from(u16::deserialize(&mut entries)?) + dead.len();
+
+    let mut extended = u16::try_from(count)?.serialize_to_vec();
+    for id in dead {
+        id.serialize(&mut extended);
+        // The heartbeat, the version of the last expired deletion, and the latest version.
+        for field in [0, u64::MAX, u64::MAX] {
+            field.serialize(&mut extended);
+        }
+    }
+    extended.extend_from_slice(entries);
+
+    *digest = D::deserialize(&mut extended.as_slice())?;
+    Ok(())
 }
 
 #[async_trait]
@@ -49,22 +162,34 @@ impl Transport for TransportAdapter {
 #[async_trait]
 impl Socket for SocketAdapter {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // In an idle cluster, every third message would be an empty acknowledgement, which has no
-        // effect.
-        if let ChitchatMessage::Ack { delta } = &message
-            && delta.serialized_len() == EMPTY_DELTA_LEN
-        {
+        let Some(node) = node_at(to) else {
             return Ok(());
-        }
+        };
 
-        if let Some(node) = node_at(to) {
-            self.transport.send(node, message.serialize_to_vec());
+        let recipient = match &message {
+            ChitchatMessage::Syn { .. } => self.select_partner(node),
+            ChitchatMessage::SynAck { delta, .. } => {
+                self.record_progress(node, delta);
+                Some(node)
+            }
+            // An empty acknowledgement has no effect, so an idle exchange takes only two messages.
+            ChitchatMessage::Ack { delta } => match self.record_progress(node, delta) {
+                PeerProgress::UpToDate => None,
+                PeerProgress::Behind => Some(node),
+            },
+            ChitchatMessage::BadCluster => Some(node),
+        };
+        if let Some(recipient) = recipient {
+            self.transport.send(recipient, message.serialize_to_vec());
         }
 
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        // chitchat calls this at the start of each iteration of its event loop.
+        self.monitor.activity.notify_one();
+
         loop {
             // Any error stops chitchat, so invalid messages are skipped instead.
             let next = self.incoming.recv().await;
@@ -78,7 +203,7 @@ impl Socket for SocketAdapter {
                 continue;
             }
 
-            match decode(&bytes) {
+            match self.prepare_message(&bytes) {
                 Ok(message) => return Ok((address_of(from), message)),
                 Err(error) => tracing::debug!(%from, %error, "malformed gossip message dropped"),
             }
@@ -118,6 +243,10 @@ pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
 }
 
 #[cfg(test)]
+#[expect(
+    clippy::default_trait_access,
+    reason = "chitchat does not export the types of deltas and digests"
+)]
 mod tests {
     use super::*;
 
@@ -129,20 +258,42 @@ mod tests {
         fn send(&self, to: NodeId, _: Vec<u8>) {
             self.0.lock().unwrap().push(to);
         }
+
+        fn connections(&self) -> watch::Receiver<Connections> {
+            watch::channel([(NodeId(2), 1), (NodeId(3), 1)].into()).1
+        }
     }
 
-    #[tokio::test]
-    #[expect(
-        clippy::default_trait_access,
-        reason = "chitchat does not export the types of deltas and digests"
-    )]
-    async fn empty_acknowledgement_is_not_sent() {
-        let recorder = Arc::new(Recorder::default());
-        let mut socket = SocketAdapter {
+    fn socket(recorder: &Arc<Recorder>) -> SocketAdapter {
+        SocketAdapter {
             transport: recorder.clone(),
             incoming: mpsc::channel(1).1,
             max_age: Duration::MAX,
-        };
+            connections: recorder.connections(),
+            monitor: Arc::default(),
+        }
+    }
+
+    #[tokio::test]
+    async fn exchange_with_unconnected_node_is_redirected() {
+        let recorder = Arc::default();
+        let mut socket = socket(&recorder);
+        for node in [3, 4] {
+            let syn = ChitchatMessage::Syn {
+                cluster_id: String::new(),
+                digest: Default::default(),
+            };
+            socket.send(address_of(NodeId(node)), syn).await.unwrap();
+        }
+
+        let recipients = recorder.0.lock().unwrap();
+        assert!(matches!(recipients[..], [NodeId(3), NodeId(2 | 3)]));
+    }
+
+    #[tokio::test]
+    async fn empty_acknowledgement_is_not_sent() {
+        let recorder = Arc::default();
+        let mut socket = socket(&recorder);
         let ack = ChitchatMessage::Ack {
             delta: Default::default(),
         };
@@ -160,9 +311,9 @@ mod tests {
         let (inbox, incoming) = mpsc::channel(2);
         let max_age = Duration::from_secs(10);
         let mut socket = SocketAdapter {
-            transport: Arc::new(Recorder::default()),
             incoming,
             max_age,
+            ..socket(&Arc::default())
         };
         let now = Instant::now();
         for (id, received_at) in [(2, now.checked_sub(2 * max_age).unwrap()), (3, now)] {

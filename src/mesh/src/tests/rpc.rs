@@ -890,6 +890,14 @@ async fn gossip_runs_over_the_mesh() {
         });
         assert!(timeout(TIMEOUT, all).await.is_ok());
     }
+
+    let (last, _) = nodes.pop().unwrap();
+    last.close().await;
+    for (_, handler) in &nodes {
+        let mut facts = handler.0.get().unwrap().facts();
+        let dead = facts.wait_for(|facts| !facts[&NodeId(3)].alive);
+        assert!(timeout(TIMEOUT, dead).await.is_ok());
+    }
     for (mesh, _) in &nodes {
         mesh.close().await;
     }

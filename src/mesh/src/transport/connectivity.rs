@@ -78,6 +78,12 @@ impl PeerConnectivity {
         self.outgoing.is_some() && self.incoming.is_some()
     }
 
+    /// The member's incarnation, if both connections are established and lead to the same one.
+    pub(crate) fn incarnation(&self) -> Option<u64> {
+        let incarnation = self.outgoing?.incarnation;
+        (self.incoming?.incarnation == incarnation).then_some(incarnation)
+    }
+
     /// Returns the [connected](Self::connected_peers) members that can be part of a quorum.
     pub fn participating_peers(members: &BTreeMap<NodeId, Self>) -> BTreeSet<NodeId> {
         members

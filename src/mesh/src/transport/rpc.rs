@@ -19,6 +19,7 @@ use crate::pki::authority::KeyHash;
 use crate::pki::identity::{Identity, Peer};
 use crate::pki::tls;
 use futures_util::future::{BoxFuture, join_all};
+use hamesh_gossip::{Connections, GossipTransport};
 use hamesh_raft::{RaftTransport, Unreachable};
 use hamesh_state::address::{LinkAddress, MeshAddress};
 use hamesh_state::codec::FormatLevel;
@@ -446,9 +447,30 @@ impl RaftTransport for Mesh {
     }
 }
 
-impl hamesh_gossip::GossipTransport for Mesh {
+impl GossipTransport for Mesh {
     fn send(&self, to: NodeId, bytes: Vec<u8>) {
         self.send_message(to, MessageKind::Gossip, bytes);
+    }
+
+    fn connections(&self) -> watch::Receiver<Connections> {
+        let mut connectivity = self.connectivity();
+        connectivity.mark_changed();
+
+        let (sender, receiver) = watch::channel(Connections::new());
+        self.manager.runtime.spawn(async move {
+            while connectivity.changed().await.is_ok() && !sender.is_closed() {
+                let current: Connections = connectivity
+                    .borrow_and_update()
+                    .iter()
+                    .filter_map(|(node, peer)| Some((*node, peer.incarnation()?)))
+                    .collect();
+                if *sender.borrow() != current {
+                    sender.send_replace(current);
+                }
+            }
+        });
+
+        receiver
     }
 }
 
