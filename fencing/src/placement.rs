@@ -33,6 +33,14 @@ pub enum LanReachability {
     Routed,
 }
 
+impl LanReachability {
+    /// Whether probing has shown that the holder does not reply. The other values are no evidence
+    /// of a fault.
+    pub fn is_holder_unreachable(self) -> bool {
+        matches!(self, Self::Isolated | Self::SomeHosts | Self::Majority)
+    }
+}
+
 /// One director's relation to one group. `Id` lets the caller find the director in the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Director<Id> {

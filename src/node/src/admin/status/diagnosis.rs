@@ -743,11 +743,9 @@ fn find_standby_problem(
     }
 
     let link = snapshot.peer_links().get(vip, member.id)?;
-    // `Majority` and the lower values, `SomeHosts` and `Isolated`, mean that the holder does not
-    // reply to probes. The higher values are no evidence of a fault.
     let is_unreachable = link.up
         && !matches!(member.standing, Standing::Holder)
-        && link.reachability <= LanReachability::Majority;
+        && link.reachability.is_holder_unreachable();
     if !is_unreachable {
         return None;
     }
