@@ -3,7 +3,7 @@
 //! [`StatusCollector`] takes a [`Snapshot`] and gathers the problems of all nodes.
 //! [`StatusBuilder`] then turns both into the entries for the cluster, each node and each VIP.
 
-use super::diagnosis;
+use super::diagnosis::{cluster, local};
 use super::explain::{Explanation, explain};
 use super::host_check::HostFinding;
 use super::problem_kind::{NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, forwarding_problem};
@@ -218,12 +218,12 @@ impl StatusCollector {
     /// Finds the problems of this node that are also sent to its peers.
     pub(super) fn check_node(&self, snapshot: &Snapshot) -> ProblemSet {
         let mut problems = ProblemSet::default();
-        diagnosis::check_connections(snapshot, &mut problems);
-        diagnosis::check_disk(self.cluster.raft.disk_health(), &mut problems);
-        diagnosis::check_power_fencing(snapshot, &mut problems);
-        diagnosis::check_tie_breaker(snapshot, &mut problems);
-        diagnosis::check_identity(snapshot, &self.identity, &mut problems);
-        diagnosis::check_director(snapshot, &self.trackers, &mut problems);
+        local::check_connections(snapshot, &mut problems);
+        local::check_disk(self.cluster.raft.disk_health(), &mut problems);
+        local::check_power_fencing(snapshot, &mut problems);
+        local::check_tie_breaker(snapshot, &mut problems);
+        local::check_identity(snapshot, &self.identity, &mut problems);
+        local::check_director(snapshot, &self.trackers, &mut problems);
 
         for (node, address) in self.cluster.mesh.recent_clones() {
             problems.add(ProblemKind::CloneRefused {
@@ -270,14 +270,14 @@ impl StatusCollector {
         self.add_peer_problems(snapshot, &mut problems);
 
         let mut cluster_wide = ProblemSet::default();
-        diagnosis::check_cluster(snapshot, &self.identity, &mut cluster_wide);
-        diagnosis::check_vips(
+        cluster::check_cluster(snapshot, &self.identity, &mut cluster_wide);
+        cluster::check_vips(
             snapshot,
             &Standings::new(snapshot, &problems),
             &problems,
             &mut cluster_wide,
         );
-        diagnosis::check_services(snapshot, services, &mut cluster_wide);
+        cluster::check_services(snapshot, services, &mut cluster_wide);
         problems.extend(cluster_wide.problems(None));
 
         problems.sort_by_key(|problem| (Reverse(problem.severity), problem.node.clone()));

@@ -1,41 +1,22 @@
-//! Finds the problems of the local node and of the cluster.
-//!
-//! Each entry point examines one area, usually in a [`Snapshot`], and adds its findings to a
-//! [`ProblemSet`]:
-//!
-//! - `check_connections`, `check_disk`, `check_power_fencing`, `check_tie_breaker`,
-//!   `check_identity` and `check_director` find the local node's problems, which are also sent to
-//!   its peers.
-//! - `check_cluster`, `check_vips` and `check_services` find the cluster's problems, which every
-//!   node derives itself.
+//! Finds the problems of the local node, which are also sent to its peers.
 
-use super::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle};
-use super::snapshot::Snapshot;
-use super::standing::{RankedMember, Standing, Standings};
-use crate::admin::status::report::Guarantee;
-use crate::checks::health::ServiceStatus;
+use crate::admin::status::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle};
+use crate::admin::status::snapshot::Snapshot;
 use crate::checks::track::{TrackHandle, TrackState};
-use crate::cluster::facts::RAFT_ERROR;
-use crate::cluster::history::Problem;
-use crate::cluster::settings::Drift;
 use crate::failover::GateStatus;
 use hamesh_config::{NotifyTrigger, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::power::Stage;
 use hamesh_gate::lease_now;
-use hamesh_gossip::live_facts;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::lease_address;
 use hamesh_mesh::wall_now;
-use hamesh_state::command::{NodeId, Role, public_name};
+use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
-use hamesh_state::state::Grant;
 use hamesh_vrrp::router::StateKind;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -43,13 +24,9 @@ use std::time::Duration;
 const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
 /// How long before its expiry the node's certificate is reported.
 const CERTIFICATE_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
-/// How long before its expiry the CA certificate is reported.
-const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
-/// The smallest number of voters whose quorum survives the failure of one.
-const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Adds the failed connections of the local node.
-pub(super) fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
+pub fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let missing = missing_listen_addresses(snapshot);
     problems.extend(
         missing
@@ -201,7 +178,7 @@ fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
 }
 
 /// Adds the problems of the local node's disk.
-pub(super) fn check_disk(disk: DiskHealth, problems: &mut ProblemSet) {
+pub fn check_disk(disk: DiskHealth, problems: &mut ProblemSet) {
     if disk.space.is_some_and(|space| space.is_nearly_full()) {
         problems.add(ProblemKind::DiskNearlyFull);
     }
@@ -214,7 +191,7 @@ pub(super) fn check_disk(disk: DiskHealth, problems: &mut ProblemSet) {
 }
 
 /// Adds the problems of the local node's power fencing.
-pub(super) fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet) {
+pub fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Some(settings) = &snapshot.config.power_fencing else {
         return;
     };
@@ -248,7 +225,7 @@ pub(super) fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet
 }
 
 /// Adds the reasons why the tie-breaker does not, or would not, let the local node serve alone.
-pub(super) fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
+pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Snapshot {
         state,
         local,
@@ -283,7 +260,7 @@ pub(super) fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) 
 }
 
 /// Adds the problems with the local node's certificate and membership.
-pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
+pub fn check_identity(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
     let now = wall_now();
     let expiry = expires_at(&identity.credentials().certificate).unwrap_or_default();
     if expiry < now {
@@ -304,11 +281,7 @@ pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, problems:
 }
 
 /// Adds the problems of the local node's gate and VRRP instances.
-pub(super) fn check_director(
-    snapshot: &Snapshot,
-    trackers: &TrackHandle,
-    problems: &mut ProblemSet,
-) {
+pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mut ProblemSet) {
     if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
         problems.add(ProblemKind::GateDisabled);
     }
@@ -542,430 +515,10 @@ fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
     names
 }
 
-/// Adds the problems of the members and their configurations.
-pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
-    let Snapshot { state, facts, .. } = snapshot;
-    for (node, facts) in facts {
-        if let Some(cause) = RAFT_ERROR.read(&facts.values) {
-            problems.add(ProblemKind::RaftStopped {
-                node: state.node_name(*node),
-                cause: cause.clone(),
-            });
-        }
-    }
-
-    check_voters(snapshot, problems);
-    for member in state.members.values().filter(|member| member.drained) {
-        problems.add(ProblemKind::Drained(member.name.clone()));
-    }
-
-    check_drift(snapshot, problems);
-    if let Some((revision, _)) = state.revisions.pending() {
-        problems.add(ProblemKind::RevisionPending(revision.number));
-    }
-
-    check_upgrade(snapshot, problems);
-
-    let ca_expiry = identity.credentials().ca_expiry();
-    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
-        problems.add(ProblemKind::CaExpiring(ca_expiry));
-    }
-}
-
-/// Adds the members that support a newer format than the cluster uses.
-fn check_upgrade(snapshot: &Snapshot, problems: &mut ProblemSet) {
-    let state = &snapshot.state;
-    let level = state.format_level();
-    let upgraded = snapshot
-        .levels
-        .iter()
-        .filter(|(_, supported)| supported.newest > level)
-        .map(|(node, _)| node);
-    let upgraded = snapshot.node_names(upgraded);
-    // A node that has just joined has not applied the cluster's level yet.
-    if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
-        problems.add(ProblemKind::UpgradeNotFinalized { level, upgraded });
-    }
-}
-
-/// Adds the settings that differ between the members.
-fn check_drift(snapshot: &Snapshot, problems: &mut ProblemSet) {
-    let drift = Drift::find(&live_facts(&snapshot.facts));
-    for (setting, values) in drift.values {
-        let nodes_by_value = values
-            .into_iter()
-            .map(|(value, nodes)| (value, snapshot.node_names(&nodes)))
-            .collect();
-        problems.add(ProblemKind::ConfigDrift {
-            setting,
-            nodes_by_value,
-        });
-    }
-
-    let settings = drift.file_settings;
-    if !settings.is_empty() {
-        let groups = drift
-            .file_groups
-            .iter()
-            .map(|nodes| snapshot.node_names(nodes).join(", "))
-            .collect();
-        problems.add(ProblemKind::FileDrift { settings, groups });
-    }
-}
-
-/// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
-fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
-    for node in snapshot.node_names(&snapshot.lagging) {
-        problems.add(ProblemKind::NodeLagging(node));
-    }
-
-    if snapshot.voters.len() < MIN_REDUNDANT_VOTERS {
-        if snapshot.guarantee() == Guarantee::Quorum {
-            let state = &snapshot.state;
-            problems.add(ProblemKind::TooFewVoters {
-                members: state.members.len(),
-                is_pair: state.is_pair(),
-            });
-        }
-        return;
-    }
-
-    // The lack of a quorum on either port is a problem of its own.
-    if !snapshot.quorum || !snapshot.has_lease_quorum() {
-        return;
-    }
-
-    let unusable = snapshot.node_names(&snapshot.unusable_voters());
-    match snapshot.failure_margin() {
-        None => problems.add(ProblemKind::NoFailover { unusable }),
-        Some(0) if !unusable.is_empty() => problems.add(ProblemKind::NoFailureMargin { unusable }),
-        Some(_) => {}
-    }
-}
-
-/// Adds the VIPs that are not served, or that would not survive a failure.
-///
-/// `node_problems` are the problems of all reachable nodes.
-pub(super) fn check_vips(
-    snapshot: &Snapshot,
-    standings: &Standings<'_>,
-    node_problems: &[Problem],
-    problems: &mut ProblemSet,
-) {
-    // Without a quorum, the replicated state is too old to judge the VIPs by.
-    if !snapshot.quorum {
-        return;
-    }
-
-    let served_externally: BTreeSet<_> = node_problems
-        .iter()
-        .filter(|problem| problem.code == Problem::EXTERNAL_MASTER)
-        .flat_map(|problem| &problem.vips)
-        .map(String::as_str)
-        .collect();
-
-    for vip in snapshot.vip_names() {
-        let mut add = |kind| problems.add_for([vip.to_owned()], kind);
-        let ranking = standings.rank(vip);
-
-        let has_external_master = served_externally.contains(vip);
-        if let Some(kind) = find_holder_problem(snapshot, vip, &ranking, has_external_master) {
-            add(kind);
-        }
-
-        let grant = snapshot.state.holder(&snapshot.group_of(vip));
-        if let Some(grant) = grant {
-            for member in &ranking {
-                if let Some(kind) = find_standby_problem(snapshot, vip, member, grant) {
-                    add(kind);
-                }
-            }
-        }
-
-        if let Some(kind) = find_name_mismatch(snapshot, vip) {
-            add(kind);
-        }
-    }
-}
-
-/// Reports that `vip` has no holder, cannot leave a failed holder, or depends on a single node.
-fn find_holder_problem(
-    snapshot: &Snapshot,
-    vip: &str,
-    ranking: &[RankedMember<'_>],
-    has_external_master: bool,
-) -> Option<ProblemKind> {
-    let holders = snapshot.holders(vip);
-    let mode = snapshot.mode_of(vip);
-
-    if holders.is_empty() && !has_external_master {
-        return Some(match mode {
-            VipMode::Anycast => ProblemKind::NotAnnounced,
-            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoHolder,
-        });
-    }
-
-    if snapshot.failure_margin().is_none()
-        && let [holder] = holders[..]
-        && snapshot.is_absent(holder)
-    {
-        return Some(ProblemKind::FailoverBlocked {
-            holder: snapshot.state.node_name(holder),
-            unusable: snapshot.node_names(&snapshot.unusable_voters()),
-        });
-    }
-
-    if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
-        return Some(match mode {
-            VipMode::Anycast => ProblemKind::SingleAnnouncer,
-            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoStandby,
-        });
-    }
-
-    None
-}
-
-/// Compares `member` with the holder of `grant`: its definition of `vip`, and its LAN connectivity.
-fn find_standby_problem(
-    snapshot: &Snapshot,
-    vip: &str,
-    member: &RankedMember<'_>,
-    grant: &Grant,
-) -> Option<ProblemKind> {
-    if matches!(member.standing, Standing::DefinitionMismatch)
-        && let Some(candidate) = member.candidate
-    {
-        return Some(ProblemKind::DefinitionMismatch {
-            node: member.name.to_owned(),
-            candidate: candidate.definition.clone(),
-            holder: grant.definition.clone(),
-        });
-    }
-
-    let link = snapshot.peer_links().get(vip, member.id)?;
-    let is_unreachable = link.up
-        && !matches!(member.standing, Standing::Holder)
-        && link.reachability.is_holder_unreachable();
-    if !is_unreachable {
-        return None;
-    }
-
-    Some(ProblemKind::HolderUnreachable {
-        holder: snapshot.state.session_owner(grant.sid),
-        standby: member.name.to_owned(),
-        interface: link.interface.clone(),
-        isolated: link.reachability == LanReachability::Isolated,
-    })
-}
-
-/// Finds the first address of `vip` that is held under a name that this node does not know.
-fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<ProblemKind> {
-    let addresses = snapshot.config.instances.get(vip)?.definition().addresses;
-    for address in addresses {
-        let Some(remote) = snapshot.group_holding(address) else {
-            continue;
-        };
-
-        let is_known =
-            public_name(remote) == vip || !snapshot.config.instances_of(remote).is_empty();
-        if !is_known && let Some(grant) = snapshot.state.holder(remote) {
-            return Some(ProblemKind::NameMismatch {
-                remote: public_name(remote).to_owned(),
-                holder: snapshot.state.session_owner(grant.sid),
-                address,
-            });
-        }
-    }
-
-    None
-}
-
-/// Whether the local node does not serve `vip`, and has a degraded path or no working interface.
-fn is_cut_off_standby(snapshot: &Snapshot, vip: &str) -> bool {
-    let Some(instance) = snapshot.failover.director.instances.get(vip) else {
-        return false;
-    };
-    !instance.gate_open && (instance.path_degraded || instance.interface != InterfaceStatus::Up)
-}
-
-/// Adds the services that have failed real servers.
-pub(super) fn check_services(
-    snapshot: &Snapshot,
-    services: &[ServiceStatus],
-    problems: &mut ProblemSet,
-) {
-    for service in services {
-        // The checks of a standby that has lost its own network path say nothing about the service.
-        if let Some(vip) = &service.vip
-            && is_cut_off_standby(snapshot, vip)
-        {
-            continue;
-        }
-
-        let name = service.name.clone();
-        let down = service.server_counts.down;
-        let total = service.server_counts.total();
-        if !service.quorum {
-            problems.add_for(
-                service.vip.clone(),
-                ProblemKind::ServiceDown {
-                    service: name,
-                    down,
-                    total,
-                },
-            );
-        } else if down > 0 {
-            problems.add_for(
-                service.vip.clone(),
-                ProblemKind::ServersDown {
-                    service: name,
-                    down,
-                    total,
-                },
-            );
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
-    use hamesh_state::command::Command;
-
-    /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
-    fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
-        let mut node = ProblemSet::default();
-        check_connections(snapshot, &mut node);
-        check_power_fencing(snapshot, &mut node);
-        check_tie_breaker(snapshot, &mut node);
-        let mut problems: Vec<_> = node.problems(Some("lb1")).collect();
-
-        let mut cluster = ProblemSet::default();
-        check_voters(snapshot, &mut cluster);
-        check_vips(
-            snapshot,
-            &Standings::new(snapshot, &problems),
-            &problems,
-            &mut cluster,
-        );
-        problems.extend(cluster.problems(None));
-
-        problems.sort_by_key(|problem| problem.code.clone());
-        problems
-    }
-
-    fn codes(problems: &[Problem]) -> Vec<&str> {
-        problems.iter().map(|problem| &*problem.code).collect()
-    }
-
-    #[test]
-    fn healthy_cluster_has_no_problem() {
-        let problems = diagnose(&TestCluster::with_holder(LB2).snapshot());
-        assert!(problems.is_empty(), "{problems:?}");
-    }
-
-    #[test]
-    fn unreachable_voter_ends_the_failure_margin() {
-        let mut cluster = TestCluster::with_holder(LB2);
-        cluster.disconnect(LB3);
-
-        let problems = diagnose(&cluster.snapshot());
-        assert_eq!(codes(&problems), ["no_failure_margin", "node_unreachable"]);
-        assert_eq!(problems[1].message, "cannot reach lb3");
-    }
-
-    #[test]
-    fn lost_quorum_hides_the_problems_of_vips() {
-        let mut cluster = TestCluster::without_holder();
-        cluster.disconnect(LB2);
-        cluster.disconnect(LB3);
-
-        let problems = diagnose(&cluster.snapshot());
-        assert_eq!(
-            codes(&problems),
-            ["no_quorum", "node_unreachable", "node_unreachable"]
-        );
-        assert_eq!(
-            problems[0].message,
-            "has no quorum: it reaches 1 of 3 voters"
-        );
-    }
-
-    #[test]
-    fn connected_voters_without_leader_have_no_quorum() {
-        let mut cluster = TestCluster::with_holder(LB2);
-        cluster.leader = None;
-
-        let problems = diagnose(&cluster.snapshot());
-        assert_eq!(codes(&problems), ["no_quorum"]);
-        assert_eq!(
-            problems[0].message,
-            "has no quorum: no leader has been elected"
-        );
-    }
-
-    #[test]
-    fn lease_port_blocked_to_all_peers_ends_the_lease_quorum() {
-        let mut cluster = TestCluster::with_holder(LB2);
-        cluster.block_lease_port(LB2);
-        cluster.block_lease_port(LB3);
-
-        let problems = diagnose(&cluster.snapshot());
-        assert_eq!(codes(&problems), ["lease_port_blocked", "no_lease_quorum"]);
-        assert_eq!(
-            problems[0].message,
-            "cannot reach the lease port of lb2, lb3"
-        );
-    }
-
-    #[test]
-    fn vip_without_holder_is_reported() {
-        let problems = diagnose(&TestCluster::without_holder().snapshot());
-        assert_eq!(codes(&problems), ["no_holder"]);
-        assert_eq!(problems[0].vips, [VIP]);
-    }
-
-    #[test]
-    fn drained_node_is_no_standby() {
-        let drain = |node| Command::Drain {
-            node,
-            drained: true,
-        };
-        let mut cluster = TestCluster::with_holder(LB2);
-
-        cluster.apply(&drain(LB1));
-        let problems = diagnose(&cluster.snapshot());
-        assert!(problems.is_empty(), "{problems:?}");
-
-        cluster.apply(&drain(LB3));
-        let problems = diagnose(&cluster.snapshot());
-        assert_eq!(codes(&problems), ["no_standby"]);
-        assert_eq!(problems[0].vips, [VIP]);
-    }
-
-    #[test]
-    fn lagging_voter_blocks_the_failover_from_an_unreachable_holder() {
-        let mut cluster = TestCluster::with_holder(LB2);
-        cluster.disconnect(LB2);
-        let mut snapshot = cluster.snapshot();
-        snapshot.lagging.insert(LB3);
-
-        let problems = diagnose(&snapshot);
-        assert_eq!(
-            codes(&problems),
-            [
-                "no_failure_margin",
-                "no_holder",
-                "node_lagging",
-                "node_unreachable"
-            ]
-        );
-        assert_eq!(
-            problems[1].message,
-            "its holder lb2 is unreachable, and too few voters are in service for a failover"
-        );
-    }
 
     #[test]
     fn unknown_sender_may_be_the_holder_or_without_a_quorum_any_director() {

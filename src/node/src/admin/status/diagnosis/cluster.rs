@@ -1,0 +1,306 @@
+//! Finds the problems of the cluster, its VIPs and its services. Every node derives them itself.
+
+use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
+use crate::admin::status::report::Guarantee;
+use crate::admin::status::snapshot::Snapshot;
+use crate::admin::status::standing::{RankedMember, Standing, Standings};
+use crate::checks::health::ServiceStatus;
+use crate::cluster::facts::RAFT_ERROR;
+use crate::cluster::history::Problem;
+use crate::cluster::settings::Drift;
+use hamesh_config::VipMode;
+use hamesh_director::InterfaceStatus;
+use hamesh_fencing::placement::LanReachability;
+use hamesh_gossip::live_facts;
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_mesh::wall_now;
+use hamesh_state::command::public_name;
+use hamesh_state::state::Grant;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long before its expiry the CA certificate is reported.
+const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
+/// The smallest number of voters whose quorum survives the failure of one.
+const MIN_REDUNDANT_VOTERS: usize = 3;
+
+/// Adds the problems of the members and their configurations.
+pub fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
+    let Snapshot { state, facts, .. } = snapshot;
+    for (node, facts) in facts {
+        if let Some(cause) = RAFT_ERROR.read(&facts.values) {
+            problems.add(ProblemKind::RaftStopped {
+                node: state.node_name(*node),
+                cause: cause.clone(),
+            });
+        }
+    }
+
+    check_voters(snapshot, problems);
+    for member in state.members.values().filter(|member| member.drained) {
+        problems.add(ProblemKind::Drained(member.name.clone()));
+    }
+
+    check_drift(snapshot, problems);
+    if let Some((revision, _)) = state.revisions.pending() {
+        problems.add(ProblemKind::RevisionPending(revision.number));
+    }
+
+    check_upgrade(snapshot, problems);
+
+    let ca_expiry = identity.credentials().ca_expiry();
+    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
+        problems.add(ProblemKind::CaExpiring(ca_expiry));
+    }
+}
+
+/// Adds the members that support a newer format than the cluster uses.
+fn check_upgrade(snapshot: &Snapshot, problems: &mut ProblemSet) {
+    let state = &snapshot.state;
+    let level = state.format_level();
+    let upgraded = snapshot
+        .levels
+        .iter()
+        .filter(|(_, supported)| supported.newest > level)
+        .map(|(node, _)| node);
+    let upgraded = snapshot.node_names(upgraded);
+    // A node that has just joined has not applied the cluster's level yet.
+    if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
+        problems.add(ProblemKind::UpgradeNotFinalized { level, upgraded });
+    }
+}
+
+/// Adds the settings that differ between the members.
+fn check_drift(snapshot: &Snapshot, problems: &mut ProblemSet) {
+    let drift = Drift::find(&live_facts(&snapshot.facts));
+    for (setting, values) in drift.values {
+        let nodes_by_value = values
+            .into_iter()
+            .map(|(value, nodes)| (value, snapshot.node_names(&nodes)))
+            .collect();
+        problems.add(ProblemKind::ConfigDrift {
+            setting,
+            nodes_by_value,
+        });
+    }
+
+    let settings = drift.file_settings;
+    if !settings.is_empty() {
+        let groups = drift
+            .file_groups
+            .iter()
+            .map(|nodes| snapshot.node_names(nodes).join(", "))
+            .collect();
+        problems.add(ProblemKind::FileDrift { settings, groups });
+    }
+}
+
+/// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
+pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
+    for node in snapshot.node_names(&snapshot.lagging) {
+        problems.add(ProblemKind::NodeLagging(node));
+    }
+
+    if snapshot.voters.len() < MIN_REDUNDANT_VOTERS {
+        if snapshot.guarantee() == Guarantee::Quorum {
+            let state = &snapshot.state;
+            problems.add(ProblemKind::TooFewVoters {
+                members: state.members.len(),
+                is_pair: state.is_pair(),
+            });
+        }
+        return;
+    }
+
+    // The lack of a quorum on either port is a problem of its own.
+    if !snapshot.quorum || !snapshot.has_lease_quorum() {
+        return;
+    }
+
+    let unusable = snapshot.node_names(&snapshot.unusable_voters());
+    match snapshot.failure_margin() {
+        None => problems.add(ProblemKind::NoFailover { unusable }),
+        Some(0) if !unusable.is_empty() => problems.add(ProblemKind::NoFailureMargin { unusable }),
+        Some(_) => {}
+    }
+}
+
+/// Adds the VIPs that are not served, or that would not survive a failure.
+///
+/// `node_problems` are the problems of all reachable nodes.
+pub fn check_vips(
+    snapshot: &Snapshot,
+    standings: &Standings<'_>,
+    node_problems: &[Problem],
+    problems: &mut ProblemSet,
+) {
+    // Without a quorum, the replicated state is too old to judge the VIPs by.
+    if !snapshot.quorum {
+        return;
+    }
+
+    let served_externally: BTreeSet<_> = node_problems
+        .iter()
+        .filter(|problem| problem.code == Problem::EXTERNAL_MASTER)
+        .flat_map(|problem| &problem.vips)
+        .map(String::as_str)
+        .collect();
+
+    for vip in snapshot.vip_names() {
+        let mut add = |kind| problems.add_for([vip.to_owned()], kind);
+        let ranking = standings.rank(vip);
+
+        let has_external_master = served_externally.contains(vip);
+        if let Some(kind) = find_holder_problem(snapshot, vip, &ranking, has_external_master) {
+            add(kind);
+        }
+
+        let grant = snapshot.state.holder(&snapshot.group_of(vip));
+        if let Some(grant) = grant {
+            for member in &ranking {
+                if let Some(kind) = find_standby_problem(snapshot, vip, member, grant) {
+                    add(kind);
+                }
+            }
+        }
+
+        if let Some(kind) = find_name_mismatch(snapshot, vip) {
+            add(kind);
+        }
+    }
+}
+
+/// Reports that `vip` has no holder, cannot leave a failed holder, or depends on a single node.
+fn find_holder_problem(
+    snapshot: &Snapshot,
+    vip: &str,
+    ranking: &[RankedMember<'_>],
+    has_external_master: bool,
+) -> Option<ProblemKind> {
+    let holders = snapshot.holders(vip);
+    let mode = snapshot.mode_of(vip);
+
+    if holders.is_empty() && !has_external_master {
+        return Some(match mode {
+            VipMode::Anycast => ProblemKind::NotAnnounced,
+            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoHolder,
+        });
+    }
+
+    if snapshot.failure_margin().is_none()
+        && let [holder] = holders[..]
+        && snapshot.is_absent(holder)
+    {
+        return Some(ProblemKind::FailoverBlocked {
+            holder: snapshot.state.node_name(holder),
+            unusable: snapshot.node_names(&snapshot.unusable_voters()),
+        });
+    }
+
+    if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
+        return Some(match mode {
+            VipMode::Anycast => ProblemKind::SingleAnnouncer,
+            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoStandby,
+        });
+    }
+
+    None
+}
+
+/// Compares `member` with the holder of `grant`: its definition of `vip`, and its LAN connectivity.
+fn find_standby_problem(
+    snapshot: &Snapshot,
+    vip: &str,
+    member: &RankedMember<'_>,
+    grant: &Grant,
+) -> Option<ProblemKind> {
+    if matches!(member.standing, Standing::DefinitionMismatch)
+        && let Some(candidate) = member.candidate
+    {
+        return Some(ProblemKind::DefinitionMismatch {
+            node: member.name.to_owned(),
+            candidate: candidate.definition.clone(),
+            holder: grant.definition.clone(),
+        });
+    }
+
+    let link = snapshot.peer_links().get(vip, member.id)?;
+    let is_unreachable = link.up
+        && !matches!(member.standing, Standing::Holder)
+        && link.reachability.is_holder_unreachable();
+    if !is_unreachable {
+        return None;
+    }
+
+    Some(ProblemKind::HolderUnreachable {
+        holder: snapshot.state.session_owner(grant.sid),
+        standby: member.name.to_owned(),
+        interface: link.interface.clone(),
+        isolated: link.reachability == LanReachability::Isolated,
+    })
+}
+
+/// Finds the first address of `vip` that is held under a name that this node does not know.
+fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<ProblemKind> {
+    let addresses = snapshot.config.instances.get(vip)?.definition().addresses;
+    for address in addresses {
+        let Some(remote) = snapshot.group_holding(address) else {
+            continue;
+        };
+
+        let is_known =
+            public_name(remote) == vip || !snapshot.config.instances_of(remote).is_empty();
+        if !is_known && let Some(grant) = snapshot.state.holder(remote) {
+            return Some(ProblemKind::NameMismatch {
+                remote: public_name(remote).to_owned(),
+                holder: snapshot.state.session_owner(grant.sid),
+                address,
+            });
+        }
+    }
+
+    None
+}
+
+/// Whether the local node does not serve `vip`, and has a degraded path or no working interface.
+fn is_cut_off_standby(snapshot: &Snapshot, vip: &str) -> bool {
+    let Some(instance) = snapshot.failover.director.instances.get(vip) else {
+        return false;
+    };
+    !instance.gate_open && (instance.path_degraded || instance.interface != InterfaceStatus::Up)
+}
+
+/// Adds the services that have failed real servers.
+pub fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], problems: &mut ProblemSet) {
+    for service in services {
+        // The checks of a standby that has lost its own network path say nothing about the service.
+        if let Some(vip) = &service.vip
+            && is_cut_off_standby(snapshot, vip)
+        {
+            continue;
+        }
+
+        let name = service.name.clone();
+        let down = service.server_counts.down;
+        let total = service.server_counts.total();
+        if !service.quorum {
+            problems.add_for(
+                service.vip.clone(),
+                ProblemKind::ServiceDown {
+                    service: name,
+                    down,
+                    total,
+                },
+            );
+        } else if down > 0 {
+            problems.add_for(
+                service.vip.clone(),
+                ProblemKind::ServersDown {
+                    service: name,
+                    down,
+                    total,
+                },
+            );
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Finds the problems of the local node and of the cluster.
+//!
+//! Each check examines one area, usually in a `Snapshot`, and adds its findings to a `ProblemSet`.
+
+pub(super) mod cluster;
+pub(super) mod local;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,144 @@
+//! The problems that the local and the cluster checks report together.
+
+use super::cluster::{check_vips, check_voters};
+use super::local::{check_connections, check_power_fencing, check_tie_breaker};
+use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+use crate::admin::status::problem_kind::ProblemSet;
+use crate::admin::status::snapshot::Snapshot;
+use crate::admin::status::standing::Standings;
+use crate::cluster::history::Problem;
+use hamesh_state::command::Command;
+
+/// Runs the checks that need only a snapshot. Returns the problems ordered by code.
+fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
+    let mut node = ProblemSet::default();
+    check_connections(snapshot, &mut node);
+    check_power_fencing(snapshot, &mut node);
+    check_tie_breaker(snapshot, &mut node);
+    let mut problems: Vec<_> = node.problems(Some("lb1")).collect();
+
+    let mut cluster = ProblemSet::default();
+    check_voters(snapshot, &mut cluster);
+    check_vips(
+        snapshot,
+        &Standings::new(snapshot, &problems),
+        &problems,
+        &mut cluster,
+    );
+    problems.extend(cluster.problems(None));
+
+    problems.sort_by_key(|problem| problem.code.clone());
+    problems
+}
+
+fn codes(problems: &[Problem]) -> Vec<&str> {
+    problems.iter().map(|problem| &*problem.code).collect()
+}
+
+#[test]
+fn healthy_cluster_has_no_problem() {
+    let problems = diagnose(&TestCluster::with_holder(LB2).snapshot());
+    assert!(problems.is_empty(), "{problems:?}");
+}
+
+#[test]
+fn unreachable_voter_ends_the_failure_margin() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.disconnect(LB3);
+
+    let problems = diagnose(&cluster.snapshot());
+    assert_eq!(codes(&problems), ["no_failure_margin", "node_unreachable"]);
+    assert_eq!(problems[1].message, "cannot reach lb3");
+}
+
+#[test]
+fn lost_quorum_hides_the_problems_of_vips() {
+    let mut cluster = TestCluster::without_holder();
+    cluster.disconnect(LB2);
+    cluster.disconnect(LB3);
+
+    let problems = diagnose(&cluster.snapshot());
+    assert_eq!(
+        codes(&problems),
+        ["no_quorum", "node_unreachable", "node_unreachable"]
+    );
+    assert_eq!(
+        problems[0].message,
+        "has no quorum: it reaches 1 of 3 voters"
+    );
+}
+
+#[test]
+fn connected_voters_without_leader_have_no_quorum() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.leader = None;
+
+    let problems = diagnose(&cluster.snapshot());
+    assert_eq!(codes(&problems), ["no_quorum"]);
+    assert_eq!(
+        problems[0].message,
+        "has no quorum: no leader has been elected"
+    );
+}
+
+#[test]
+fn lease_port_blocked_to_all_peers_ends_the_lease_quorum() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.block_lease_port(LB2);
+    cluster.block_lease_port(LB3);
+
+    let problems = diagnose(&cluster.snapshot());
+    assert_eq!(codes(&problems), ["lease_port_blocked", "no_lease_quorum"]);
+    assert_eq!(
+        problems[0].message,
+        "cannot reach the lease port of lb2, lb3"
+    );
+}
+
+#[test]
+fn vip_without_holder_is_reported() {
+    let problems = diagnose(&TestCluster::without_holder().snapshot());
+    assert_eq!(codes(&problems), ["no_holder"]);
+    assert_eq!(problems[0].vips, [VIP]);
+}
+
+#[test]
+fn drained_node_is_no_standby() {
+    let drain = |node| Command::Drain {
+        node,
+        drained: true,
+    };
+    let mut cluster = TestCluster::with_holder(LB2);
+
+    cluster.apply(&drain(LB1));
+    let problems = diagnose(&cluster.snapshot());
+    assert!(problems.is_empty(), "{problems:?}");
+
+    cluster.apply(&drain(LB3));
+    let problems = diagnose(&cluster.snapshot());
+    assert_eq!(codes(&problems), ["no_standby"]);
+    assert_eq!(problems[0].vips, [VIP]);
+}
+
+#[test]
+fn lagging_voter_blocks_the_failover_from_an_unreachable_holder() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.disconnect(LB2);
+    let mut snapshot = cluster.snapshot();
+    snapshot.lagging.insert(LB3);
+
+    let problems = diagnose(&snapshot);
+    assert_eq!(
+        codes(&problems),
+        [
+            "no_failure_margin",
+            "no_holder",
+            "node_lagging",
+            "node_unreachable"
+        ]
+    );
+    assert_eq!(
+        problems[1].message,
+        "its holder lb2 is unreachable, and too few voters are in service for a failover"
+    );
+}
