@@ -16,9 +16,8 @@ use std::sync::Arc;
 const MAX_THRESHOLD: u32 = 1_000_000_000;
 
 const KEYWORDS: KeywordSet = KeywordSet(
-    "weight lvs_method uthreshold lthreshold inhibit_on_failure alpha \
-     notify_up notify_down smtp_alert
-     virtualhost",
+    "weight lvs_method uthreshold lthreshold inhibit_on_failure alpha notify_up notify_down \
+     smtp_alert virtualhost",
 );
 
 /// The settings that a real server inherits from its virtual server and may override.

@@ -30,10 +30,9 @@ const PROTOCOLS: [(&str, Protocol); 3] = [
 ];
 
 const KEYWORDS: KeywordSet = KeywordSet(
-    "protocol ip_family lvs_sched lb_algo lvs_method lb_kind ops \
-     persistence_timeout persistence_granularity
-     persistence_engine quorum hysteresis quorum_up quorum_down sorry_server sorry_server_inhibit
-     sorry_server_lvs_method alpha omega ha_suspend smtp_alert \
+    "protocol ip_family lvs_sched lb_algo lvs_method lb_kind ops persistence_timeout \
+     persistence_granularity persistence_engine quorum hysteresis quorum_up quorum_down \
+     sorry_server sorry_server_inhibit sorry_server_lvs_method alpha omega ha_suspend smtp_alert \
      weight inhibit_on_failure virtualhost real_server",
 );
 
