@@ -120,17 +120,23 @@ fn parse_servers(
     definitions: &Definitions<'_>,
     cx: &ParseContext,
 ) -> Vec<Spanned<RealServerConfig>> {
-    let servers = with_keyword(block.children(), "real_server")
-        .filter_map(|server| real_server::parse(server, defaults.clone(), port, definitions, cx))
-        .filter(|server| {
-            let Spanned { value, span } = server;
-            admit_server(value.address, value.forwarding, span, family, cx)
-        });
+    let mut servers = Vec::new();
+    for block in with_keyword(block.children(), "real_server") {
+        let Some(server) = real_server::parse(block, defaults.clone(), port, definitions, cx)
+        else {
+            continue;
+        };
+
+        let Spanned { value, span } = &server;
+        if admit_server(value.address, value.forwarding, span, family, cx) {
+            servers.push(server);
+        }
+    }
 
     let duplicate = |span: &Span, message: String| {
         Diagnostic::warning(span, message + "; the first is used, as in keepalived")
     };
-    dedup_servers(servers, duplicate, cx)
+    dedup_servers(servers.into_iter(), duplicate, cx)
 }
 
 /// The settings of one virtual server, before defaults are applied.
