@@ -205,16 +205,7 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
     let forwarding = match method.value.as_str() {
         "NAT" => Forwarding::Nat,
         "DR" => Forwarding::Direct,
-        "TUN" => {
-            let Some(tunnel) = parse_tunnel(&line.arguments[1..]) else {
-                let syntax = "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`";
-                cx.recover("ipip is used, as in keepalived", || {
-                    cx.error(&method.span, syntax);
-                });
-                return Some(Forwarding::Tunnel(Tunnel::Ipip));
-            };
-            return Some(Forwarding::Tunnel(tunnel));
-        }
+        "TUN" => return Some(parse_tunnel_method(method, &line.arguments[1..], cx)),
         _ => {
             return cx.fail(
                 &method.span,
@@ -225,6 +216,19 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
 
     value::ignore_surplus(line, 1, cx);
     Some(forwarding)
+}
+
+/// Parses the `options` that follow the word `TUN`. Invalid ones select ipip, with a warning.
+fn parse_tunnel_method(method: &Word, options: &[Word], cx: &ParseContext) -> Forwarding {
+    if let Some(tunnel) = parse_tunnel(options) {
+        return Forwarding::Tunnel(tunnel);
+    }
+
+    let syntax = "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`";
+    cx.recover("ipip is used, as in keepalived", || {
+        cx.error(&method.span, syntax);
+    });
+    Forwarding::Tunnel(Tunnel::Ipip)
 }
 
 /// Parses `[type ipip|gue port N|gre] [nocsum|csum|remcsum]`. Returns `None` for an unknown word or
