@@ -49,9 +49,9 @@ impl<'a> ScannedLine<'a> {
     /// Scans `argv`, the command that `line` configures.
     fn scan(line: &'a Statement, argv: &[String], scanner: &mut Scanner<'_>) -> Self {
         let command_line = Arc::new(SourceFile {
-            // The command line is not a file. `/` has no parent directory, so
-            // `SourceFile::resolve` leaves the script names in it unchanged.
-            path: "/".into(),
+            // Only the directory matters. Relative script names are resolved from the root, which
+            // is the working directory of a system service.
+            path: "/command-line".into(),
             text: quote_command_line(argv),
         });
 

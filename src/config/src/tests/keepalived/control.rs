@@ -63,6 +63,16 @@ fn verbs(warnings: &[Diagnostic]) -> Vec<&str> {
 }
 
 #[test]
+fn relative_script_in_a_command_line_is_resolved_from_the_root() {
+    let conf = tracking("\"/bin/sh etc/check\"");
+    let scripts = [
+        ("/etc/check", "systemctl stop keepalived"),
+        ("etc/check", "systemctl start keepalived"),
+    ];
+    assert_eq!(verbs(&findings(&conf, &scripts)), ["stops"]);
+}
+
+#[test]
 fn indirect_stops_are_found() {
     for line in [
         "read pid < /run/keepalived.pid; kill $pid",
