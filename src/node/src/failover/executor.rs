@@ -109,7 +109,8 @@ impl Executor {
             config.node.guard,
             response_sender.clone(),
             outputs.interface_states.clone(),
-        );
+        )
+        .map_err(FailoverError::io("start the netlink thread"))?;
 
         let off_lan = off_lan_file::open(&config.node.data_dir);
         let tie_breaker = TieBreakerDriver::new(inputs, config.clone(), outputs.takeover.clone());
@@ -135,7 +136,7 @@ impl Executor {
             budget: CpuBudget::default(),
             gate_driver: GateDriver::new(host.gate, host.record_file)
                 .map_err(FailoverError::io("monitor the gate"))?,
-            netlink: netlink.map_err(FailoverError::io("start the netlink thread"))?,
+            netlink,
             response_sender,
             responses,
             packets: PacketQueues::default(),
