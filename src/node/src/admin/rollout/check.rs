@@ -17,8 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// How many advertisement intervals a new instance waits for a MASTER (RFC 9568 section 6.1).
-const MASTER_DOWN_INTERVALS: u32 = 3;
 /// How many times the lease's TTL is allowed for the old lease to expire.
 const LEASE_EXPIRY_TTLS: u32 = 2;
 
@@ -276,6 +274,11 @@ fn listening_time(instance: &InstanceConfig) -> Duration {
         return Duration::ZERO;
     }
 
+    master_down_time(instance)
+}
+
+/// The Master_Down_Interval of RFC 9568 section 6.1, without the skew time.
+fn master_down_time(instance: &InstanceConfig) -> Duration {
     instance.interval * u32::from(instance.timing.down_timer_adverts)
 }
 
@@ -283,10 +286,10 @@ fn listening_time(instance: &InstanceConfig) -> Duration {
 ///
 /// A new instance waits for a MASTER, and the old lease may have to expire first.
 fn takeover_time(old: &Config, new: &Config) -> Duration {
-    let interval = new
+    let master_down = new
         .instances
         .values()
-        .map(|instance| instance.interval)
+        .map(master_down_time)
         .max()
         .unwrap_or_default();
     let withdrawal = old
@@ -296,7 +299,7 @@ fn takeover_time(old: &Config, new: &Config) -> Duration {
         .max()
         .unwrap_or_default();
 
-    interval * MASTER_DOWN_INTERVALS + withdrawal + new.lease.ttl * LEASE_EXPIRY_TTLS
+    master_down + withdrawal + new.lease.ttl * LEASE_EXPIRY_TTLS
 }
 
 /// The longest time until a script or check that `new` adds or changes has failed often enough to
@@ -335,6 +338,17 @@ mod tests {
             .map(|host| format!("10.7.0.{host}/24"))
             .collect::<Vec<_>>();
         format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
+    }
+
+    #[test]
+    fn takeover_time_covers_the_longest_master_down_interval() {
+        let slow = vip("slow", 1, &[1]) + "advertisement_interval = '2s'\n";
+        let tolerant = vip("tolerant", 2, &[2]) + "down_timer_adverts = 10\n";
+        let config = resolve_config(&(slow + &tolerant));
+        assert_eq!(
+            takeover_time(&config, &config),
+            Duration::from_secs(10) + config.lease.ttl * LEASE_EXPIRY_TTLS
+        );
     }
 
     #[test]
