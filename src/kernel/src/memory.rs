@@ -5,7 +5,10 @@
 //! Locks the process's memory, and returns freed memory to the kernel.
 //!
 //! glibc keeps freed memory for reuse. After a large configuration has been parsed, that is
-//! several times the memory in use. With another C library, only the locking has an effect.
+//! several times the memory in use. With another C library, nothing is returned.
+//!
+//! Transparent huge pages would undo that. Where they are set to `always`, khugepaged fills every
+//! 2 MiB of a heap or a stack in which a single page is in use.
 
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
@@ -25,6 +28,14 @@ pub fn lock() {
         Ok(()) => IS_LOCKED.store(true, Ordering::Relaxed),
         Err(error) => tracing::warn!(%error, "cannot lock memory"),
     }
+}
+
+/// Disables transparent huge pages for the whole process. A failure only costs memory.
+///
+/// Child processes inherit the setting, so a process that starts scripts must not call this.
+/// [`release_unused`] disables huge pages for the main thread's heap in any process.
+pub fn disable_huge_pages() {
+    rustix::thread::disable_transparent_huge_pages(true).ok();
 }
 
 /// The assignment of threads to the allocator's arenas, each of which has a lock.
@@ -65,6 +76,7 @@ pub fn release_unused() {
 #[cfg(target_env = "gnu")]
 mod glibc {
     use super::Arenas;
+    use rustix::mm::{Advice, madvise};
     use std::ffi::{c_int, c_void};
     use std::ptr;
     use std::sync::atomic::{AtomicPtr, Ordering};
@@ -79,7 +91,7 @@ mod glibc {
     /// with use, up to 64 MiB.
     const MAX_SPARE_BYTES: c_int = 1 << 20;
 
-    /// The start of the main thread's arena, which ends at the program break.
+    /// The first page of the main thread's arena, which ends at the program break.
     static HEAP_START: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
     /// Sets the allocator's parameters, and records where the main thread's heap starts.
@@ -100,21 +112,34 @@ mod glibc {
         // SAFETY: the call takes no pointers. With one thread, the total size of the arenas is that
         // of the main one.
         let size = usize::try_from(unsafe { libc::mallinfo() }.arena).unwrap_or_default();
-        HEAP_START.store(program_break().wrapping_byte_sub(size), Ordering::Relaxed);
+        let start = program_break().wrapping_byte_sub(size);
+
+        // `madvise` needs an aligned address.
+        let first_page = start.wrapping_byte_sub(start.addr() % page_size());
+        HEAP_START.store(first_page, Ordering::Relaxed);
     }
 
-    /// Unlocks the main thread's heap and returns free pages to the kernel. The
-    /// heap stays unlocked.
+    /// Unlocks the main thread's heap and returns free pages to the kernel. The heap stays
+    /// unlocked, and gets no more huge pages.
     pub fn trim() {
         let start = HEAP_START.load(Ordering::Relaxed);
         if !start.is_null() {
-            // SAFETY: the call neither reads nor writes the range.
-            unsafe { libc::munlock(start, program_break().addr().saturating_sub(start.addr())) };
+            let length = program_break().addr().saturating_sub(start.addr());
+            // SAFETY: the calls change only the attributes of the range, not its contents.
+            unsafe {
+                libc::munlock(start, length);
+                madvise(start, length, Advice::LinuxNoHugepage).ok();
+            }
         }
 
         // SAFETY: the call takes no pointers. It locks one arena at a time, and discards only free
         // pages.
         unsafe { libc::malloc_trim(0) };
+    }
+
+    fn page_size() -> usize {
+        // SAFETY: the call takes no pointers.
+        usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(1)
     }
 
     /// Returns the current end of the main thread's heap.

@@ -101,6 +101,7 @@ const FULL_BOOTS: &[Boot] = &[
         checks: checks![
             node::reload_changes_services_and_keeps_connections,
             node::memory_is_locked_again_after_a_reload,
+            node::heaps_get_no_huge_pages,
             node::restart_in_place_keeps_a_dead_server_out,
             node::start_after_kill_removes_stale_services,
             node::large_table_is_complete_before_the_gate_opens,

@@ -116,6 +116,15 @@ pub fn memory_is_locked_again_after_a_reload(dir: &Path) -> Result<()> {
     wait_until("the heap to be locked", || process.has_locked_heap())
 }
 
+/// The guest's kernel uses huge pages by default, and would fill the trimmed heaps again.
+pub fn heaps_get_no_huge_pages(dir: &Path) -> Result<()> {
+    let (_network, mut daemon) = start_serving(dir)?;
+    let process = daemon.process()?;
+    wait_until("huge pages to be disabled", || {
+        !process.heap_permits_huge_pages()
+    })
+}
+
 pub fn reload_changes_services_and_keeps_connections(dir: &Path) -> Result<()> {
     const NEW_SERVICES: &str = r#"
         [ipvs]

@@ -103,13 +103,21 @@ impl Process {
     /// proc_pid_smaps(5).
     #[must_use]
     pub fn has_locked_heap(&self) -> bool {
-        let is_locked = |mapping: &str| {
-            let flags = mapping.lines().find(|line| line.starts_with("VmFlags:"));
-            flags.is_some_and(|flags| flags.split(' ').any(|flag| flag == "lo"))
-        };
+        let is_locked = |mapping: &str| has_vm_flag(mapping, "lo");
         self.process_tree().into_iter().any(|id| {
             let smaps = fs::read_to_string(format!("/proc/{id}/smaps")).unwrap_or_default();
             smaps.contains("[heap]") && smaps.split("[heap]").skip(1).all(is_locked)
+        })
+    }
+
+    /// Whether transparent huge pages are permitted at the start of any process's main heap.
+    #[must_use]
+    pub fn heap_permits_huge_pages(&self) -> bool {
+        self.process_tree().into_iter().any(|id| {
+            let smaps = fs::read_to_string(format!("/proc/{id}/smaps")).unwrap_or_default();
+            let heap = smaps.split("[heap]").nth(1);
+            status_field(&format!("/proc/{id}"), "THP_enabled:") == Some(1)
+                && heap.is_some_and(|mapping| !has_vm_flag(mapping, "nh"))
         })
     }
 
@@ -146,6 +154,12 @@ impl Process {
             .flat_map(move |id| fs::read_dir(format!("/proc/{id}/{dir}")));
         listings.flatten().flatten()
     }
+}
+
+/// Whether the first `VmFlags` line in a part of `/proc/PID/smaps` has `flag`.
+fn has_vm_flag(smaps: &str, flag: &str) -> bool {
+    let flags = smaps.lines().find(|line| line.starts_with("VmFlags:"));
+    flags.is_some_and(|flags| flags.split(' ').any(|known| known == flag))
 }
 
 fn executable(id: u32) -> Option<PathBuf> {

@@ -72,6 +72,7 @@ pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
 
 fn run_process(ipvs: IpvsMode) -> Result<()> {
     memory::configure_allocator(memory::Arenas::PerThread);
+    memory::disable_huge_pages();
     privsep::attach().context("only the supervisor can start the daemon; use `hamesh run`")?;
     // Executing /proc/self/exe has named the process `exe`.
     rustix::thread::set_name(c"hamesh-daemon")?;

@@ -35,6 +35,8 @@
 //! use. The kernel does not discard locked pages, so [`hamesh_kernel::memory`] unlocks the main
 //! thread's heap while it trims it. The other heaps keep their free pages. Give work that needs a
 //! lot of temporary memory to [`hamesh_kernel::main_thread`].
+//!
+//! The daemon uses no transparent huge pages, which would fill the trimmed heap and the stacks.
 
 pub mod backup;
 mod candidate;
