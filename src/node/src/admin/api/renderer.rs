@@ -26,6 +26,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const CPU_SHARE_DIVISOR: u32 = 4;
 /// How long unused CPU time is saved up, so that an occasional request does not have to wait.
 const BURST_PERIOD: Duration = Duration::from_secs(2);
+/// The most jobs that queue up during a pause, including those of clients that have disconnected.
+/// Further clients wait with their job, which is dropped with their connection.
+const MAX_QUEUED_JOBS: usize = 128;
 /// Rendering pauses while the pages that clients still receive exceed this size.
 const MAX_SENDING_BYTES: usize = 32 << 20;
 /// After this time, a page that keeps rendering paused is freed, and its remaining clients are
@@ -68,11 +71,11 @@ impl Page {
 
 /// A handle to a thread that renders one page at a time, and exits with the last handle.
 #[derive(Clone)]
-pub(super) struct Renderer(mpsc::UnboundedSender<Job>);
+pub(super) struct Renderer(mpsc::Sender<Job>);
 
 impl Renderer {
     pub(super) fn start(thread_name: &str) -> io::Result<Self> {
-        let (jobs, receiver) = mpsc::unbounded_channel();
+        let (jobs, receiver) = mpsc::channel(MAX_QUEUED_JOBS);
         thread::spawn(thread_name, move || run(receiver))?;
         Ok(Self(jobs))
     }
@@ -90,7 +93,7 @@ impl Renderer {
             render: Box::pin(render),
             reply,
         };
-        self.0.send(job).ok();
+        self.0.send(job).await.ok();
 
         let page = response
             .await
@@ -115,7 +118,7 @@ impl Renderer {
 }
 
 /// Renders the queued jobs in order, pausing as needed to stay within the CPU and memory limits.
-async fn run(mut jobs: mpsc::UnboundedReceiver<Job>) {
+async fn run(mut jobs: mpsc::Receiver<Job>) {
     let mut waiting = VecDeque::<Job>::new();
     let mut sending = PagesInFlight::default();
     let mut budget = CpuBudget::new();
@@ -162,10 +165,7 @@ fn take_equal_jobs(waiting: &mut VecDeque<Job>, key: &str) -> VecDeque<Job> {
 
 /// Waits for the next job, and meanwhile frees the pages that have been sent. Returns `None` once
 /// all handles are dropped.
-async fn wait_for_job(
-    jobs: &mut mpsc::UnboundedReceiver<Job>,
-    sending: &mut PagesInFlight,
-) -> Option<Job> {
+async fn wait_for_job(jobs: &mut mpsc::Receiver<Job>, sending: &mut PagesInFlight) -> Option<Job> {
     loop {
         let remaining_bytes = sending.release_sent();
         let poll_interval = if remaining_bytes == 0 {
@@ -261,6 +261,7 @@ mod tests {
     use super::*;
     use axum::body::to_bytes;
     use futures_util::FutureExt;
+    use std::future::pending;
     use std::sync::atomic::{AtomicU8, Ordering};
 
     async fn read(response: Result<Response, ApiError>) -> Result<Bytes, axum::Error> {
@@ -297,6 +298,27 @@ mod tests {
         };
         let (slow, later) = tokio::join!(slow, later);
         assert_eq!((read(slow).await.unwrap()[0], later), (0, vec![1, 2, 1]));
+    }
+
+    #[test]
+    fn disconnected_clients_leave_a_bounded_number_of_jobs() {
+        let renderer = Renderer::start("test").unwrap();
+        let (started, has_started) = oneshot::channel();
+        let endless = async {
+            started.send(()).unwrap();
+            pending().await
+        };
+        let mut blocker = Box::pin(renderer.respond(String::new(), "", endless));
+        assert!((&mut blocker).now_or_never().is_none());
+        has_started.blocking_recv().unwrap();
+
+        let captured = Arc::new(Vec::new());
+        for _ in 0..2 * MAX_QUEUED_JOBS {
+            let page = captured.clone();
+            let request = renderer.respond(String::new(), "", async move { Ok(page.to_vec()) });
+            assert!(request.now_or_never().is_none());
+        }
+        assert_eq!(Arc::strong_count(&captured) - 1, MAX_QUEUED_JOBS);
     }
 
     #[tokio::test]
