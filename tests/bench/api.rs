@@ -8,16 +8,18 @@ mod testbed;
 
 use crate::status::Snapshot;
 use anyhow::{Context, Result, ensure};
-use clap::value_parser;
+use clap::{Parser, value_parser};
 use clients::{Load, Route, RouteStats};
 use hamesh_lab::host::Process;
+use hamesh_lab::usage::mib;
 use hamesh_lab::workdir::with_fresh_dir;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 use testbed::{Size, Testbed};
 
-#[derive(clap::Args, Debug)]
+#[derive(Parser, Debug)]
 pub struct Options {
     #[command(flatten)]
     size: Size,
@@ -39,17 +41,44 @@ pub struct Options {
 const MAX_GROWTH_PERCENT: u64 = 10;
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The memory of lb1 in one round, in KiB.
+struct RoundMemory {
+    peak: u64,
+    /// After the time without load.
+    after: u64,
+}
+
+/// The highest memory use of the node that the clients use.
+pub struct PeakMemory {
+    pub servers: u32,
+    pub clients: u32,
+    pub mib: f64,
+}
+
 pub fn run(options: &Options) -> Result<()> {
-    with_fresh_dir("bench-api", |dir| {
-        println!("3 nodes, {}; {} clients", options.size, options.clients);
-        let start = Instant::now();
-        let testbed = Testbed::start(dir, options.size)?;
-        println!("the cluster is ready after {:.0?}", start.elapsed());
-        measure(options, &testbed)
+    with_fresh_dir("bench-api", |dir| verify_memory(&measure(dir, options)?))
+}
+
+/// Runs the load with the default options.
+pub fn measure_peak_memory(dir: &Path) -> Result<PeakMemory> {
+    let options = Options::try_parse_from(["api"])?;
+    let rounds = measure(dir, &options)?;
+    let peak = rounds.iter().map(|round| round.peak).max();
+    Ok(PeakMemory {
+        servers: options.size.servers,
+        clients: options.clients,
+        mib: mib(peak.context("no round has run")? << 10),
     })
 }
 
-fn measure(options: &Options, testbed: &Testbed) -> Result<()> {
+/// Starts the cluster and runs the rounds. Fails if the load disturbs the cluster, or if a route
+/// never responds.
+fn measure(dir: &Path, options: &Options) -> Result<Vec<RoundMemory>> {
+    println!("3 nodes, {}; {} clients", options.size, options.clients);
+    let launch = Instant::now();
+    let testbed = Testbed::start(dir, options.size)?;
+    println!("the cluster is ready after {:.0?}", launch.elapsed());
+
     let daemon = testbed.daemon()?;
     let before = testbed.snapshot()?;
     let start = Instant::now();
@@ -59,7 +88,7 @@ fn measure(options: &Options, testbed: &Testbed) -> Result<()> {
     );
     println!("round   peak, MiB   after, MiB   CPU, % of a core");
     let mut stats = BTreeMap::new();
-    let mut memory_after = Vec::new();
+    let mut rounds = Vec::new();
     for round in 1..=options.rounds {
         let (round_start, cpu_before) = (Instant::now(), daemon.cpu_time());
         let load = Load {
@@ -78,16 +107,15 @@ fn measure(options: &Options, testbed: &Testbed) -> Result<()> {
             peak >> 10,
             after >> 10
         );
-        memory_after.push(after);
+        rounds.push(RoundMemory { peak, after });
     }
+
     print_response_times(&mut stats);
-    let stability = verify_stability(testbed, &before, start);
-    let memory = verify_memory(&memory_after);
-    stability.and(memory)?;
+    verify_stability(&testbed, &before, start)?;
     for (route, stats) in stats {
         ensure!(!stats.times.is_empty(), "no request to {route} succeeded");
     }
-    Ok(())
+    Ok(rounds)
 }
 
 fn print_response_times(stats: &mut BTreeMap<Route, RouteStats>) {
@@ -160,14 +188,12 @@ fn verify_stability(testbed: &Testbed, before: &Snapshot, start: Instant) -> Res
 }
 
 /// The first round fills caches and starts threads, so it is the baseline.
-fn verify_memory(after_rounds: &[u64]) -> Result<()> {
-    let (first, last) = after_rounds
-        .first()
-        .zip(after_rounds.last())
-        .context("no round has run")?;
+fn verify_memory(rounds: &[RoundMemory]) -> Result<()> {
+    let first = rounds.first().context("no round has run")?.after;
+    let last = rounds.last().context("no round has run")?.after;
     println!(
         "memory growth from the first round to the last: {:+.1} %",
-        (*last as f64 / *first as f64 - 1.0) * 100.0
+        (last as f64 / first as f64 - 1.0) * 100.0
     );
     ensure!(
         last * 100 <= first * (100 + MAX_GROWTH_PERCENT),

@@ -7,6 +7,7 @@
 mod change;
 mod chart;
 mod checks;
+mod clients;
 mod figure;
 mod guest;
 mod idle;
@@ -32,7 +33,7 @@ pub struct Options {
     /// Write the results of these rows into the manual's table and chart
     #[arg(long)]
     publish: bool,
-    /// Duration of each steady-state measurement; `change` has a fixed duration
+    /// Duration of each steady-state measurement; `clients` and `change` have fixed durations
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// On a kernel without IPVS, skip the comparisons in the virtual machine
@@ -80,6 +81,8 @@ enum Row {
     Checks,
     /// Memory with 37,205 real servers, after the start and after many reloads
     Table,
+    /// Peak memory with 37,205 real servers and 20 API clients
+    Clients,
     /// CPU time when one server changes its state, among 100 and among 37,205
     Change,
     /// CPU, advertisement spacing and failback time with many virtual routers
@@ -100,6 +103,7 @@ impl Row {
             Self::Idle => idle::measure(dir, options.window()),
             Self::Checks => checks::measure(dir, options),
             Self::Table => table::measure(dir, options),
+            Self::Clients => clients::measure(dir),
             Self::Change => change::measure(dir),
             Self::Routers => routers::measure(dir, options),
             Self::Sharing => sharing::measure(dir, options),

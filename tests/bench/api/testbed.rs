@@ -45,7 +45,7 @@ pub struct Size {
     services: u32,
     /// Number of real servers, divided among the services
     #[arg(long, default_value_t = 37_205, value_parser = value_parser!(u32).range(1..=1_000_000))]
-    servers: u32,
+    pub servers: u32,
     /// Time between two checks of a server by one director
     #[arg(long, default_value = "20s")]
     check_interval: humantime::Duration,
