@@ -16,13 +16,14 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_state::command::Family;
 use hamesh_vrrp::conflict::{Conflict, ConflictDetector};
+use hamesh_vrrp::deadline::Deadline;
 use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::reachability::Probe;
 use hamesh_vrrp::router;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The duration of one pass over all VIPs, as far as [`MIN_INTERVAL`] allows.
+/// The longest duration of one pass over all VIPs, as far as [`MIN_INTERVAL`] allows.
 const PASS_DURATION: Duration = Duration::from_millis(500);
 /// The minimum time between two probes, and between two verifications of a suspect.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,9 +34,9 @@ pub(super) struct Conflicts {
     detector: ConflictDetector,
     /// The VIPs that remain to be probed in this pass.
     pass: Vec<ProbedVip>,
-    /// The time between two probes of this pass.
+    /// The time between two probes of this pass, unless [`MIN_INTERVAL`] is longer.
     interval: Duration,
-    probe_at: Option<LeaseInstant>,
+    probe_at: Option<Deadline>,
     /// The suspect to verify at `verify_at`. Keeping only the latest bounds the cost of a flood.
     suspect: Option<SuspectedConflict>,
     verify_at: Option<LeaseInstant>,
@@ -50,7 +51,8 @@ struct ProbedVip {
 impl Conflicts {
     /// Starts probing. It stops by itself when no instance is MASTER.
     pub(super) fn start_probing(&mut self, cx: &Context) {
-        self.probe_at.get_or_insert(cx.now() + MIN_INTERVAL);
+        self.probe_at
+            .get_or_insert(Deadline::exact(cx.now() + MIN_INTERVAL));
     }
 
     /// Records a suspect if `packet` maps a VIP of a MASTER instance to an unknown MAC address.
@@ -129,7 +131,7 @@ impl Conflicts {
     }
 
     pub(super) fn next_deadlines(&self) -> [Option<LeaseInstant>; 2] {
-        [self.probe_at, self.verify_at]
+        [self.probe_at.map(Deadline::latest), self.verify_at]
     }
 
     /// Requests the verification of the suspect, and sends the next probe, if they are due.
@@ -142,7 +144,8 @@ impl Conflicts {
             cx.emit(Action::VerifyConflict(suspect));
         }
 
-        if cx.take_expired(&mut self.probe_at) {
+        if self.probe_at.is_some_and(|at| at.is_due(cx.now())) {
+            self.probe_at = None;
             self.probe_next(cx, instances);
         }
     }
@@ -166,7 +169,7 @@ impl Conflicts {
         }
 
         let count = u32::try_from(self.pass.len()).unwrap_or(u32::MAX);
-        self.interval = MIN_INTERVAL.max(PASS_DURATION / count.max(1));
+        self.interval = PASS_DURATION / count.max(1);
     }
 
     /// Probes the next VIP, unless its instance has left MASTER since the pass started.
@@ -178,7 +181,8 @@ impl Conflicts {
         let Some(vip) = self.pass.pop() else {
             return;
         };
-        self.probe_at = Some(cx.now() + self.interval);
+        let next = Deadline::with_slack(cx.now(), self.interval);
+        self.probe_at = Some(next.not_before(cx.now() + MIN_INTERVAL));
 
         if let Some(instance) = instances.get(&vip.instance)
             && instance.is_master()

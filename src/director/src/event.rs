@@ -42,7 +42,7 @@ pub struct KnownRevision {
 /// An input to the director.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The director's deadline has been reached.
+    /// The director's deadline has been reached, or the caller is awake for another reason.
     Tick,
     /// An operation has finished.
     Completed(OperationId, Result<(), HostError>),

@@ -126,7 +126,8 @@ pub struct Setup {
 /// The state machine of one director.
 ///
 /// Queue inputs with [`Self::handle_event`], then call [`Self::poll_action`] until it returns
-/// `None`. Send [`Event::Tick`] at [`Self::next_deadline`].
+/// `None`. Send [`Event::Tick`] at [`Self::next_deadline`]. An earlier tick runs the probes that
+/// are almost due, which then need no wake-up of their own.
 pub struct Director {
     // The event loop.
     node: NodeId,

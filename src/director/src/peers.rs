@@ -23,6 +23,7 @@ use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId};
 use hamesh_state::state::State;
+use hamesh_vrrp::deadline::Deadline;
 use hamesh_vrrp::reachability::{PeerPort, ProbeTargets, ReachabilityMonitor, StandbyView};
 use hamesh_vrrp::router;
 use std::collections::{BTreeMap, BTreeSet};
@@ -208,7 +209,10 @@ impl Peers {
 
     /// When the next round of probes or the next publication is due.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        let rounds = self.lans.values().map(|lan| lan.monitor.next_deadline());
+        let rounds = self
+            .lans
+            .values()
+            .map(|lan| lan.monitor.next_deadline().map(Deadline::latest));
         let publication = self.stale.then_some(self.next_publication);
         earliest(rounds.chain([publication]))
     }
@@ -239,7 +243,7 @@ impl Peers {
     fn send_probes(&mut self, cx: &mut Context) {
         for (id, lan) in &mut self.lans {
             if let Some(deadline) = lan.monitor.next_deadline()
-                && cx.now().reached(deadline)
+                && deadline.is_due(cx.now())
             {
                 let all_replied_before = lan.all_replied;
                 lan.start_round(cx, &id.interface, &self.vips);

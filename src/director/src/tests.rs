@@ -658,7 +658,8 @@ fn vrid_is_scoped_to_its_interface_and_family() {
 
 #[test]
 fn conflict_probes_cover_all_vips_at_a_bounded_rate() {
-    for (count, per_second) in [(1, 2), (5, 10), (100, 20)] {
+    // In six seconds. A single probe shares every second renewal's wake-up.
+    for (count, expected) in [(1, 15), (5, 60), (100, 120)] {
         let mut test = Fixture::running(&vip("a", 1, &(1..=count).collect::<Vec<_>>()));
         test.send(Event::Tick);
         let targets = test.actions.iter().filter_map(|action| {
@@ -670,7 +671,7 @@ fn conflict_probes_cover_all_vips_at_a_bounded_rate() {
         });
         assert_eq!(targets.collect::<BTreeSet<_>>(), test.assigned);
         assert!(
-            test.count("Probe").abs_diff(per_second * 6) <= 1,
+            test.count("Probe").abs_diff(expected) <= 1,
             "{count} addresses"
         );
     }

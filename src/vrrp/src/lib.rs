@@ -15,6 +15,7 @@ pub mod ah;
 pub mod arp;
 pub mod checksum;
 pub mod conflict;
+pub mod deadline;
 mod election;
 pub mod guard;
 pub mod hmac;

@@ -8,6 +8,7 @@
 //! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay
 //! for packet loss.
 
+use super::deadline::Deadline;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_model::address::Mac;
@@ -16,10 +17,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The length of a round. Rounds follow each other without a pause while a result is pending.
+/// The length of a round, unless all peers reply earlier. Rounds follow each other without a pause
+/// while a result is pending.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
-/// The pause between rounds while no result is pending.
-const IDLE_PAUSE: Duration = Duration::from_millis(400);
+/// The longest time from the start of one round to the next, while no result is pending.
+const IDLE_PERIOD: Duration = Duration::from_millis(500);
 /// Consecutive rounds without a reply that indicate a failure.
 const FAILURE_ROUNDS: u32 = 6;
 /// The number of a peer's missed rounds in which another host must reply, before the failure is
@@ -136,9 +138,9 @@ pub struct ReachabilityMonitor {
     scan_requested: bool,
 
     /// The end of the current round or pause.
-    deadline: LeaseInstant,
-    /// Whether a round is in progress, rather than a pause.
-    round_open: bool,
+    deadline: Deadline,
+    /// The start of the round in progress. `None` during a pause.
+    round_start: Option<LeaseInstant>,
     /// Whether any host has replied in the current round.
     replied_in_round: bool,
     /// Whether any host has ever replied.
@@ -158,7 +160,7 @@ impl ReachabilityMonitor {
         }
 
         if peers.is_empty() {
-            self.round_open = false;
+            self.round_start = None;
             self.silent_rounds = 0;
         }
     }
@@ -208,6 +210,14 @@ impl ReachabilityMonitor {
             self.replied_in_round = true;
             self.silent_rounds = 0;
         }
+
+        // The round has nothing left to wait for, and its timeout would only cost a wake-up.
+        if let Some(start) = self.round_start
+            && self.peers.values().all(|peer| peer.replied_in_round)
+        {
+            self.finish_round();
+            self.deadline = Deadline::with_slack(start, IDLE_PERIOD);
+        }
     }
 
     /// Remembers a host that is not a peer. A reply during a search makes it the responder.
@@ -228,7 +238,7 @@ impl ReachabilityMonitor {
     }
 
     /// When [`Self::poll`] is due. A director without peers sends no probes.
-    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+    pub fn next_deadline(&self) -> Option<Deadline> {
         (!self.peers.is_empty()).then_some(self.deadline)
     }
 
@@ -236,22 +246,20 @@ impl ReachabilityMonitor {
     pub fn poll(&mut self, now: LeaseInstant) -> Vec<Probe> {
         let is_due = self
             .next_deadline()
-            .is_some_and(|deadline| now.reached(deadline));
+            .is_some_and(|deadline| deadline.is_due(now));
         if !is_due {
             return Vec::new();
         }
 
-        if self.round_open {
-            self.round_open = false;
+        if let Some(start) = self.round_start {
             self.finish_round();
             if !self.is_result_pending() {
-                self.deadline = now + IDLE_PAUSE;
+                self.deadline = Deadline::with_slack(start, IDLE_PERIOD);
                 return Vec::new();
             }
         }
 
-        self.deadline = now + REPLY_TIMEOUT;
-        self.start_round()
+        self.start_round(now)
     }
 
     /// Returns whether fresh [`ProbeTargets`] are needed, and clears the request.
@@ -361,6 +369,7 @@ impl ReachabilityMonitor {
 
     /// Counts the round as missed for each peer that has not replied, and as silent if no host has.
     fn finish_round(&mut self) {
+        self.round_start = None;
         if !self.replied_in_round {
             self.silent_rounds = self.silent_rounds.saturating_add(1);
         }
@@ -381,8 +390,9 @@ impl ReachabilityMonitor {
     }
 
     /// Starts a round, and returns its probes: for the peers and, if they are silent, other hosts.
-    fn start_round(&mut self) -> Vec<Probe> {
-        self.round_open = true;
+    fn start_round(&mut self, now: LeaseInstant) -> Vec<Probe> {
+        self.round_start = Some(now);
+        self.deadline = Deadline::exact(now + REPLY_TIMEOUT);
         self.replied_in_round = false;
 
         let mut probes = Vec::new();

@@ -314,9 +314,8 @@ impl Executor {
         for packet in self.packets.take_batch() {
             deliver(&mut self.director, &mut self.tie_breaker, packet);
         }
-        if is_due(started, self.director.next_deadline()) {
-            self.director.handle_event(Event::Tick);
-        }
+        // Even before the director's deadline, so that its probes share this wake-up.
+        self.director.handle_event(Event::Tick);
 
         let end = started + TIME_SLICE;
         let mut now = started;

@@ -62,12 +62,21 @@ impl Director {
         })
     }
 
-    /// Runs while `reachable` reply to probes, and returns the sequence of distinct reports.
+    fn wake_at(&self) -> LeaseInstant {
+        self.monitor.next_deadline().unwrap().latest()
+    }
+
+    /// Runs while `reachable` reply to probes, and returns the sequence of distinct reports. Only
+    /// the monitor's own timer wakes the director, which gives the slowest detection.
     fn run(&mut self, millis: u64, reachable: &[u8]) -> Vec<LanReachability> {
         self.sent.clear();
         let mut reports = vec![self.report()];
         for _ in 0..millis / STEP_MS {
             self.now = self.now + Duration::from_millis(STEP_MS);
+            if !self.now.reached(self.wake_at()) {
+                continue;
+            }
+
             for probe in self.monitor.poll(self.now) {
                 self.sent.push(probe);
                 if let Some(&host) = reachable
@@ -109,6 +118,36 @@ fn dead_port_is_detected_in_time_at_both_ends() {
             assert_eq!(dead.monitor.own_report(), LanReachability::Isolated);
         }
     }
+}
+
+#[test]
+fn healthy_lan_needs_no_wake_up_between_renewals() {
+    let mut director = Director::new(&[STANDBY], &[]);
+    for _ in 0..50 {
+        for probe in director.monitor.poll(director.now) {
+            director
+                .monitor
+                .receive(probe.address, probe.mac.unwrap(), true);
+        }
+
+        director.now = director.now + Duration::from_millis(200);
+        assert!(!director.now.reached(director.wake_at()));
+    }
+    assert_eq!(director.report(), LanReachability::Holder);
+}
+
+#[test]
+fn other_wake_ups_do_not_shorten_the_wait_for_a_reply() {
+    let mut director = Director::new(&[STANDBY], &[]);
+    let start = director.now;
+    director.monitor.poll(start);
+    director
+        .monitor
+        .receive(address(STANDBY), [STANDBY; 6], true);
+
+    let almost_over = start + (REPLY_TIMEOUT - Duration::from_millis(1));
+    assert_eq!(director.monitor.poll(almost_over), []);
+    assert_eq!(director.monitor.poll(start + REPLY_TIMEOUT).len(), 2);
 }
 
 #[test]
