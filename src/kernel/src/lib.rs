@@ -1,5 +1,5 @@
 //! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child
-//! processes, scheduling, memory and the watchdog.
+//! processes, scheduling, timers, memory and the watchdog.
 
 pub mod address;
 mod error;
@@ -22,6 +22,7 @@ pub mod sysctl;
 #[cfg(test)]
 mod tests;
 pub mod thread;
+pub mod timer;
 pub mod watchdog;
 
 pub use error::KernelError;

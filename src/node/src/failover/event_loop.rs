@@ -14,6 +14,7 @@ use hamesh_fencing::grantor::Losses;
 use hamesh_fencing::grantor::{self, LogProgress};
 use hamesh_fencing::tie_breaker;
 use hamesh_gate::{Gate, lease_now};
+use hamesh_kernel::timer::Timer;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_mesh::transport::{ConnectionTiming, Datagram, LeaseEndpoint, PeerConnectivity};
 use hamesh_raft::{RaftStatus, ReplicationStatus};
@@ -23,7 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::sleep;
+
+/// The loop sleeps this much beyond a deadline, so that close deadlines share a wake-up.
+const TIMER_SLACK: Duration = Duration::from_millis(1);
 
 /// A request from another thread.
 pub(super) enum Command {
@@ -120,6 +123,7 @@ impl EventLoop {
         self.on_raft_status();
         self.on_connectivity();
 
+        let mut timer = Timer::default();
         loop {
             self.do_work();
             if self.sleep_time(lease_now()).is_zero() {
@@ -141,9 +145,8 @@ impl EventLoop {
                     None => return,
                 },
                 Some(()) = OptionFuture::from(self.executor.as_mut().map(Executor::receive)) => {}
-                // Even a sleep of zero can wait for the next tick of the timer.
                 () = std::future::ready(()), if timeout.is_zero() => {}
-                () = sleep(timeout) => {}
+                () = timer.sleep(timeout.saturating_add(TIMER_SLACK)) => {}
             }
         }
     }

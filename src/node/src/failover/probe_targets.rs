@@ -12,6 +12,7 @@ use hamesh_director::LanId;
 use hamesh_gossip::{Facts, Gossip};
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
+use hamesh_kernel::timer::Timer;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId, Role};
@@ -26,11 +27,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until};
 
-/// The pause after each scan, which limits the rate of requested scans.
+/// The shortest pause after a scan, which limits the rate of requested scans.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(200);
-/// The time after that pause until the next scan, if none is requested.
+/// The time until the next scan, if none is requested.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The most addresses in one list that is published by gossip.
 const MAX_SHARED_ADDRESSES: usize = 16;
@@ -62,6 +63,7 @@ impl Scanner {
         requests: Arc<Notify>,
         report: impl Fn(BTreeMap<LanId, ProbeTargets>),
     ) {
+        let mut timer = Timer::default();
         let mut failing = false;
         loop {
             match self.scan().await {
@@ -77,8 +79,11 @@ impl Scanner {
                 }
             }
 
-            sleep(MIN_SCAN_INTERVAL).await;
-            timeout(IDLE_SCAN_INTERVAL, requests.notified()).await.ok();
+            let earliest_scan = Instant::now() + MIN_SCAN_INTERVAL;
+            tokio::select! {
+                () = requests.notified() => sleep_until(earliest_scan).await,
+                () = timer.sleep(IDLE_SCAN_INTERVAL) => {}
+            }
         }
     }
 

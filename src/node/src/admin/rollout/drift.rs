@@ -5,8 +5,8 @@ use super::context::Rollout;
 use crate::cluster::settings::publish_digests;
 use crate::host::privsep::{self, Request};
 use hamesh_kernel::main_thread;
+use hamesh_kernel::timer::Timer;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// How often the configuration files are compared with the running configuration. The first wait
 /// gives the installer or an operator time to finish writing and reloading.
@@ -40,8 +40,9 @@ pub async fn run(rollout: &Rollout) {
 
 /// Keeps the status up to date with any configuration file that has changed since it was loaded.
 async fn watch_files(rollout: &Rollout) {
+    let mut timer = Timer::default();
     loop {
-        sleep(FILE_POLL_INTERVAL).await;
+        timer.sleep(FILE_POLL_INTERVAL).await;
 
         let edited = privsep::call(&Request::FindEditedFile)
             .await

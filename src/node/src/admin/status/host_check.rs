@@ -4,6 +4,7 @@ use crate::host::privsep;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_gate::{TABLE_NAME, flowtables, is_mesh_untracked};
 use hamesh_kernel::address::Addresses;
+use hamesh_kernel::timer::Timer;
 use hamesh_kernel::{link, thread};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The pause between two checks stays within these limits.
-const MIN_INTERVAL: Duration = Duration::from_secs(2);
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause is this many times the duration of a check, which limits the CPU time on a host
 /// with many addresses.
@@ -106,6 +107,7 @@ pub fn start(
 }
 
 async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<HostFinding>>) {
+    let mut timer = Timer::default();
     while !output.is_closed() {
         let start = Instant::now();
         let current = config.borrow().clone();
@@ -124,7 +126,7 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
         }
 
         let pause = (start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        tokio::time::sleep(pause).await;
+        timer.sleep(pause).await;
     }
 }
 
