@@ -26,6 +26,15 @@ const MAX_MESSAGES_PER_PROBE: usize = 1024;
 /// Longer frames are truncated. The parsers need only the start of a frame.
 const RECEIVE_BUFFER_BYTES: usize = 128;
 
+/// Selects the ARP or NDP frames that a socket receives. Each frame belongs to one of the two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Frames {
+    /// All replies, and the requests to a broadcast or multicast MAC address.
+    RepliesAndBroadcasts,
+    /// The requests to a single MAC address, such as the probes of other directors.
+    UnicastRequests,
+}
+
 /// Sends and receives ARP or NDP. It never blocks on sending, nor receives this host's own packets.
 #[derive(Debug)]
 pub struct NeighbourSocket {
@@ -34,11 +43,11 @@ pub struct NeighbourSocket {
 }
 
 impl NeighbourSocket {
-    /// Opens a socket on `interface`.
+    /// Opens a socket that receives `frames` on `interface`.
     ///
     /// # Errors
     /// `PermissionDenied` without CAP_NET_RAW; `NotFound` if the interface does not exist.
-    pub fn open(interface: &str, family: Family) -> io::Result<Self> {
+    pub fn open(interface: &str, family: Family, frames: Frames) -> io::Result<Self> {
         let ethertype = match family {
             Family::V4 => arp::ETHERTYPE,
             Family::V6 => ndp::ETHERTYPE,
@@ -49,9 +58,7 @@ impl NeighbourSocket {
             Type::RAW.nonblocking().cloexec(),
             Some(protocol),
         )?;
-        if family == Family::V6 {
-            socket.attach_filter(&ndp_filter())?;
-        }
+        socket.attach_filter(&filter(family, frames))?;
 
         // The address has protocol 0, so binding to it keeps the socket's protocol.
         let address = link_address(interface)?.ok_or(io::ErrorKind::NotFound)?;
@@ -159,36 +166,61 @@ fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
     Ok(entries.find_map(|entry| entry.address?.as_link_addr().copied()))
 }
 
-/// Returns a classic BPF program that accepts only neighbour solicitations and advertisements.
+/// Returns a classic BPF program that accepts only `frames`.
 ///
-/// Without it, all load-balanced IPv6 traffic would wake the receiver.
-fn ndp_filter() -> [SockFilter; 7] {
-    // The opcodes `BPF_LD | BPF_B | BPF_ABS`, `BPF_JMP | BPF_JEQ | BPF_K` and `BPF_RET | BPF_K`.
+/// An IPv6 socket would otherwise also receive all load-balanced traffic.
+fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
+    // The opcodes `BPF_LD | BPF_B | BPF_ABS`, `BPF_JMP | BPF_JEQ | BPF_K`,
+    // `BPF_JMP | BPF_JSET | BPF_K` and `BPF_RET | BPF_K`.
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_EQUAL: u16 = 0x15;
+    const JUMP_IF_SET: u16 = 0x45;
     const RETURN: u16 = 0x06;
 
     // Offsets in an Ethernet frame without IPv6 extension headers.
+    const DESTINATION_MAC_OFFSET: u32 = 0;
+    const ARP_OPERATION_LOW_BYTE_OFFSET: u32 = 21;
     const NEXT_HEADER_OFFSET: u32 = 20;
     const ICMP_TYPE_OFFSET: u32 = 54;
+
+    /// Marks a broadcast or multicast MAC address, in its first byte.
+    const GROUP_BIT: u32 = 1;
 
     // A program returns the number of bytes to deliver.
     const ACCEPT: u32 = u32::MAX;
     const DROP: u32 = 0;
 
     // The arguments are the opcode, the number of instructions that a jump skips if its comparison
-    // is true and if it is false, and the operand.
-    [
-        // Drop the frame unless it is ICMPv6.
-        SockFilter::new(LOAD_BYTE, 0, 0, NEXT_HEADER_OFFSET),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 4, ndp::PROTOCOL.into()),
-        // Accept a solicitation or an advertisement, and drop all other types.
-        SockFilter::new(LOAD_BYTE, 0, 0, ICMP_TYPE_OFFSET),
-        SockFilter::new(JUMP_IF_EQUAL, 1, 0, ndp::SOLICITATION.into()),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 1, ndp::ADVERTISEMENT.into()),
-        SockFilter::new(RETURN, 0, 0, ACCEPT),
+    // is true and if it is false, and the operand. A request continues with the common part, and a
+    // reply jumps to `other_verdict`.
+    let mut program = match family {
+        Family::V4 => vec![
+            SockFilter::new(LOAD_BYTE, 0, 0, ARP_OPERATION_LOW_BYTE_OFFSET),
+            SockFilter::new(JUMP_IF_EQUAL, 0, 3, libc::ARPOP_REQUEST.into()),
+        ],
+        Family::V6 => vec![
+            // Drop the frame unless it is ICMPv6.
+            SockFilter::new(LOAD_BYTE, 0, 0, NEXT_HEADER_OFFSET),
+            SockFilter::new(JUMP_IF_EQUAL, 0, 7, ndp::PROTOCOL.into()),
+            // Drop it unless it is an advertisement or a solicitation.
+            SockFilter::new(LOAD_BYTE, 0, 0, ICMP_TYPE_OFFSET),
+            SockFilter::new(JUMP_IF_EQUAL, 4, 0, ndp::ADVERTISEMENT.into()),
+            SockFilter::new(JUMP_IF_EQUAL, 0, 4, ndp::SOLICITATION.into()),
+        ],
+    };
+
+    let (unicast_request_verdict, other_verdict) = match frames {
+        Frames::RepliesAndBroadcasts => (DROP, ACCEPT),
+        Frames::UnicastRequests => (ACCEPT, DROP),
+    };
+    program.extend([
+        SockFilter::new(LOAD_BYTE, 0, 0, DESTINATION_MAC_OFFSET),
+        SockFilter::new(JUMP_IF_SET, 1, 0, GROUP_BIT),
+        SockFilter::new(RETURN, 0, 0, unicast_request_verdict),
+        SockFilter::new(RETURN, 0, 0, other_verdict),
         SockFilter::new(RETURN, 0, 0, DROP),
-    ]
+    ]);
+    program
 }
 
 /// Probes the LAN of `interface`, and returns the MAC address of each host that uses one of
@@ -206,7 +238,8 @@ pub fn find_users(
     let Some(mac) = link_address(interface)?.and_then(|address| address.addr()) else {
         return Ok(users);
     };
-    let socket = NeighbourSocket::open(interface, Family::of(source))?;
+    let socket =
+        NeighbourSocket::open(interface, Family::of(source), Frames::RepliesAndBroadcasts)?;
 
     for _ in 0..PROBE_COUNT {
         for target in targets {

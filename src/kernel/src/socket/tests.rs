@@ -1,5 +1,6 @@
 //! Tests of the frames and sockets. Each socket test runs in its own pair of network namespaces.
 
+use super::Frames::{RepliesAndBroadcasts, UnicastRequests};
 use super::{Encapsulation, NeighbourSocket, ReceivedPacket, VrrpSocket};
 use crate::link::connect;
 use hamesh_model::address::Interface;
@@ -180,9 +181,9 @@ fn ndp_parser_accepts_only_complete_on_link_frames() {
 fn arp_reaches_peer_and_is_not_looped_back() {
     with_veth_pair(async |veth| {
         ip("link set eth0 address 02:00:00:00:00:01");
-        let local = NeighbourSocket::open("eth0", Family::V4).unwrap();
+        let local = NeighbourSocket::open("eth0", Family::V4, RepliesAndBroadcasts).unwrap();
         let peer = veth
-            .on_peer(|| NeighbourSocket::open("eth0", Family::V4))
+            .on_peer(|| NeighbourSocket::open("eth0", Family::V4, RepliesAndBroadcasts))
             .unwrap();
         local.announce(MAC, VIP.into(), false).unwrap();
         local.probe(MAC, LOCAL.into(), None, PEER.into()).unwrap();
@@ -211,8 +212,40 @@ fn arp_reaches_peer_and_is_not_looped_back() {
             PEER,
             "the first message must be the reply"
         );
-        let error = NeighbourSocket::open("eth9", Family::V4).unwrap_err();
+        let error = NeighbourSocket::open("eth9", Family::V4, RepliesAndBroadcasts).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn unicast_requests_are_separated_from_other_frames() {
+    with_veth_pair(async |veth| {
+        let (local_v6, peer_v6) = link_local(&veth).await;
+        let mac = eth0().await.mac.unwrap();
+
+        for (source, target, vip) in [
+            (IpAddr::from(LOCAL), IpAddr::from(PEER), IpAddr::from(VIP)),
+            (local_v6.into(), peer_v6.into(), VIP6.into()),
+        ] {
+            let open = move |frames| NeighbourSocket::open("eth0", Family::of(source), frames);
+            let [local, local_requests] =
+                [RepliesAndBroadcasts, UnicastRequests].map(|frames| open(frames).unwrap());
+            let [peer, peer_requests] = [RepliesAndBroadcasts, UnicastRequests]
+                .map(|frames| veth.on_peer(move || open(frames)).unwrap());
+
+            local.probe(mac, source, None, target).unwrap();
+            let reply = local.receive().await.unwrap();
+            assert_eq!(reply.reply_to, Some(source));
+            assert!(local_requests.try_receive().is_err());
+            assert_eq!(peer.receive().await.unwrap().claimed, source);
+            assert!(peer_requests.try_receive().is_err());
+
+            local.probe(mac, source, Some(reply.mac), target).unwrap();
+            local.announce(mac, vip, false).unwrap();
+            assert_eq!(peer_requests.receive().await.unwrap().claimed, source);
+            assert_eq!(peer.receive().await.unwrap().claimed, vip);
+        }
     });
 }
 
@@ -221,9 +254,9 @@ fn arp_reaches_peer_and_is_not_looped_back() {
 fn ndp_socket_receives_only_ndp() {
     with_veth_pair(async |veth| {
         let (source, neighbour) = link_local(&veth).await;
-        let local = NeighbourSocket::open("eth0", Family::V6).unwrap();
+        let local = NeighbourSocket::open("eth0", Family::V6, RepliesAndBroadcasts).unwrap();
         let peer = veth
-            .on_peer(|| NeighbourSocket::open("eth0", Family::V6))
+            .on_peer(|| NeighbourSocket::open("eth0", Family::V6, RepliesAndBroadcasts))
             .unwrap();
         // A packet that is not NDP. Multicast needs no address resolution.
         let sender =

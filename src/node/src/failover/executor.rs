@@ -311,6 +311,8 @@ impl Executor {
             return;
         }
 
+        self.packets
+            .read_unicast_requests(started, self.transmitter.sockets());
         for packet in self.packets.take_batch() {
             deliver(&mut self.director, &mut self.tie_breaker, packet);
         }

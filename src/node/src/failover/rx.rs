@@ -2,6 +2,9 @@
 //!
 //! Advertisements have a queue of their own, so an ARP flood cannot displace them. A full queue
 //! drops and counts packets.
+//!
+//! Unicast ARP and NDP requests, such as the other directors' probes, do not wake the thread. The
+//! kernel answers them, and they wait in a socket of their own until the thread is awake anyway.
 
 use super::cpu_budget::Work;
 use super::sockets::LinkSockets;
@@ -10,6 +13,8 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
 use hamesh_kernel::socket::{Encapsulation, NeighbourSocket, VrrpSocket};
 use hamesh_vrrp::advert::IpHeader;
+use hamesh_vrrp::neighbour::NeighbourMessage;
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,11 +28,19 @@ const QUEUE_CAPACITY: usize = 1024;
 /// The most packets that the director takes from each queue at a time.
 const PACKET_BATCH: usize = 64;
 const MAX_PACKET_LEN: usize = 65_535;
-/// While packets are frequent, a reader pauses for this long when its socket is empty, so that they
-/// share a wake-up.
-const ADVERT_BATCH_WINDOW: Duration = Duration::from_millis(1);
-/// Like [`ADVERT_BATCH_WINDOW`], for ARP and NDP.
-const NEIGHBOUR_BATCH_WINDOW: Duration = Duration::from_millis(10);
+const ADVERT_BATCHING: Batching = Batching {
+    window: Duration::from_millis(1),
+    max_burst: 0,
+};
+/// The replies to a round of probes are a short burst, after which a pause would add a wake-up.
+const NEIGHBOUR_BATCHING: Batching = Batching {
+    window: Duration::from_millis(10),
+    max_burst: 3,
+};
+/// The shortest time between two reads of the sockets for unicast requests.
+const REQUEST_READ_INTERVAL: Duration = Duration::from_millis(50);
+/// The most packets per read of such a socket, which is about as many as its buffer holds.
+const MAX_REQUESTS_PER_READ: usize = 256;
 /// A reader that gets this many packets within [`FLOOD_WINDOW`] pauses, and lets the kernel
 /// drop the excess.
 const FLOOD_THRESHOLD: u32 = 256;
@@ -43,22 +56,39 @@ pub(super) struct PacketQueues {
     neighbours: Queue,
     /// Whether a packet has left the queues since the last [`Self::take_work`].
     has_delivered: bool,
+    /// The earliest time at which [`Self::read_unicast_requests`] reads again.
+    next_request_read: LeaseInstant,
 }
 
 /// A bounded queue of packets, and the number of packets that did not fit.
 struct Queue {
-    sender: mpsc::Sender<Event>,
+    writer: QueueWriter,
     receiver: mpsc::Receiver<Event>,
-    dropped: Arc<AtomicU64>,
 }
 
 impl Default for Queue {
     fn default() -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        Self {
+        let writer = QueueWriter {
             sender,
-            receiver,
             dropped: Arc::default(),
+        };
+        Self { writer, receiver }
+    }
+}
+
+/// The sending end of a [`Queue`].
+#[derive(Clone)]
+struct QueueWriter {
+    sender: mpsc::Sender<Event>,
+    dropped: Arc<AtomicU64>,
+}
+
+impl QueueWriter {
+    /// Queues a packet, or counts it as dropped.
+    fn push(&self, packet: Event) {
+        if self.sender.try_send(packet).is_err() {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -84,6 +114,28 @@ impl PacketQueues {
             tasks.spawn(reader.read_neighbours(socket.clone()));
         }
         tasks
+    }
+
+    /// Queues the unicast requests that are waiting in `sockets`, unless they were read recently.
+    pub(super) fn read_unicast_requests(
+        &mut self,
+        now: LeaseInstant,
+        sockets: &BTreeMap<String, LinkSockets>,
+    ) {
+        if !now.reached(self.next_request_read) {
+            return;
+        }
+        self.next_request_read = now + REQUEST_READ_INTERVAL;
+
+        for (interface, sockets) in sockets {
+            for socket in &sockets.unicast_requests {
+                let messages = std::iter::from_fn(|| socket.try_receive().ok());
+                for message in messages.take(MAX_REQUESTS_PER_READ) {
+                    let packet = neighbour_event(interface, message, LeaseInstant::default());
+                    self.neighbours.writer.push(packet);
+                }
+            }
+        }
     }
 
     /// Waits for one packet. Cancel safe.
@@ -117,21 +169,32 @@ impl PacketQueues {
     }
 
     pub(super) fn dropped_adverts(&self) -> u64 {
-        self.adverts.dropped.load(Ordering::Relaxed)
+        self.adverts.writer.dropped.load(Ordering::Relaxed)
     }
 
     pub(super) fn dropped_neighbour_packets(&self) -> u64 {
-        self.neighbours.dropped.load(Ordering::Relaxed)
+        self.neighbours.writer.dropped.load(Ordering::Relaxed)
     }
+}
+
+/// While packets are frequent, a reader pauses when its socket is empty, so that they share a
+/// wake-up.
+#[derive(Clone, Copy)]
+struct Batching {
+    /// The length of the pause. Packets are frequent if they are less than this far apart.
+    window: Duration,
+    /// How many wake-ups may follow the first of a burst before the reader begins to pause.
+    max_burst: u32,
 }
 
 /// The task that moves the packets of one socket into a queue.
 struct Reader {
     interface: Arc<str>,
-    sender: mpsc::Sender<Event>,
-    dropped: Arc<AtomicU64>,
+    queue: QueueWriter,
     /// When the socket was last found empty, or the pause after that ended.
     idle_since: Instant,
+    /// The consecutive wake-ups that came within [`Batching::window`] of the previous one.
+    burst: u32,
     /// When [`Self::limit_rate`] began to count `packets_in_window`.
     window_start: Instant,
     packets_in_window: u32,
@@ -142,9 +205,9 @@ impl Reader {
         let now = Instant::now();
         Self {
             interface: interface.into(),
-            sender: queue.sender.clone(),
-            dropped: queue.dropped.clone(),
+            queue: queue.writer.clone(),
             idle_since: now,
+            burst: 0,
             window_start: now,
             packets_in_window: 0,
         }
@@ -156,7 +219,7 @@ impl Reader {
         loop {
             let received = match socket.try_receive(&mut buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.pause_if_busy(ADVERT_BATCH_WINDOW).await;
+                    self.pause_if_busy(ADVERT_BATCHING).await;
                     socket.receive(&mut buffer).await
                 }
                 received => received,
@@ -184,28 +247,27 @@ impl Reader {
             let received = match socket.try_receive() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     empty_at = read_at;
-                    self.pause_if_busy(NEIGHBOUR_BATCH_WINDOW).await;
+                    self.pause_if_busy(NEIGHBOUR_BATCHING).await;
                     socket.receive().await
                 }
                 received => received,
             };
 
-            let packet = received.map(|message| NeighbourPacket {
-                interface: self.interface.to_string(),
-                address: message.claimed,
-                mac: message.mac,
-                reply_to: message.reply_to,
-                tag: message.tag,
-                arrived_after: empty_at,
-            });
-            self.enqueue(packet.map(Event::Neighbour)).await;
+            let packet =
+                received.map(|message| neighbour_event(&self.interface, message, empty_at));
+            self.enqueue(packet).await;
         }
     }
 
-    /// Sleeps for `window` if the socket was also found empty less than `window` ago, so that the
-    /// next packets share a wake-up. After an isolated packet, a pause would only add a wake-up.
-    async fn pause_if_busy(&mut self, window: Duration) {
-        if self.idle_since.elapsed() < window {
+    /// Records that the socket is empty, and pauses if packets are frequent.
+    async fn pause_if_busy(&mut self, Batching { window, max_burst }: Batching) {
+        self.burst = if self.idle_since.elapsed() < window {
+            self.burst.saturating_add(1)
+        } else {
+            0
+        };
+
+        if self.burst > max_burst {
             sleep(window).await;
         }
         self.idle_since = Instant::now();
@@ -214,11 +276,7 @@ impl Reader {
     /// Queues a packet, or counts it as dropped. After a read error, pauses instead.
     async fn enqueue(&mut self, packet: io::Result<Event>) {
         match packet {
-            Ok(packet) => {
-                if self.sender.try_send(packet).is_err() {
-                    self.dropped.fetch_add(1, Ordering::Relaxed);
-                }
-            }
+            Ok(packet) => self.queue.push(packet),
             Err(error) => {
                 if error.kind() != ErrorKind::NetworkDown {
                     tracing::warn!(interface = %self.interface, %error, "cannot receive packets");
@@ -249,6 +307,21 @@ impl Reader {
     }
 }
 
+fn neighbour_event(
+    interface: &str,
+    message: NeighbourMessage,
+    arrived_after: LeaseInstant,
+) -> Event {
+    Event::Neighbour(NeighbourPacket {
+        interface: interface.to_owned(),
+        address: message.claimed,
+        mac: message.mac,
+        reply_to: message.reply_to,
+        tag: message.tag,
+        arrived_after,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -259,7 +332,7 @@ mod tests {
     async fn single_packet_is_charged_like_a_batch() {
         let mut queues = PacketQueues::default();
 
-        queues.adverts.sender.try_send(Event::Tick).unwrap();
+        queues.adverts.writer.push(Event::Tick);
         queues.recv().await.unwrap();
         assert_eq!(queues.take_batch().count(), 0);
         assert_eq!(queues.take_work(), Work::ReceivedPackets);
@@ -267,7 +340,7 @@ mod tests {
         assert_eq!(queues.take_batch().count(), 0);
         assert_eq!(queues.take_work(), Work::Timers);
 
-        queues.neighbours.sender.try_send(Event::Tick).unwrap();
+        queues.neighbours.writer.push(Event::Tick);
         assert_eq!(queues.take_batch().count(), 1);
         assert_eq!(queues.take_work(), Work::ReceivedPackets);
     }

@@ -2,7 +2,7 @@
 
 use super::error::FailoverError;
 use hamesh_director::LinkSpec;
-use hamesh_kernel::socket::{Encapsulation, NeighbourSocket, VrrpSocket};
+use hamesh_kernel::socket::{Encapsulation, Frames, NeighbourSocket, VrrpSocket};
 use hamesh_kernel::sysctl;
 use hamesh_model::address::Interface;
 use hamesh_state::command::Family;
@@ -19,6 +19,8 @@ pub(super) struct LinkSockets {
     pub(super) ah: Option<Arc<VrrpSocket>>,
     /// The ARP socket for IPv4, and the NDP socket for IPv6.
     pub(super) neighbour: BTreeMap<Family, Arc<NeighbourSocket>>,
+    /// The sockets that receive the unicast requests in place of `neighbour`.
+    pub(super) unicast_requests: Vec<NeighbourSocket>,
     /// Whether the sockets are never read. A virtual MAC device receives through its parent.
     pub(super) send_only: bool,
 }
@@ -48,10 +50,17 @@ impl LinkSockets {
             ..Self::default()
         };
         for &family in &spec.families {
-            let socket = NeighbourSocket::open(name, family).map_err(FailoverError::io(
-                format!("open an ARP or NDP socket on {name}"),
-            ))?;
+            let open_neighbour = |frames| {
+                NeighbourSocket::open(name, family, frames).map_err(FailoverError::io(format!(
+                    "open an ARP or NDP socket on {name}"
+                )))
+            };
+            let socket = open_neighbour(Frames::RepliesAndBroadcasts)?;
             sockets.neighbour.insert(family, Arc::new(socket));
+            if !sockets.send_only {
+                let socket = open_neighbour(Frames::UnicastRequests)?;
+                sockets.unicast_requests.push(socket);
+            }
 
             let open = |encapsulation| {
                 open_vrrp(interface, spec, family, encapsulation)

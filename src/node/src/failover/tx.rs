@@ -71,6 +71,11 @@ impl Transmitter {
         }
     }
 
+    /// The sockets of each interface.
+    pub(super) fn sockets(&self) -> &BTreeMap<String, LinkSockets> {
+        &self.sockets
+    }
+
     /// Sends an advertisement, at the latest in the next [`Self::flush`].
     pub(super) fn advertise(&mut self, advertisement: Advertisement) {
         let Advertisement {
