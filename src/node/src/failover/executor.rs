@@ -305,6 +305,9 @@ impl Executor {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
         }
+        if let Some(event) = self.netlink.take_refresh_result() {
+            self.director.handle_event(event);
+        }
 
         let started = lease_now();
         if self.is_throttled(started) && !is_due(started, self.director.lease_deadline()) {

@@ -28,7 +28,8 @@ use tokio::sync::{mpsc, watch};
 
 /// Work for the netlink thread.
 pub(super) enum Request {
-    /// Performs the operation, and responds with an [`Event::Completed`].
+    /// Performs the operation, and responds with an [`Event::Completed`]. For a refresh, see
+    /// [`Netlink::take_refresh_result`].
     Perform(OperationId, Operation),
     /// Responds with an [`Event::Conflict`], unless the suspected MAC belongs to this machine.
     VerifyConflict(SuspectedConflict),
@@ -49,6 +50,8 @@ pub(super) enum Response {
 /// The handle of the thread. No method waits for the kernel, and no request is dropped.
 pub(super) struct Netlink {
     requests: mpsc::UnboundedSender<Request>,
+    /// Never awaited, so that a refresh does not wake the lease thread.
+    refresh_results: mpsc::UnboundedReceiver<Event>,
     watched: watch::Sender<LinkWatchSet>,
     lease_deadline: watch::Sender<LeaseInstant>,
 }
@@ -85,6 +88,12 @@ impl Netlink {
     pub(super) fn send(&self, request: Request) {
         // The thread runs until this handle is dropped.
         self.requests.send(request).ok();
+    }
+
+    /// Takes the [`Event::Completed`] of an [`Operation::RefreshAddresses`], if one is waiting. The
+    /// director does not need it before the next renewal.
+    pub(super) fn take_refresh_result(&mut self) -> Option<Event> {
+        self.refresh_results.try_recv().ok()
     }
 
     /// Replaces the set of interfaces that the thread monitors.
@@ -145,6 +154,7 @@ fn publish_state(
 struct Worker {
     requests: mpsc::UnboundedReceiver<Request>,
     responses: mpsc::UnboundedSender<Response>,
+    refresh_results: mpsc::UnboundedSender<Event>,
     lease_deadline: watch::Receiver<LeaseInstant>,
     /// The runtime with which new sockets are registered.
     lease_runtime: Handle,
@@ -165,15 +175,18 @@ impl Worker {
     ) -> io::Result<(Netlink, Self)> {
         let (links, addresses) = link::connect()?;
         let (sender, requests) = mpsc::unbounded_channel();
+        let (refresh_sender, refresh_results) = mpsc::unbounded_channel();
 
         let handle = Netlink {
             requests: sender,
+            refresh_results,
             watched: watch::Sender::default(),
             lease_deadline: watch::Sender::default(),
         };
         let worker = Self {
             requests,
             responses,
+            refresh_results: refresh_sender,
             lease_deadline: handle.lease_deadline.subscribe(),
             lease_runtime,
             guard_mode,
@@ -191,8 +204,15 @@ impl Worker {
 
             match self.requests.recv().await {
                 Some(Request::Perform(id, operation)) => {
+                    let is_refresh = matches!(operation, Operation::RefreshAddresses(..));
                     let result = self.perform(id, operation).await.map_err(HostError::new);
-                    self.send_event(Event::Completed(id, result));
+
+                    let completed = Event::Completed(id, result);
+                    if is_refresh {
+                        self.refresh_results.send(completed).ok();
+                    } else {
+                        self.send_event(completed);
+                    }
                 }
                 Some(Request::VerifyConflict(suspect)) => {
                     if !is_local_mac(suspect.mac).unwrap_or(false) {
@@ -531,11 +551,13 @@ mod tests {
         }
 
         async fn start_refresh(&mut self, count: u32) {
-            self.perform(Operation::RefreshAddresses(
-                placements(&self.eth0, count),
-                2 * LONG_LIFETIME,
-            ))
-            .await;
+            let refresh =
+                Operation::RefreshAddresses(placements(&self.eth0, count), 2 * LONG_LIFETIME);
+            self.netlink.send(Request::Perform(OperationId(0), refresh));
+
+            // Requests are answered in order, and the refresh itself sends no response.
+            self.perform(Operation::RemoveAddresses(self.set(0))).await;
+            assert!(self.netlink.take_refresh_result().is_some());
         }
 
         /// Blocks the worker while it lists the test's addresses.
