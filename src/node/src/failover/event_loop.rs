@@ -35,11 +35,27 @@ pub(super) enum Command {
     /// Switches the director to a new configuration.
     Reload(Arc<Config>, oneshot::Sender<Result<(), ReloadError>>),
     Status(oneshot::Sender<FailoverStatus>),
+    /// Replaces any earlier [`StatusOrder`].
+    OrderStatus(StatusOrder),
     /// Makes the loop feed this watchdog from now on.
     AttachWatchdog(Watchdog),
     /// Stops the director, and replies with the gate if the caller is to remove it. The voter and
     /// the grantor keep running.
     Stop(oneshot::Sender<Option<Gate>>),
+}
+
+/// A request for a snapshot at the first wake-up from `due` on. It causes no wake-up itself.
+pub(super) struct StatusOrder {
+    pub(super) due: LeaseInstant,
+    pub(super) reply: oneshot::Sender<FailoverStatus>,
+}
+
+/// The receiving ends of the channels from other threads.
+pub(super) struct Commands {
+    /// The commands that wake the thread.
+    pub(super) urgent: mpsc::UnboundedReceiver<Command>,
+    /// The commands that wait until the thread is awake anyway.
+    pub(super) deferred: mpsc::UnboundedReceiver<Command>,
 }
 
 /// A snapshot of the lease thread.
@@ -69,7 +85,8 @@ pub(super) struct EventLoop {
     /// Sends heartbeats and state changes to the supervisor.
     reports: ReportWriter,
     watchdog: Option<Watchdog>,
-    commands: mpsc::UnboundedReceiver<Command>,
+    commands: Commands,
+    status_order: Option<StatusOrder>,
     datagrams: mpsc::Receiver<Datagram>,
     /// The replicated state, as far as this node has applied the Raft log.
     view: watch::Receiver<ClusterView>,
@@ -89,7 +106,7 @@ impl EventLoop {
         inputs: LeaseInputs,
         executor: Option<Executor>,
         reports: ReportWriter,
-        commands: mpsc::UnboundedReceiver<Command>,
+        commands: Commands,
         lease_peers: watch::Sender<BTreeSet<NodeId>>,
     ) -> Result<Self, FailoverError> {
         let address = inputs.config.borrow().node.address.clone();
@@ -107,6 +124,7 @@ impl EventLoop {
             reports,
             watchdog: None,
             commands,
+            status_order: None,
             datagrams,
             view: inputs.cluster.raft.view(),
             raft_status: inputs.cluster.raft.status(),
@@ -140,7 +158,7 @@ impl EventLoop {
                 Ok(()) = self.view.changed(), if now.reached(self.next_view_at) => self.on_view(),
                 Ok(()) = self.replication.changed() => self.on_replication(),
                 Ok(()) = self.lease_connectivity.changed() => self.on_connectivity(),
-                command = self.commands.recv() => match command {
+                command = self.commands.urgent.recv() => match command {
                     Some(command) => self.on_command(command),
                     None => return,
                 },
@@ -156,7 +174,10 @@ impl EventLoop {
         while let Ok(datagram) = self.datagrams.try_recv() {
             self.on_datagram(&datagram);
         }
-        while let Ok(command) = self.commands.try_recv() {
+        while let Ok(command) = self.commands.urgent.try_recv() {
+            self.on_command(command);
+        }
+        while let Ok(command) = self.commands.deferred.try_recv() {
             self.on_command(command);
         }
 
@@ -171,6 +192,8 @@ impl EventLoop {
         {
             watchdog.feed(lease_now());
         }
+
+        self.answer_status_order();
     }
 
     /// How long the loop may sleep if no input arrives.
@@ -280,6 +303,7 @@ impl EventLoop {
                 None => drop(reply.send(Ok(()))),
             },
             Command::Status(reply) => drop(reply.send(self.status())),
+            Command::OrderStatus(order) => self.status_order = Some(order),
             Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
             Command::Stop(reply) => self.stop(reply),
         }
@@ -308,6 +332,16 @@ impl EventLoop {
         };
         if let Err(error) = watchdog.disarm() {
             tracing::error!(%error, "cannot disarm the watchdog; it will reset this machine");
+        }
+    }
+
+    /// Sends the ordered snapshot if it is due, and the caller is still waiting.
+    fn answer_status_order(&mut self) {
+        let is_due = |order: &mut StatusOrder| lease_now().reached(order.due);
+        if let Some(StatusOrder { reply, .. }) = self.status_order.take_if(is_due)
+            && !reply.is_closed()
+        {
+            reply.send(self.status()).ok();
         }
     }
 

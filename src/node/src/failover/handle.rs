@@ -2,7 +2,7 @@
 
 use super::cleanup::remove_own_gate;
 use super::error::FailoverError;
-use super::event_loop::{Command, EventLoop, FailoverStatus};
+use super::event_loop::{Command, Commands, EventLoop, FailoverStatus, StatusOrder};
 use super::executor::{Executor, LinkStateUpdate, Outputs};
 use super::lease_service::LeaseInputs;
 use super::probe_targets::Scanner;
@@ -12,7 +12,7 @@ use crate::host::lvs::Lvs;
 use crate::host::privsep::{self, ReportWriter};
 use hamesh_config::Config;
 use hamesh_director::{Event, KnownRevision, PeerLinks, StartMode};
-use hamesh_gate::Gate;
+use hamesh_gate::{Gate, lease_now};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_kernel::realtime;
 use hamesh_kernel::watchdog::Watchdog;
@@ -48,7 +48,8 @@ pub async fn recover(
     reports: ReportWriter,
     mode: StartMode,
 ) -> Result<Recovered, FailoverError> {
-    let (commands, command_receiver) = mpsc::unbounded_channel();
+    let (commands, urgent) = mpsc::unbounded_channel();
+    let (deferred_commands, deferred) = mpsc::unbounded_channel();
     let (link_state_sender, link_states) = mpsc::unbounded_channel();
     let interface_states = watch::Sender::default();
     let lease_peers = watch::Sender::default();
@@ -58,6 +59,7 @@ pub async fn recover(
     let failover = Failover {
         takeover: takeover.subscribe(),
         commands,
+        deferred_commands,
         interface_states: interface_states.subscribe(),
         lease_peers: lease_peers.subscribe(),
         status_cache: Arc::new(Mutex::new(StatusCache::new())),
@@ -75,7 +77,7 @@ pub async fn recover(
         mode,
         outputs,
         reports,
-        commands: command_receiver,
+        commands: Commands { urgent, deferred },
         lease_peers,
     };
 
@@ -101,7 +103,7 @@ struct LeaseThread {
     mode: StartMode,
     outputs: Outputs,
     reports: ReportWriter,
-    commands: mpsc::UnboundedReceiver<Command>,
+    commands: Commands,
     lease_peers: watch::Sender<BTreeSet<NodeId>>,
 }
 
@@ -193,7 +195,8 @@ impl Recovered {
             inputs.cluster.gossip.clone(),
         );
         tokio::spawn(scanner.run(self.scan_requests, move |targets| {
-            failover.send_event(Event::ProbeTargets(targets));
+            // The targets are not needed before the next round of probes.
+            failover.defer(Command::Event(Event::ProbeTargets(targets)));
         }));
         tokio::spawn(publish_link_states(
             inputs.cluster.gossip.clone(),
@@ -295,6 +298,7 @@ impl StatusCache {
 #[derive(Clone)]
 pub struct Failover {
     commands: mpsc::UnboundedSender<Command>,
+    deferred_commands: mpsc::UnboundedSender<Command>,
     interface_states: watch::Receiver<BTreeMap<String, bool>>,
     lease_peers: watch::Receiver<BTreeSet<NodeId>>,
     takeover: watch::Receiver<Option<ClusterEpoch>>,
@@ -321,6 +325,25 @@ impl Failover {
     pub async fn current_status(&self) -> Option<Arc<FailoverStatus>> {
         let StatusReply { status, is_current } = self.refresh_status().await;
         is_current.then_some(status)
+    }
+
+    /// Returns a snapshot from the lease thread's first wake-up after `delay`, without waking it.
+    ///
+    /// Returns `None` if the thread has exited, or if a later call has replaced this one.
+    pub async fn status_after(&self, delay: Duration) -> Option<Arc<FailoverStatus>> {
+        let not_before = Instant::now() + delay;
+        let due = lease_now() + delay;
+        let (reply, response) = oneshot::channel();
+        self.defer(Command::OrderStatus(StatusOrder { due, reply }));
+        let status = Arc::new(response.await.ok()?);
+
+        // Keep the fallback of `Self::status` recent, but never replace a newer snapshot.
+        if let Ok(mut cache) = self.status_cache.try_lock()
+            && cache.requested_at < not_before
+        {
+            cache.status = status.clone();
+        }
+        Some(status)
     }
 
     /// Requests a snapshot from the lease thread. Concurrent callers share one request.
@@ -425,6 +448,11 @@ impl Failover {
     fn send_event(&self, event: Event) {
         // If the thread has exited, the daemon is already stopping.
         self.commands.send(Command::Event(event)).ok();
+    }
+
+    /// Leaves `command` for the next wake-up of the lease thread.
+    fn defer(&self, command: Command) {
+        self.deferred_commands.send(command).ok();
     }
 
     /// Sends the command that `command` builds around a reply channel, and waits for the reply.

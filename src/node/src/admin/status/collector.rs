@@ -23,7 +23,7 @@ use crate::cluster::facts::{LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{History, Problem, Severity};
 use crate::cluster::power_fencing::task::PowerHandle;
-use crate::failover::{Failover, GateStatus};
+use crate::failover::{Failover, FailoverStatus, GateStatus};
 use crate::host::lvs::Lvs;
 use crate::host::privsep;
 use chrono::{DateTime, Utc};
@@ -135,8 +135,11 @@ impl StatusCollector {
 
     /// Copies the current state of the components.
     pub async fn snapshot(&self) -> Snapshot {
-        let failover = self.failover.status().await;
+        self.snapshot_with(self.failover.status().await)
+    }
 
+    /// Like [`Self::snapshot`], for a caller that has just received the lease thread's status.
+    pub(super) fn snapshot_with(&self, failover: Arc<FailoverStatus>) -> Snapshot {
         // Each borrow blocks its sender, so none is held while another is taken.
         let config = self.config.borrow().clone();
         let raft = self.cluster.raft.status().borrow().clone();

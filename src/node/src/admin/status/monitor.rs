@@ -17,14 +17,16 @@ use crate::cluster::leases::{has_other_holder, lease_mode};
 use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
+use hamesh_kernel::timer::Timer;
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 
-/// The longest time between two samples. A fault that changes a candidacy triggers one at once.
+/// The usual time between two samples. A fault that changes a candidacy triggers one at once.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Until this long after the previous sample, the next waits for the lease thread to be awake.
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(1250);
 /// The shortest time between two samples.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a problem must last to become an event. Brief ones are normal during an election.
@@ -60,8 +62,13 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
     let mut lag = LagTracker::default();
 
+    let mut timer = Timer::default();
+    let mut failover_status = None;
     loop {
-        let snapshot = collector.snapshot().await;
+        let snapshot = match failover_status {
+            Some(status) => collector.snapshot_with(status),
+            None => collector.snapshot().await,
+        };
         let problems = collector.check_node(&snapshot);
         let now = lease_now();
         let time = Utc::now();
@@ -87,16 +94,22 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         drop(snapshot);
         history.set_problems(problems.problems(Some(history.node_name())).collect());
 
-        sleep(MIN_SAMPLE_INTERVAL).await;
-        tokio::select! {
-            Ok(()) = view.changed() => {}
-            Ok(()) = connectivity.changed() => {}
-            Ok(()) = interfaces.changed() => {}
-            () = sleep(SAMPLE_INTERVAL - MIN_SAMPLE_INTERVAL) => {}
+        let earliest_sample = lease_now() + MIN_SAMPLE_INTERVAL;
+        failover_status = tokio::select! {
+            Some(status) = failover.status_after(SAMPLE_INTERVAL) => Some(status),
+            Ok(()) = view.changed() => None,
+            Ok(()) = connectivity.changed() => None,
+            Ok(()) = interfaces.changed() => None,
+            () = timer.sleep(MAX_SAMPLE_INTERVAL) => None,
+        };
+
+        let remaining = lease_now().until(earliest_sample);
+        if !remaining.is_zero() {
+            timer.sleep(remaining).await;
         }
 
         // A sample that is much too late shows that the process was not scheduled.
-        let pause = lease_now().since(now).saturating_sub(SAMPLE_INTERVAL);
+        let pause = lease_now().since(now).saturating_sub(MAX_SAMPLE_INTERVAL);
         let threshold = MIN_PAUSE.max(config.borrow().lease.ttl / PAUSE_TTL_DIVISOR);
         if pause >= threshold {
             history.record(describe_pause(history.node_name(), pause));
