@@ -113,9 +113,13 @@ impl Context {
         self.holder_events.drain(..end).collect()
     }
 
-    pub(super) fn push_router_event(&mut self, instance: &str, event: router::Event) {
+    pub(super) fn push_router_event(
+        &mut self,
+        instance: impl Into<InstanceName>,
+        event: router::Event,
+    ) {
         self.router_events.push_back(RouterEvent {
-            instance: instance.to_owned(),
+            instance: instance.into(),
             event,
         });
     }

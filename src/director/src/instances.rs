@@ -184,7 +184,7 @@ impl Instances {
 
     pub(super) fn poll_timers(&mut self, cx: &mut Context) {
         for name in self.timers.take_expired(cx.now()) {
-            cx.push_router_event(&name, router::Event::Tick);
+            cx.push_router_event(name, router::Event::Tick);
         }
 
         if cx.take_expired(&mut self.save_at) {

@@ -20,6 +20,16 @@ impl Slot {
         Self { with_suspend, raw }
     }
 
+    /// A slot after `now` and not after `deadline`, which timers with similar deadlines share.
+    fn shared(now: LeaseInstant, deadline: LeaseInstant) -> Self {
+        // A power of two between a quarter and half of the remaining time.
+        let step = match (now.until(deadline) / 2).as_millis().checked_ilog2() {
+            Some(exponent) => Duration::from_millis(2u64.saturating_pow(exponent)),
+            None => return Self::at(deadline),
+        };
+        Self::at(deadline.round_down(LeaseInstant::default(), step))
+    }
+
     fn instant(self) -> LeaseInstant {
         LeaseInstant::from_parts(self.with_suspend, self.raw)
     }
@@ -28,7 +38,8 @@ impl Slot {
 /// A priority queue of timers, each identified by the name of its instance.
 ///
 /// Every advertisement postpones a BACKUP's timer, so postponing must be cheap. A postponed timer
-/// stays in its old slot, and only moves when that slot expires.
+/// stays in its old slot, and only moves when that slot expires. It then moves to a
+/// [shared slot](Slot::shared), because it will probably be postponed again.
 #[derive(Debug, Default)]
 pub(super) struct TimerQueue {
     /// The timers to examine when each slot expires.
@@ -90,12 +101,13 @@ impl TimerQueue {
                     continue;
                 }
 
-                timer.slot = None;
-                let deadline = timer.deadline;
-                if now.reached(deadline) {
+                if now.reached(timer.deadline) {
+                    timer.slot = None;
                     expired.push(name);
                 } else {
-                    self.set(&name, Some(deadline));
+                    let slot = Slot::shared(now, timer.deadline);
+                    timer.slot = Some(slot);
+                    self.slots.entry(slot).or_default().push(name);
                 }
             }
         }
@@ -157,6 +169,31 @@ mod tests {
             "the slot lists the timer twice"
         );
         assert_eq!(timers.next_deadline(), None);
+    }
+
+    /// A hundred BACKUPs with an interval of 100 ms, whose MASTER stops after ten seconds.
+    #[test]
+    fn postponed_timers_share_wake_ups_and_expire_on_time() {
+        let mut timers = TimerQueue::default();
+        let mut wake_ups = 0;
+        for millis in 0..10_000 {
+            timers.set(&(millis % 100).to_string(), Some(at(millis + 360)));
+            if timers.next_deadline() == Some(at(millis)) {
+                assert!(timers.take_expired(at(millis)).is_empty());
+                wake_ups += 1;
+            }
+        }
+        assert!(wake_ups < 300, "{wake_ups}");
+
+        for millis in 10_000..10_260 {
+            assert!(timers.take_expired(at(millis)).is_empty());
+        }
+        for router in 0..100 {
+            assert_eq!(
+                timers.take_expired(at(10_260 + router)),
+                [router.to_string()]
+            );
+        }
     }
 
     #[test]
