@@ -168,33 +168,35 @@ impl VrrpSocket {
         ttl: u8,
         packets: &[Vec<u8>],
     ) -> io::Result<usize> {
-        let hops = i32::from(ttl).to_ne_bytes();
         let interface = self.interface_index.to_ne_bytes();
-        let control = match (self.family, source, destination) {
+        let (mut control, ttl_level, ttl_kind) = match (self.family, source, destination) {
             (Family::V4, IpAddr::V4(source), IpAddr::V4(_)) => {
                 // `in_pktinfo`: the interface, the source and a field that sending ignores.
                 let info = [interface, source.octets(), [0; 4]].concat();
-                [
-                    control_message(libc::IPPROTO_IP, libc::IP_PKTINFO, &info),
-                    control_message(libc::IPPROTO_IP, libc::IP_TTL, &hops),
-                ]
+                let message = control_message(libc::IPPROTO_IP, libc::IP_PKTINFO, &info);
+                (message, libc::IPPROTO_IP, libc::IP_TTL)
             }
             (Family::V6, IpAddr::V6(source), IpAddr::V6(_)) => {
                 // `in6_pktinfo`: the source and the interface.
                 let info = [&source.octets()[..], &interface].concat();
-                [
-                    control_message(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, &info),
-                    control_message(libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT, &hops),
-                ]
+                let message = control_message(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, &info);
+                (message, libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT)
             }
             (Family::V4 | Family::V6, _, _) => return Err(io::ErrorKind::InvalidInput.into()),
         };
+
+        // The usual TTL is a socket option. With a second control message, the kernel allocates a
+        // buffer for each IPv4 packet.
+        if ttl != TTL {
+            let hops = i32::from(ttl).to_ne_bytes();
+            control.extend(control_message(ttl_level, ttl_kind, &hops));
+        }
 
         let to: SockAddr = match destination {
             IpAddr::V4(to) => SocketAddrV4::new(to, 0).into(),
             IpAddr::V6(to) => SocketAddrV6::new(to, 0, 0, self.interface_index).into(),
         };
-        sys::send_batch(&self.socket, &to, &control.concat(), packets)
+        sys::send_batch(&self.socket, &to, &control, packets)
     }
 
     /// As [`Self::send`], for a packet that includes its IPv4 header. The socket must use

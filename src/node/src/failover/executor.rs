@@ -41,6 +41,9 @@ use tokio::task::JoinSet;
 
 /// The director yields after this long, so that lease messages can be sent and received.
 const TIME_SLICE: Duration = Duration::from_millis(5);
+/// An advertisement is only added to a batch, which is about as fast as reading the clocks. This
+/// many in a row therefore share one reading.
+const ADVERTS_PER_CLOCK_READ: u32 = 16;
 /// Announcements get this much time even if the director has used the whole slice.
 const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
 
@@ -323,21 +326,43 @@ impl Executor {
         self.director.handle_event(Event::Tick);
 
         let end = started + TIME_SLICE;
-        let mut now = started;
-        self.has_pending_actions = false;
-        while let Some(action) = self.director.poll_action(now, wall_now()) {
-            self.perform(action, leases, reports);
-            now = lease_now();
-            if now.reached(end) {
-                self.has_pending_actions = true;
-                break;
-            }
-        }
+        self.perform_actions(started, end, leases, reports);
         self.transmitter.flush();
 
+        let now = lease_now();
         self.send_announcements(now, end.later(now + MIN_ANNOUNCE_SLICE));
         self.budget
             .charge(self.packets.take_work(), started, lease_now());
+    }
+
+    /// Performs the director's actions until it is idle, or until `end`.
+    fn perform_actions(
+        &mut self,
+        mut now: LeaseInstant,
+        end: LeaseInstant,
+        leases: &LeaseService,
+        reports: &mut ReportWriter,
+    ) {
+        let mut unix_time = wall_now();
+        let mut adverts = 0;
+        self.has_pending_actions = false;
+
+        while let Some(action) = self.director.poll_action(now, unix_time) {
+            let is_batched = matches!(&action, Action::Advertise(advert) if !advert.ah);
+            self.perform(action, leases, reports);
+            if is_batched && adverts < ADVERTS_PER_CLOCK_READ {
+                adverts += 1;
+                continue;
+            }
+
+            adverts = 0;
+            now = lease_now();
+            unix_time = wall_now();
+            if now.reached(end) {
+                self.has_pending_actions = true;
+                return;
+            }
+        }
     }
 
     /// Sends the announcements that are due, until `end`.
