@@ -41,6 +41,9 @@ use tokio::task::JoinSet;
 
 /// The director yields after this long, so that lease messages can be sent and received.
 const TIME_SLICE: Duration = Duration::from_millis(5);
+/// An advertisement is only added to a batch, which is about as fast as reading the clocks. This
+/// many in a row therefore share one reading.
+const ADVERTS_PER_CLOCK_READ: u32 = 16;
 /// Announcements get this much time even if the director has used the whole slice.
 const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
 
@@ -306,35 +309,61 @@ impl Executor {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
         }
+        if let Some(event) = self.netlink.take_refresh_result() {
+            self.director.handle_event(event);
+        }
 
         let started = lease_now();
         if self.is_throttled(started) && !is_due(started, self.director.lease_deadline()) {
             return;
         }
 
+        self.packets
+            .read_unicast_requests(started, self.transmitter.sockets());
         for packet in self.packets.take_batch() {
             deliver(&mut self.director, &mut self.tie_breaker, packet);
         }
-        if is_due(started, self.director.next_deadline()) {
-            self.director.handle_event(Event::Tick);
-        }
+        // Even before the director's deadline, so that its probes share this wake-up.
+        self.director.handle_event(Event::Tick);
 
         let end = started + TIME_SLICE;
-        let mut now = started;
-        self.has_pending_actions = false;
-        while let Some(action) = self.director.poll_action(now, wall_now()) {
-            self.perform(action, leases, reports);
-            now = lease_now();
-            if now.reached(end) {
-                self.has_pending_actions = true;
-                break;
-            }
-        }
+        self.perform_actions(started, end, leases, reports);
         self.transmitter.flush();
 
+        let now = lease_now();
         self.send_announcements(now, end.later(now + MIN_ANNOUNCE_SLICE));
         self.budget
             .charge(self.packets.take_work(), started, lease_now());
+    }
+
+    /// Performs the director's actions until it is idle, or until `end`.
+    fn perform_actions(
+        &mut self,
+        mut now: LeaseInstant,
+        end: LeaseInstant,
+        leases: &LeaseService,
+        reports: &mut ReportWriter,
+    ) {
+        let mut unix_time = wall_now();
+        let mut adverts = 0;
+        self.has_pending_actions = false;
+
+        while let Some(action) = self.director.poll_action(now, unix_time) {
+            let is_batched = matches!(&action, Action::Advertise(advert) if !advert.ah);
+            self.perform(action, leases, reports);
+            if is_batched && adverts < ADVERTS_PER_CLOCK_READ {
+                adverts += 1;
+                continue;
+            }
+
+            adverts = 0;
+            now = lease_now();
+            unix_time = wall_now();
+            if now.reached(end) {
+                self.has_pending_actions = true;
+                return;
+            }
+        }
     }
 
     /// Sends the announcements that are due, until `end`.
