@@ -187,7 +187,14 @@ fn is_renewed(world: &World, sid: SessionId) -> bool {
         .node(session.node)
         .lease_status(world.env.now)
         .filter(|status| status.sid == Some(sid));
-    !session.is_fenced() && status.and_then(|status| status.remaining) >= Some(session.ttl * 3 / 4)
+
+    // A standby renews only when a fifth of its lease remains.
+    let minimum = if world.checks.committed.grantees().contains(&sid) {
+        session.ttl * 3 / 4
+    } else {
+        session.ttl * 3 / 20
+    };
+    !session.is_fenced() && status.and_then(|status| status.remaining) >= Some(minimum)
 }
 
 fn has_configured_addresses(world: &World, group: &str) -> bool {
