@@ -6,20 +6,23 @@
 
 use crate::observation::TargetId;
 use hamesh_state::command::NodeId;
-use std::collections::BTreeSet;
 
-/// Chooses up to `count` directors to check `target`.
-pub fn observers(target: TargetId, directors: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
-    let mut ranked: Vec<NodeId> = directors.iter().copied().collect();
-    ranked.sort_by_cached_key(|node| rank(target, *node));
+/// Whether `node` is among the `count` of the `directors` that check `target`.
+///
+/// `directors` need not include `node`.
+pub fn is_observer(target: TargetId, node: NodeId, directors: &[NodeId], count: usize) -> bool {
+    let own_rank = rank(target, node);
+    let preferred = directors
+        .iter()
+        .filter(|director| rank(target, **director) < own_rank);
 
-    ranked.into_iter().take(count).collect()
+    preferred.take(count).count() < count
 }
 
 /// A pseudo-random number for `node` and `target`. The lowest ranks become the observers.
 ///
 /// This is the finaliser of SplitMix64 (Steele, Lea and Flood, 2014), with its constants. It
-/// spreads consecutive node IDs.
+/// spreads consecutive node IDs. Each step is reversible, so two nodes never have the same rank.
 fn rank(target: TargetId, node: NodeId) -> u64 {
     let mut x = target.0 ^ node.0.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -30,6 +33,14 @@ fn rank(target: TargetId, node: NodeId) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
+
+    fn observers(target: TargetId, directors: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
+        let all: Vec<_> = directors.iter().copied().collect();
+        let mut observers = directors.clone();
+        observers.retain(|node| is_observer(target, *node, &all, count));
+        observers
+    }
 
     fn nodes(count: u64) -> BTreeSet<NodeId> {
         (1..=count).map(NodeId).collect()

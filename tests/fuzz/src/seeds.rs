@@ -118,11 +118,13 @@ pub fn gossip() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A list of server states and a list of weights.
+/// Server states in the indexed and in the listed form, and a list of weights.
 pub fn health_observations() -> Vec<Vec<u8>> {
     vec![
-        b"0000000000000001u0000000000000002d".to_vec(),
-        b"0000000000000001=7%100;0000000000000001-6%40;".to_vec(),
+        // The digest is that of the fuzz target's layout.
+        b"2a02ee6f470a2df4 9".to_vec(),
+        b"0000000000000000 9 00000000000000010000000000000002".to_vec(),
+        b"0400000000000001=7%100;0400000000000001-6%40;".to_vec(),
     ]
 }
 

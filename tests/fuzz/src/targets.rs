@@ -69,24 +69,27 @@ pub fn gossip(input: &[u8]) {
 /// Health check results shared through gossip. Decoded results must survive a round trip.
 pub fn health_observations(input: &[u8]) {
     let text = &*String::from_utf8_lossy(input);
+    let layout = (1..=3).map(observation::TargetId).collect();
     // Weights apply only to healthy servers, so one server is always up.
     let entries = [
         ("seen/00", text),
-        ("seen/01", "0000000000000001u"),
+        ("seen/01", "0000000000000000 1 0400000000000001"),
         ("weight/00", text),
         ("why/00", text),
     ];
     let entries = entries
         .map(|(key, value)| (key.to_owned(), value.into()))
         .into();
-    let decoded = observation::decode(&entries);
-    assert_eq!(observation::decode(&observation::encode(&decoded)), decoded);
+    let decoded = observation::decode(&layout, &entries);
+    let encoded = observation::encode(&decoded);
+    assert_eq!(observation::decode(&layout, &encoded), decoded);
+
     let mut decoder = observation::Decoder::default();
-    decoder.update(std::sync::Arc::new(entries));
+    decoder.update(&layout, std::sync::Arc::new(entries));
     consume(decoder.reason(observation::TargetId(1)));
     assert!(
         decoder
-            .update(std::sync::Arc::default())
+            .update(&layout, std::sync::Arc::default())
             .keys()
             .eq(decoded.keys()),
         "not all results were withdrawn"

@@ -5,7 +5,7 @@
 
 use super::target::Target;
 use hamesh_config::{Check, Config, HealthConfig, Probe, RealServerConfig, ServiceConfig};
-use hamesh_gossip::observation::TargetId;
+use hamesh_gossip::observation::{Layout, TargetId};
 use hamesh_model::InstanceName;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,6 +32,8 @@ pub(super) struct Catalog {
     instance_targets: BTreeMap<InstanceName, Vec<TargetIndex>>,
     /// The targets whose check reads the state of a BFD session.
     bfd_targets: Vec<TargetIndex>,
+    /// The targets whose results are gossiped.
+    layout: Layout,
 }
 
 #[derive(Debug)]
@@ -138,6 +140,9 @@ impl Catalog {
             |index: &TargetIndex| matches!(targets[*index].target.check.probe, Probe::Bfd(_));
         let bfd_targets = (0..targets.len()).filter(is_bfd).collect();
 
+        let shared = targets.iter().filter(|entry| !entry.target.is_local());
+        let layout = shared.map(|entry| entry.id).collect();
+
         Self {
             config,
             services,
@@ -146,6 +151,7 @@ impl Catalog {
             uses,
             instance_targets,
             bfd_targets,
+            layout,
         }
     }
 
@@ -215,6 +221,10 @@ impl Catalog {
 
     pub(super) fn bfd_targets(&self) -> &[TargetIndex] {
         &self.bfd_targets
+    }
+
+    pub(super) fn layout(&self) -> &Layout {
+        &self.layout
     }
 }
 

@@ -2,9 +2,11 @@
 //! gossip and IPVS.
 
 use super::monitor::{Action, Event, HealthChange, HealthMonitor, ServerDetail};
+use super::peers::STALLED_KEY;
 use super::probe;
 use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use super::target::{CheckReport, CheckResult, Target};
+use super::watchdog::{ARM_INTERVAL, STALL_TIMEOUT, Watchdog};
 use crate::checks::bfd::SessionStatus;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
@@ -25,7 +27,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet, yield_now};
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 /// How long [`HealthChecker::shutdown`] waits for the thread.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -85,12 +87,17 @@ pub struct HealthChecker {
 }
 
 impl HealthChecker {
-    /// Starts the thread. Call this after [`Lvs::start`], so that resumed real servers keep their
-    /// state.
+    /// Starts the thread. Call this on the runtime of gossip, and after [`Lvs::start`], so that
+    /// resumed real servers keep their state.
     pub fn start(mut handles: HealthHandles) -> io::Result<Self> {
         let config = handles.config.borrow_and_update().clone();
         let mut monitor = HealthMonitor::new(lease_now(), handles.node, config.clone());
         monitor.resume(&handles.lvs.take_resumed_services());
+
+        let gossip = handles.gossip.clone();
+        let watchdog = Watchdog::start(STALL_TIMEOUT, move |is_stalled| {
+            report_stall(&gossip, is_stalled);
+        });
 
         let monitor = Arc::new(Mutex::new(monitor));
         let lvs = handles.lvs.clone();
@@ -103,6 +110,7 @@ impl HealthChecker {
             durations: durations.clone(),
             due: VecDeque::new(),
             probes: JoinSet::new(),
+            watchdog,
         };
 
         thread::spawn("checks", move || driver.run(shutdown_rx))?;
@@ -156,13 +164,19 @@ struct Driver {
     /// The probes that have yet to start. The monitor requests no further probe of their targets.
     due: VecDeque<(TargetId, Target)>,
     probes: JoinSet<CompletedProbe>,
+    /// Armed while the monitor has services.
+    watchdog: Watchdog,
 }
 
 impl Driver {
     /// Runs until all handles are dropped. Each `shutdown` request is acknowledged on its sender.
     async fn run(mut self, mut shutdown: mpsc::Receiver<oneshot::Sender<()>>) {
         let mut facts = self.handles.gossip.facts();
+        let mut watchdog_timer = interval(ARM_INTERVAL);
+        watchdog_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         self.handles.bfd.mark_changed();
+        self.update_watchdog();
         self.apply_cluster_state().await;
 
         loop {
@@ -186,6 +200,9 @@ impl Driver {
                 Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
                 Ok(()) = self.handles.config.changed() => self.apply_config(&mut facts).await,
                 Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
+                _ = watchdog_timer.tick(), if !self.config.services.is_empty() => {
+                    self.watchdog.arm();
+                }
                 request = shutdown.recv() => {
                     let Some(done) = request else { return };
                     self.dispatch(Event::Stop).await;
@@ -195,6 +212,15 @@ impl Driver {
                     self.dispatch(Event::Tick).await;
                 }
             }
+        }
+    }
+
+    /// Disarms the watchdog if there are no services, so that neither thread has to wake up.
+    fn update_watchdog(&self) {
+        if self.config.services.is_empty() {
+            self.watchdog.disarm();
+        } else {
+            self.watchdog.arm();
         }
     }
 
@@ -245,6 +271,7 @@ impl Driver {
 
         self.config = self.handles.config.borrow_and_update().clone();
         self.dispatch(Event::Configure(self.config.clone())).await;
+        self.update_watchdog();
         self.apply_cluster_state().await;
     }
 
@@ -352,6 +379,17 @@ impl Driver {
         }
 
         (self.handles.on_path_degraded)(instance, degraded);
+    }
+}
+
+/// Marks this director's published results as outdated, or as valid again.
+fn report_stall(gossip: &Gossip, is_stalled: bool) {
+    if is_stalled {
+        tracing::warn!("health checks stalled: other directors ignore this director's results");
+        gossip.set_fact(STALLED_KEY, "true");
+    } else {
+        tracing::info!("health checks resumed");
+        gossip.remove_fact(STALLED_KEY);
     }
 }
 

@@ -8,11 +8,13 @@
 //! The targets of an anycast VIP are probed by all its directors, and the majority decides.
 //!
 //! [`HealthMonitor`] is the sans-I/O state machine, and [`HealthChecker`] runs it on a thread.
+//! If that thread stalls, `watchdog` marks its published results as outdated.
 //!
 //! # The path of a check result
 //!
 //! 1. `monitor` schedules a check, and `checker` runs it through [`probe`].
-//! 2. `check_state` applies `rise` and `fall`. A changed state is published by gossip.
+//! 2. `check_state` applies `rise` and `fall`. A changed state is published by gossip at once, and
+//!    first successes are published once a second.
 //! 3. `verdict` combines it with the results of the other directors. If a check fails only here,
 //!    `cross_check` tests whether the server or this director's path has failed.
 //! 4. `policy` derives the weights of the service's real servers.
@@ -35,6 +37,7 @@ pub mod probe;
 mod status;
 mod target;
 mod verdict;
+mod watchdog;
 
 pub use checker::{CheckDurations, HealthChecker, HealthHandles};
 pub use hamesh_gossip::observation::WeightAdjustment;

@@ -9,7 +9,7 @@
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
 use super::check_state::CheckState;
 use super::cross_check::CrossChecks;
-use super::peers::{HEARTBEAT_INTERVAL, HEARTBEAT_KEY, ObservationChange, Peers};
+use super::peers::{DIRECTOR_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy};
 use super::status::{
     NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
@@ -21,21 +21,23 @@ use crate::host::notify::ServiceChange;
 use hamesh_config::{Config, Probe, ServiceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::Facts;
-use hamesh_gossip::assignment::observers;
+use hamesh_gossip::assignment::is_observer;
 use hamesh_gossip::observation::{Encoder, Observation, ObservedWeight, TargetId, TargetState};
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::{DesiredServices, ServiceGroup, Table, TableStats};
 use hamesh_state::command::{NodeId, RealServerOverride};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{iter, mem};
 
 /// The minimum time between evaluations caused by check results, so that simultaneous failures are
 /// batched.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum time between two publications of results that are not urgent; see [`Encoder`].
+const PUBLICATION_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of start times over which first probes are spread within their warm-up period.
 const WARMUP_SLOTS: u32 = 64;
 /// A new holder starts this many probes per [`HOLDER_BATCH_INTERVAL`]. Each running probe needs a
@@ -136,7 +138,7 @@ pub struct HealthMonitor {
     /// The administrator's overrides, by service name and then by real server.
     overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
     evaluation: EvaluationState,
-    heartbeat: Heartbeat,
+    publication: Publication,
     /// The services last passed to IPVS. `None` until the configuration has been evaluated.
     desired: Option<DesiredServices>,
 }
@@ -150,8 +152,6 @@ struct LocalChecks {
     schedule: BTreeSet<ScheduledProbe>,
     /// The latest result of each BFD session, by session name.
     bfd_sessions: BTreeMap<String, CheckResult>,
-    /// Encodes the results as gossip facts.
-    published: Encoder,
 }
 
 impl LocalChecks {
@@ -225,14 +225,31 @@ struct EvaluationState {
     running_since: Option<Duration>,
 }
 
-/// The gossiped counter that shows the other directors that this one's checks are running.
+/// The facts with which this director shares its results.
 #[derive(Debug, Default)]
-struct Heartbeat {
-    count: u64,
-    /// When `count` is next incremented.
-    due: Duration,
-    /// The value in gossip, or `None` if the key is absent.
-    published: Option<u64>,
+struct Publication {
+    encoder: Encoder,
+    /// The earliest time at which the changes that are not urgent are published.
+    not_before: Duration,
+    /// The value of [`DIRECTOR_KEY`] in gossip, or `None` if the key is absent.
+    bucket_count: Option<usize>,
+}
+
+impl Publication {
+    /// When the changes that are waiting are due.
+    fn deadline(&self) -> Option<Duration> {
+        self.encoder.has_changes().then_some(self.not_before)
+    }
+
+    /// Returns the changed results that are urgent or due.
+    fn take_results(&mut self, now: Duration) -> Vec<(String, Option<String>)> {
+        let mut facts = self.encoder.take_urgent_changes();
+        if self.deadline().is_some_and(|deadline| now >= deadline) {
+            self.not_before = now + PUBLICATION_INTERVAL;
+            facts.extend(self.encoder.take_changes());
+        }
+        facts
+    }
 }
 
 /// The inputs that have changed since the latest evaluation.
@@ -310,6 +327,9 @@ impl HealthMonitor {
     /// Creates the monitor of `node`. Checks start with the first event.
     pub fn new(now: LeaseInstant, node: NodeId, config: Arc<Config>) -> Self {
         let catalog = Catalog::new(config);
+        let mut publication = Publication::default();
+        publication.encoder.set_layout(catalog.layout());
+
         Self {
             started: now,
             node,
@@ -330,7 +350,7 @@ impl HealthMonitor {
                 changed: Changed::everything(&catalog),
                 ..EvaluationState::default()
             },
-            heartbeat: Heartbeat::default(),
+            publication,
             desired: None,
             catalog,
         }
@@ -358,8 +378,6 @@ impl HealthMonitor {
         match event {
             Event::Gossip(nodes) => self.update_peers(now, nodes),
             Event::Configure(config) => {
-                // A monitor without services has had no ticks.
-                self.expire_peers(now);
                 let removals = self.configure(config);
                 actions.extend(removals.into_iter().map(Action::Notify));
             }
@@ -383,7 +401,7 @@ impl HealthMonitor {
             self.evaluate(now, &mut actions);
         }
 
-        self.publish_heartbeat(now, &mut actions);
+        self.publish(now, &mut actions);
         self.start_due_checks(now, &mut actions);
         actions
     }
@@ -403,11 +421,11 @@ impl HealthMonitor {
         self.evaluation.not_before = self.evaluation.not_before.max(now + pause);
     }
 
-    /// When the next [`Event::Tick`] is due. A monitor without services needs no periodic ticks.
+    /// When the next [`Event::Tick`] is due, if any.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let deadlines = [
             self.local.schedule.first().map(|probe| probe.due),
-            (self.catalog.service_count() > 0).then_some(self.heartbeat.due),
+            self.publication.deadline(),
             self.evaluation
                 .first_deadline
                 .map(|deadline| deadline.max(self.evaluation.not_before)),
@@ -419,19 +437,19 @@ impl HealthMonitor {
         Some(self.started + deadlines.into_iter().flatten().min()?)
     }
 
-    /// Increments the heartbeat when it is due, and publishes it while there are services.
-    fn publish_heartbeat(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        if now >= self.heartbeat.due {
-            self.heartbeat.count += 1;
-            self.heartbeat.due = now + HEARTBEAT_INTERVAL;
+    /// Publishes the results that are due, and whether this director has services.
+    fn publish(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        for (key, fact) in self.publication.take_results(now) {
+            actions.push(Action::Publish(key, fact));
         }
 
-        // A node without a heartbeat is not chosen as an observer.
-        let heartbeat = (self.catalog.service_count() > 0).then_some(self.heartbeat.count);
-        if heartbeat != self.heartbeat.published {
-            self.heartbeat.published = heartbeat;
-            let value = heartbeat.map(|count| count.to_string());
-            actions.push(Action::Publish(HEARTBEAT_KEY.to_owned(), value));
+        // A node without this key is not chosen as an observer.
+        let has_services = self.catalog.service_count() > 0;
+        let bucket_count = has_services.then(|| self.catalog.layout().bucket_count());
+        if bucket_count != self.publication.bucket_count {
+            self.publication.bucket_count = bucket_count;
+            let value = bucket_count.map(|count| count.to_string());
+            actions.push(Action::Publish(DIRECTOR_KEY.to_owned(), value));
         }
     }
 }
@@ -443,6 +461,7 @@ impl HealthMonitor {
     /// A server whose check was modified keeps its state until the new check has a result.
     fn configure(&mut self, config: Arc<Config>) -> Vec<ServiceChange> {
         let old = mem::replace(&mut self.catalog, Catalog::new(config));
+        self.migrate_gossip();
         self.migrate_checks(&old);
         let notifications = self.migrate_policies(&old);
 
@@ -460,6 +479,16 @@ impl HealthMonitor {
         notifications
     }
 
+    /// Switches the published and the received results to the layout of the current catalog.
+    fn migrate_gossip(&mut self) {
+        let layout = self.catalog.layout();
+        self.remote.peers.set_layout(layout);
+
+        let encoder = &mut self.publication.encoder;
+        encoder.set_layout(layout);
+        encoder.set_readers(self.remote.peers.decoders());
+    }
+
     /// Moves the state of the targets from their indices in `old` to those in the current catalog.
     fn migrate_checks(&mut self, old: &Catalog) {
         let targets = self.catalog.targets();
@@ -468,7 +497,6 @@ impl HealthMonitor {
 
         for (entry, check) in old.targets().iter().zip(old_checks) {
             let Some(index) = self.catalog.find_target(entry.id) else {
-                self.local.published.set(entry.id, None, None);
                 continue;
             };
 
@@ -515,17 +543,21 @@ impl HealthMonitor {
         }
 
         let directors: Vec<NodeId> = self.remote.peers.nodes().collect();
-        let changes = self.remote.peers.update(now, nodes);
+        let changes = self.remote.peers.update(self.catalog.layout(), nodes);
         self.count_observations(now, changes);
         if !self.remote.peers.nodes().eq(directors) {
             self.mark_assignment();
         }
+
+        let readers = self.remote.peers.decoders();
+        self.publication.encoder.set_readers(readers);
+
+        // The results of a peer can become complete without a change of any verdict.
+        self.evaluation.is_needed |= !self.instances.unready.is_empty();
     }
 
-    /// Handles the timeouts of the peers and of the services.
+    /// Handles the timeouts of the services.
     fn tick(&mut self, now: Duration) {
-        self.expire_peers(now);
-
         let first_deadline = self.evaluation.first_deadline;
         if first_deadline.is_some_and(|deadline| now >= deadline) {
             self.evaluation.is_needed = true;
@@ -543,11 +575,6 @@ impl HealthMonitor {
             .collect()
     }
 
-    fn expire_peers(&mut self, now: Duration) {
-        let changes = self.remote.peers.expire(now);
-        self.count_observations(now, changes);
-    }
-
     /// Updates the tallies with the peers' changed observations, and marks their targets.
     fn count_observations(&mut self, now: Duration, changes: Vec<ObservationChange>) {
         for change in changes {
@@ -555,6 +582,7 @@ impl HealthMonitor {
                 continue;
             };
 
+            let was_undisputed = self.is_undisputed(target);
             if let Some(observation) = change.old {
                 self.remote.tallies[target].remove(change.node, observation);
             }
@@ -571,8 +599,19 @@ impl HealthMonitor {
                 self.local.schedule_next(target);
             }
 
-            self.mark_target(target);
+            // Most results at the start of a cluster only confirm those of other directors.
+            if !was_undisputed || !self.is_undisputed(target) {
+                self.mark_target(target);
+            }
         }
+    }
+
+    /// Whether the peers report `target` as up with its configured weight, and the local result, if
+    /// any, is the same. The number of reports then affects no verdict and no weight.
+    fn is_undisputed(&self, target: TargetIndex) -> bool {
+        let local = self.local_check(target).and_then(CheckState::observation);
+        self.remote.tallies[target].is_unanimously_up()
+            && local.is_none_or(|observation| observation == TargetState::Up.into())
     }
 
     fn update_held(&mut self, held: BTreeSet<InstanceName>) {
@@ -665,11 +704,9 @@ impl HealthMonitor {
 
         self.evaluate_services(now, services, actions);
         self.update_degraded_paths(actions);
-        self.update_readiness(actions);
+        self.update_readiness(now, actions);
 
-        let results = self.local.published.take_changes();
-        let cross_checks = self.paths.cross_checks.take_changes();
-        for (key, fact) in results.into_iter().chain(cross_checks) {
+        for (key, fact) in self.paths.cross_checks.take_changes() {
             actions.push(Action::Publish(key, fact));
         }
     }
@@ -686,16 +723,22 @@ impl HealthMonitor {
             .iter()
             .chain(&self.paths.degraded)
             .chain(self.instances.anycast.keys());
-        let held_targets: BTreeSet<_> = instances
-            .flat_map(|instance| self.catalog.targets_of(instance))
-            .collect();
-        let directors = self.remote.peers.nodes().chain([self.node]).collect();
+        let mut is_held = vec![false; self.catalog.targets().len()];
+        for target in instances.flat_map(|instance| self.catalog.targets_of(instance)) {
+            is_held[*target] = true;
+        }
+        let peers: Vec<_> = self.remote.peers.nodes().collect();
+
+        // Targets with adjacent IDs share a gossip fact. They also share a slot, so that each
+        // publication of first results changes few facts.
+        let slot_size = is_held.len().div_ceil(WARMUP_SLOTS as usize);
+        let slots = (0..WARMUP_SLOTS).flat_map(|slot| iter::repeat_n(slot, slot_size));
 
         let mut stopped = Vec::new();
         let mut started_as_holder = 0;
-        for (slot, (index, entry)) in (0..WARMUP_SLOTS).cycle().zip(self.catalog.targets_by_id()) {
-            let held = held_targets.contains(&index);
-            let assigned = held || entry.standalone || self.is_observer(entry, &directors);
+        for (slot, (index, entry)) in slots.zip(self.catalog.targets_by_id()) {
+            let held = is_held[index];
+            let assigned = held || entry.standalone || self.is_observer(entry, &peers);
 
             let is_running = self.local.states[index].is_some();
             if is_running && !assigned {
@@ -721,7 +764,7 @@ impl HealthMonitor {
     }
 
     /// Whether this director is among those that probe a target without holding its VIP.
-    fn is_observer(&self, entry: &TargetEntry, directors: &BTreeSet<NodeId>) -> bool {
+    fn is_observer(&self, entry: &TargetEntry, peers: &[NodeId]) -> bool {
         if entry.holder_only {
             return false;
         }
@@ -730,7 +773,7 @@ impl HealthMonitor {
         }
 
         let count = self.catalog.settings().observers;
-        observers(entry.id, directors, count).contains(&self.node)
+        is_observer(entry.id, self.node, peers, count)
     }
 
     /// Updates the gossip fact of `target`. Results that concern only this host are not shared.
@@ -744,7 +787,7 @@ impl HealthMonitor {
 
         let observation = check.and_then(CheckState::observation);
         let reason = check.and_then(CheckState::down_reason);
-        self.local.published.set(entry.id, observation, reason);
+        self.publication.encoder.set(entry.id, observation, reason);
     }
 
     /// Records whether `target` fails only on this director, for each instance that uses it.
@@ -942,11 +985,11 @@ impl HealthMonitor {
     ///
     /// That requires the results of the directors that already announce it, and this director's
     /// own. Without the latter, it could attract traffic that it cannot forward.
-    fn update_readiness(&mut self, actions: &mut Vec<Action>) {
+    fn update_readiness(&mut self, now: Duration, actions: &mut Vec<Action>) {
         let is_ready = |instance: &InstanceName| {
             let mut announcers = self.instances.anycast.get(instance).into_iter().flatten();
             let has_peer_results =
-                announcers.all(|node| *node == self.node || self.remote.peers.contains(*node));
+                announcers.all(|node| *node == self.node || self.remote.peers.has_results(*node));
 
             let targets = self.catalog.targets_of(instance);
             let is_settled = |target: &TargetIndex| self.local.is_settled(*target);
@@ -957,6 +1000,9 @@ impl HealthMonitor {
 
         for instance in self.instances.unready.extract_if(.., is_ready) {
             actions.push(Action::ServicesReady(instance));
+
+            // The peers need this director's results to reach the same majority.
+            self.publication.not_before = now;
         }
     }
 }

@@ -1,20 +1,18 @@
 //! The check results that other directors publish through gossip.
 
 use hamesh_gossip::Facts;
-use hamesh_gossip::observation::{Decoder, Observation, TargetId};
+use hamesh_gossip::observation::{Decoder, Layout, Observation, TargetId};
 use hamesh_state::command::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// The gossip key of a counter that each director increments while its checks run.
-pub(super) const HEARTBEAT_KEY: &str = "health";
-/// How often a director increments the counter under [`HEARTBEAT_KEY`].
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// A director's observations expire after three missed heartbeats.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(16);
+/// The gossip key that marks a director with services. Its value is the [`Layout::bucket_count`].
+pub(super) const DIRECTOR_KEY: &str = "health";
+/// A gossip key that exists while the director's check thread is stalled. Its results are then
+/// outdated, and the peers ignore them.
+pub(super) const STALLED_KEY: &str = "health-stalled";
 
-/// The observations of all other directors. Times are relative to the start of the monitor.
+/// The observations of all other directors. Each `layout` parameter is that of this director.
 #[derive(Debug, Default)]
 pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
@@ -22,9 +20,7 @@ pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 struct Peer {
     /// The latest gossip facts of the peer.
     facts: Arc<Facts>,
-    /// When its results become invalid, unless its heartbeat changes first.
-    expires: Duration,
-    /// The observations decoded from `facts`. Empty after `expires`.
+    /// The observations decoded from `facts`. Empty while the peer is stalled.
     results: Decoder,
 }
 
@@ -37,13 +33,21 @@ pub(super) struct ObservationChange {
 }
 
 impl Peer {
-    /// Replaces the observations with those in `facts`, and returns the differences.
-    fn decode(
+    /// Switches to `facts`, and returns the differences in the observations.
+    fn update(
         &mut self,
         node: NodeId,
+        layout: &Layout,
         facts: Arc<Facts>,
     ) -> impl Iterator<Item = ObservationChange> {
-        let changes = self.results.update(facts).into_iter();
+        self.facts = facts;
+        let valid = if self.is_stalled() {
+            Arc::default()
+        } else {
+            self.facts.clone()
+        };
+
+        let changes = self.results.update(layout, valid).into_iter();
         changes.map(move |(target, old)| ObservationChange {
             node,
             target,
@@ -52,9 +56,12 @@ impl Peer {
         })
     }
 
-    /// Removes all observations, and returns the differences.
-    fn withdraw_all(&mut self, node: NodeId) -> impl Iterator<Item = ObservationChange> {
-        self.decode(node, Arc::default())
+    fn is_stalled(&self) -> bool {
+        self.facts.contains_key(STALLED_KEY)
+    }
+
+    fn bucket_count(&self) -> Option<usize> {
+        self.facts.get(DIRECTOR_KEY)?.parse().ok()
     }
 }
 
@@ -62,57 +69,49 @@ impl Peers {
     /// Applies the facts of all other live nodes.
     pub(super) fn update(
         &mut self,
-        now: Duration,
+        layout: &Layout,
         mut nodes: BTreeMap<NodeId, Arc<Facts>>,
     ) -> Vec<ObservationChange> {
-        nodes.retain(|_, facts| facts.contains_key(HEARTBEAT_KEY));
+        nodes.retain(|_, facts| facts.contains_key(DIRECTOR_KEY));
 
         let mut changes = Vec::new();
         let departed = self.0.extract_if(.., |node, _| !nodes.contains_key(node));
         for (node, mut peer) in departed {
-            changes.extend(peer.withdraw_all(node));
+            changes.extend(peer.update(node, layout, Arc::default()));
         }
 
         for (node, facts) in nodes {
             let peer = self.0.entry(node).or_default();
-            if Arc::ptr_eq(&peer.facts, &facts) {
-                continue;
-            }
-
-            if peer.facts.get(HEARTBEAT_KEY) != facts.get(HEARTBEAT_KEY) {
-                peer.expires = now + HEARTBEAT_TIMEOUT;
-            }
-            peer.facts = facts.clone();
-
-            if now < peer.expires {
-                changes.extend(peer.decode(node, facts));
-            } else {
-                changes.extend(peer.withdraw_all(node));
+            if !Arc::ptr_eq(&peer.facts, &facts) {
+                changes.extend(peer.update(node, layout, facts));
             }
         }
 
         changes
     }
 
-    /// Discards expired observations.
-    pub(super) fn expire(&mut self, now: Duration) -> Vec<ObservationChange> {
-        let mut changes = Vec::new();
-        for (node, peer) in &mut self.0 {
-            if now >= peer.expires {
-                changes.extend(peer.withdraw_all(*node));
-            }
+    /// Decodes all observations again after a reload.
+    pub(super) fn set_layout(&mut self, layout: &Layout) {
+        for peer in self.0.values_mut() {
+            peer.results.set_layout(layout);
         }
-
-        changes
     }
 
-    /// The other directors that run health checks.
+    /// The other directors that have services, including stalled ones.
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.0.keys().copied()
     }
 
-    pub(super) fn contains(&self, node: NodeId) -> bool {
-        self.0.contains_key(&node)
+    pub(super) fn decoders(&self) -> impl Iterator<Item = &Decoder> {
+        self.0.values().map(|peer| &peer.results)
+    }
+
+    /// Whether the results of `node` have arrived. A stalled director has none to wait for.
+    pub(super) fn has_results(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|peer| {
+            let bucket_count = peer.bucket_count().unwrap_or_default();
+            peer.is_stalled() || peer.results.is_complete(bucket_count)
+        })
     }
 
     /// Each peer's observation of the target `id`, if it has one.

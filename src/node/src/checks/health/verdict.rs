@@ -93,6 +93,11 @@ impl Tally {
         self.agreed_weight(configured, (self.total - self.down) / 2 + 1)
     }
 
+    /// Whether there are reports, and all have the target up with its configured weight.
+    pub(super) fn is_unanimously_up(&self) -> bool {
+        self.total > 0 && self.down == 0 && self.weights.is_empty()
+    }
+
     /// The number of directors that report the target down.
     pub(super) fn down(&self) -> usize {
         self.down

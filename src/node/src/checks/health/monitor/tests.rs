@@ -2,8 +2,10 @@
 
 mod anycast;
 mod incremental;
+mod sharing;
 
 use super::*;
+use crate::checks::health::peers::STALLED_KEY;
 use crate::checks::health::{WeightAdjustment, fixtures};
 use hamesh_config::{Check, RealServerConfig, ScriptCommand, SlowPolicy};
 use hamesh_model::ipvs::ServiceGroup;
@@ -56,6 +58,8 @@ struct Cluster {
     ready: BTreeSet<NodeId>,
     probes: BTreeMap<NodeId, usize>,
     changes: BTreeMap<NodeId, Vec<HealthChange>>,
+    /// The director and the time of each fact that was set.
+    publications: Vec<(NodeId, LeaseInstant)>,
     response_time: Duration,
     /// The weight adjustment that a director's probe of a server returns.
     adjustment: fn(NodeId, u8) -> WeightAdjustment,
@@ -84,6 +88,7 @@ impl Cluster {
             ready: BTreeSet::new(),
             probes: BTreeMap::new(),
             changes: BTreeMap::new(),
+            publications: Vec::new(),
             response_time: Duration::from_millis(1),
             adjustment: |_, _| WeightAdjustment::Configured,
         };
@@ -127,6 +132,7 @@ impl Cluster {
                         ));
                     }
                     Action::Publish(key, Some(value)) => {
+                        self.publications.push((node, self.now));
                         drop(
                             self.facts
                                 .entry(node)
@@ -643,40 +649,6 @@ fn status_explains_state_and_includes_peer_reasons() {
 }
 
 #[test]
-fn observations_of_dead_or_hung_director_expire() {
-    let mut cluster = Cluster::new(4, 16, 0);
-    cluster.run_for(10 * SECOND, |_, server| server > 4);
-    // Gossip reports all other directors as dead.
-    let last = cluster.facts.remove(&NodeId(4)).unwrap();
-    cluster.event(
-        NodeId(4),
-        Event::Gossip([(NodeId(4), last.clone().into())].into()),
-        &|_, _| true,
-    );
-    assert_eq!(cluster.monitors[&NodeId(4)].remote.peers.nodes().count(), 0);
-    // They return, but their heartbeats do not advance.
-    let mut hung = cluster.facts.clone();
-    hung.insert(NodeId(4), last);
-    cluster.event(NodeId(4), Event::Gossip(shared(&hung)), &|_, _| true);
-    let known = |cluster: &Cluster| {
-        let monitor = &cluster.monitors[&NodeId(4)];
-        let observations = monitor
-            .catalog
-            .targets()
-            .iter()
-            .flat_map(|entry| monitor.remote.peers.observations(entry.id));
-        observations
-            .map(|(node, _)| node)
-            .collect::<BTreeSet<_>>()
-            .len()
-    };
-    assert_eq!(known(&cluster), 3);
-    cluster.now = cluster.now + 17 * SECOND;
-    cluster.event(NodeId(4), Event::Tick, &|_, _| true);
-    assert_eq!(known(&cluster), 0);
-}
-
-#[test]
 fn drained_server_is_removed_after_timeout() {
     let mut cluster = Cluster::new(3, 4, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
@@ -826,7 +798,7 @@ fn monitor_is_idle_without_services_and_starts_with_the_first() {
     );
     cluster.run_for(5 * SECOND, |_, server| server != 2);
     assert_eq!(cluster.pool_size(1), 1);
-    assert!(cluster.facts[&NodeId(1)].contains_key(HEARTBEAT_KEY));
+    assert!(cluster.facts[&NodeId(1)].contains_key(DIRECTOR_KEY));
     cluster.event(
         NodeId(1),
         Event::Configure(fixtures::config(&BTreeMap::new())),
@@ -970,17 +942,15 @@ fn former_holder_probes_until_its_path_recovers() {
     assert_eq!(cluster.degraded, BTreeSet::new());
     let before = cluster.probes[&NodeId(1)];
     cluster.run_for(10 * SECOND, |_, _| true);
-    let (directors, monitor) = (
-        cluster.monitors.keys().copied().collect(),
-        &cluster.monitors[&NodeId(1)],
-    );
+    let directors: Vec<_> = cluster.monitors.keys().copied().collect();
+    let monitor = &cluster.monitors[&NodeId(1)];
     let (targets, count) = (
         monitor.catalog.targets(),
         monitor.catalog.settings().observers,
     );
     let assigned = targets
         .iter()
-        .filter(|entry| observers(entry.id, &directors, count).contains(&NodeId(1)))
+        .filter(|entry| is_observer(entry.id, NodeId(1), &directors, count))
         .count();
     assert!(assigned < targets.len());
     assert_eq!(
@@ -1125,11 +1095,8 @@ fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
             result: CheckResult::Up(WeightAdjustment::Configured),
             elapsed: Duration::ZERO,
         };
-        let actions = monitor.handle(now, Event::CheckCompleted(id, report));
-        if actions
-            .iter()
-            .any(|action| matches!(action, Action::Publish(..)))
-        {
+        monitor.handle(now, Event::CheckCompleted(id, report));
+        if monitor.evaluation.running_since.is_some() {
             (now, evaluations) = (now + evaluation_time, evaluations + 1);
         }
         monitor.finish_event(now);

@@ -144,6 +144,58 @@ fn director_is_not_ready_without_the_results_of_an_announcer() {
 }
 
 #[test]
+fn director_is_not_ready_until_it_can_read_the_results_of_an_announcer() {
+    let responds = |_, _| true;
+    let mut larger = anycast_services();
+    larger.extend(services(250, 0).into_values().map(|service| {
+        let other = ServiceConfig {
+            vip: None,
+            ..service
+        };
+        ("other".to_owned(), other)
+    }));
+
+    for resumes in [true, false] {
+        let mut cluster = Cluster::with_services(1, &larger);
+        cluster.run_for(5 * SECOND, responds);
+
+        // Director 1 sends no lists of its targets while it does not run.
+        let announcer = cluster.monitors.remove(&NodeId(1)).unwrap();
+        cluster.start_director(2);
+        cluster.set_announcers(2, &[1], responds);
+        cluster.run_for(5 * SECOND, responds);
+        assert_eq!(cluster.ready, BTreeSet::new());
+
+        if resumes {
+            cluster.monitors.insert(NodeId(1), announcer);
+        } else {
+            let facts = cluster.facts.get_mut(&NodeId(1)).unwrap();
+            facts.insert(STALLED_KEY.to_owned(), "true".into());
+        }
+        cluster.run_for(SECOND, responds);
+        assert_eq!(cluster.ready, [NodeId(2)].into());
+    }
+}
+
+#[test]
+fn ready_director_has_published_all_its_results() {
+    let mut cluster = Cluster::with_services(1, &BTreeMap::new());
+    cluster.start_director(2);
+    cluster.run_for(STEP, |_, _| true);
+    cluster.set_announcers(2, &[], |_, _| true);
+    cluster
+        .monitors
+        .get_mut(&NodeId(2))
+        .unwrap()
+        .publication
+        .not_before = 60 * SECOND;
+
+    cluster.run_for(SECOND, |_, _| true);
+    assert_eq!(cluster.ready, [NodeId(2)].into());
+    assert_eq!(cluster.published_results(2).len(), 4);
+}
+
+#[test]
 fn director_outside_the_vip_group_does_not_vote() {
     let mut cluster = Cluster::anycast(1);
     (2..=3).for_each(|node| cluster.start_director(node));

@@ -119,9 +119,10 @@ impl Inputs {
                     None => observations.remove(&target),
                 };
                 let mut facts = encode(observations);
-                // The heartbeat of director 2 stands still.
-                let heartbeat = if peer == NodeId(2) { 0 } else { random.u64(..) };
-                facts.insert(HEARTBEAT_KEY.to_owned(), heartbeat.to_string().into());
+                facts.insert(DIRECTOR_KEY.to_owned(), facts.len().to_string().into());
+                if peer == NodeId(2) && random.bool() {
+                    facts.insert(STALLED_KEY.to_owned(), "true".into());
+                }
                 self.facts.insert(peer, Arc::new(facts));
                 Event::Gossip(self.facts.clone())
             }
