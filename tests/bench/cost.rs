@@ -53,9 +53,8 @@ pub struct Options {
     /// `sharing`: number of real servers
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(200..=100_000))]
     shared_servers: u32,
-    /// `sharing`: time between two checks of a server by one director. At 10 s, the start of 24
-    /// daemons overloads two cores
-    #[arg(long, default_value = "30s")]
+    /// `sharing`: time between two checks of a server by one director
+    #[arg(long, default_value = "10s")]
     check_interval: humantime::Duration,
     /// `sharing`: lease profile. With shorter timers, 24 daemons can overload a machine with two
     /// cores
@@ -84,8 +83,8 @@ enum Row {
     Change,
     /// CPU, advertisement spacing and failback time with many virtual routers
     Routers,
-    /// CPU, memory and the time to remove a failed server, with many daemons that share their
-    /// checks
+    /// Time until stable, CPU, memory and the time to remove a failed server, with many daemons
+    /// that share their checks
     Sharing,
 }
 

@@ -1,5 +1,5 @@
-//! Many daemons that share the checks of many real servers: their CPU time and memory, and the time
-//! that they need to remove a failed server.
+//! Many daemons that share the checks of many real servers: the time that they need to become
+//! stable, their CPU time and memory, and the time that they need to remove a failed server.
 //!
 //! Only the holder of the VIP programs IPVS. The benchmark therefore observes each director's
 //! desired table: its notifications give the time of a removal, and its API confirms the result.
@@ -14,6 +14,7 @@ use crate::statistics::{median, percentile};
 use crate::status::{ServerStatus, Snapshot};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::host::Host;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_for;
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+const STABLE_TARGET: Target = Target::Value(60.0);
 const REMOVAL_TARGET: Target = Target::Value(1.0);
 /// The servers that fail. They belong to different services.
 const FAILURES: u32 = 10;
@@ -51,6 +53,7 @@ pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
                 services,
                 &options.profile,
             )?;
+            figures.push(testbed.measure_start(&label)?);
             figures.extend(testbed.measure_steady_state(&label, options.window())?);
             figures.extend(testbed.measure_removals(&label)?);
             anyhow::Ok(())
@@ -66,10 +69,12 @@ struct Testbed {
     servers: Servers,
     switchable: Vec<Listener>,
     lan: Lan,
+    /// When the restart of the daemons with the services began.
+    restarted_at: Instant,
 }
 
 impl Testbed {
-    /// Returns when every director reports every server as up.
+    /// Forms the cluster, and restarts all daemons with the services.
     fn start(dir: &Path, directors: u8, services: Services, profile: &str) -> Result<Self> {
         let lan = Lan::with_directors(dir, directors.into())?;
         let servers = Servers::connect(dir, lan.hosts(), "backend")?;
@@ -85,46 +90,63 @@ impl Testbed {
         let vip = with_profile(&vip, profile);
         let mut cluster = ipvs::use_if_available(lan.configure_cluster(&vip)?);
         cluster.init_and_join(&mut |_| {})?;
+
+        let restarted_at = Instant::now();
         restart_with(
             &mut cluster,
             &(vip + &ChangeReader::cluster_toml() + &services.cluster_toml()),
         )?;
-        // The checks are reassigned whenever a director appears, and each has its first result
-        // within an interval.
-        sleep(services.check_interval);
-        for host in lan.hosts() {
-            wait_for(
-                &format!("{} to reach all nodes and servers", host.name()),
-                || {
-                    let status = Snapshot::fetch(host)?;
-                    ensure!(
-                        status.nodes.iter().all(|node| node.reachable),
-                        "a node is unreachable"
-                    );
-                    ensure!(
-                        status
-                            .vips
-                            .iter()
-                            .all(|vip| vip.holder.as_deref() == Some("lb1")),
-                        "lb1 is not the holder"
-                    );
-                    ensure!(
-                        status.servers_up() == services.servers,
-                        "{} servers are up",
-                        status.servers_up()
-                    );
-                    Ok(())
-                },
-            )?;
-        }
-        sleep(services.check_interval);
         Ok(Self {
             cluster,
             services,
             servers,
             switchable,
             lan,
+            restarted_at,
         })
+    }
+
+    /// Measures from the restart until all directors are stable in one pass over them.
+    fn measure_start(&self, label: &str) -> Result<Figure> {
+        // The checks are reassigned whenever a director appears, and each has its first result
+        // within an interval.
+        sleep(self.services.check_interval);
+        for host in self.lan.hosts() {
+            let expected = format!("{} to reach all nodes and servers", host.name());
+            wait_for(&expected, || self.ensure_stable(host))?;
+        }
+        wait_for("all directors to stay stable", || {
+            self.lan
+                .hosts()
+                .try_for_each(|host| self.ensure_stable(host))
+        })?;
+        let seconds = self.restarted_at.elapsed().as_secs_f64();
+
+        // The holder's results suffice for that, so the observers can still be warming up.
+        sleep(self.services.check_interval);
+        Ok(Figure::new(format!("{label}: time until stable"), seconds, " s").target(STABLE_TARGET))
+    }
+
+    /// Fails unless `host` reports all nodes as reachable, lb1 as the holder and all servers as up.
+    fn ensure_stable(&self, host: &Host) -> Result<()> {
+        let status = Snapshot::fetch(host)?;
+        ensure!(
+            status.nodes.iter().all(|node| node.reachable),
+            "a node is unreachable"
+        );
+        ensure!(
+            status
+                .vips
+                .iter()
+                .all(|vip| vip.holder.as_deref() == Some("lb1")),
+            "lb1 is not the holder"
+        );
+        ensure!(
+            status.servers_up() == self.services.servers,
+            "{} servers are up",
+            status.servers_up()
+        );
+        Ok(())
     }
 
     /// Measures for at least `window`. The checks are not spread evenly, so it measures whole check
