@@ -228,9 +228,8 @@ impl Instances {
     /// Drops the records of external routers for the groups that have been granted since
     /// `previous`. Advertisements from before a grant are no conflict with its holder.
     pub(super) fn forget_replaced_masters(&mut self, previous: &State, state: &State) {
-        for group in state.changed_groups(previous) {
-            let token = |state: &State| state.holder(group).map(|grant| grant.token);
-            if token(state).is_none() || token(state) == token(previous) {
+        for group in state.changed_holders(previous) {
+            if state.holder(group).is_none() {
                 continue;
             }
 

@@ -233,16 +233,10 @@ impl Checks {
 
     /// The log entry that ends a grant records a cause.
     fn collect_releases(&mut self, env: &mut Environment, index: u64, state: &State) {
-        for group in state.changed_groups(&self.committed) {
+        for group in state.changed_holders(&self.committed) {
             let Some(old) = self.committed.holder(group) else {
                 continue;
             };
-            if state
-                .holder(group)
-                .is_some_and(|new| new.token == old.token)
-            {
-                continue;
-            }
 
             match state.release_cause(group, old.token) {
                 Some(cause) => self.releases.push(Release {

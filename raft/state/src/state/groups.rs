@@ -33,6 +33,18 @@ impl State {
         changed
     }
 
+    /// The groups whose holder has another token than in `previous`, in the order of their names.
+    /// This includes the groups that have gained or lost their holder.
+    pub fn changed_holders<'a>(
+        &'a self,
+        previous: &'a Self,
+    ) -> impl Iterator<Item = &'a GroupName> {
+        let token = |state: &Self, group: &str| state.holder(group).map(|grant| grant.token);
+        self.changed_groups(previous)
+            .into_iter()
+            .filter(move |group| token(self, group) != token(previous, group))
+    }
+
     /// Returns the current grant of `group`.
     pub fn holder(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.holder.as_ref()

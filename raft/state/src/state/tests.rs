@@ -942,6 +942,22 @@ fn changed_groups_lists_added_changed_and_removed_groups() {
 }
 
 #[test]
+fn changed_holders_ignores_changes_of_candidates() {
+    let mut log = Log::new();
+    let sid = log.open(1, 1, 1, false).unwrap();
+    log.declare(sid, "kept", 1);
+    log.declare(sid, "granted", 2);
+    log.grant("kept", sid);
+    let before = log.state.clone();
+
+    let standby = log.open(2, 1, 1, false).unwrap();
+    log.declare(standby, "kept", 1);
+    log.grant("granted", sid);
+    assert!(log.state.changed_holders(&before).eq(["granted"]));
+    assert!(before.changed_holders(&log.state).eq(["granted"]));
+}
+
+#[test]
 fn lease_of_a_session_can_only_become_shorter() {
     let mut log = Log::new();
     let sid = log.open(1, 1, 1, true).unwrap();

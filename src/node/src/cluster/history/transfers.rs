@@ -36,11 +36,7 @@ pub(super) fn find_changes(
     after: &Arc<State>,
     time: DateTime<Utc>,
 ) {
-    let token = |state: &State, group: &str| state.holder(group).map(|grant| grant.token);
-    let groups = after.changed_groups(before).into_iter();
-    let mut changed: BTreeSet<_> = groups
-        .filter(|group| token(before, group) != token(after, group))
-        .collect();
+    let mut changed: BTreeSet<_> = after.changed_holders(before).collect();
 
     // A grant completes the pending release of its group.
     for change in pending.iter_mut() {
@@ -54,7 +50,9 @@ pub(super) fn find_changes(
     }
 
     for group in changed {
-        let cause = token(before, group).and_then(|token| after.release_cause(group, token));
+        let cause = before
+            .holder(group)
+            .and_then(|grant| after.release_cause(group, grant.token));
         pending.push(HolderChange {
             group: group.clone(),
             time,
