@@ -14,9 +14,10 @@ use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
 use crate::placement::{LanFailover, LanReachability};
 use candidates::{Candidates, Challenger};
+use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{
-    Command, FencingToken, GroupName, Handover, Leadership, NodeId, SessionId,
+    Command, Declaration, FencingToken, GroupName, Handover, Leadership, NodeId, Release, SessionId,
 };
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Grant, Group, Session, State};
@@ -415,9 +416,7 @@ impl Grantor {
                 None
             }
             Event::Relayed(from, batch) => {
-                for proposal in batch {
-                    actions.extend(self.propose_relayed(now, from, proposal));
-                }
+                self.propose_relayed(now, from, batch, actions);
                 None
             }
             Event::ReportReceived(from, report) => {
@@ -519,54 +518,77 @@ impl Grantor {
         }
     }
 
-    /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's
-    /// grant.
+    /// Proposes changes on behalf of `from`, except those that have taken effect or concern another
+    /// node's grant.
     fn propose_relayed(
         &self,
         now: LeaseInstant,
         from: NodeId,
-        proposal: RelayedProposal,
-    ) -> Option<Action> {
-        let RelayedProposal {
+        proposals: Vec<RelayedProposal>,
+        actions: &mut Vec<Action>,
+    ) {
+        let Some(leadership) = self.leadership else {
+            return;
+        };
+
+        let mut releases = Vec::new();
+        let mut priorities: BTreeMap<SessionId, Vec<Declaration>> = BTreeMap::new();
+        for RelayedProposal {
             group,
             token,
             change,
-        } = proposal;
-        let leadership = self.leadership?;
+        } in proposals
+        {
+            let Some(sid) = self.find_grantee(&group, token) else {
+                continue;
+            };
+            if self.state.sessions.get(&sid).map(|session| session.node) != Some(from) {
+                continue;
+            }
 
-        let sid = self.find_grantee(&group, token)?;
-        if self.state.sessions.get(&sid)?.node != from {
+            match change {
+                // No successor is named here. One Grant then covers all the groups that became free.
+                GrantChange::Release { to, cause } => {
+                    let to =
+                        to.filter(|to| *to == sid && self.replication.is_replicating(now, from));
+                    releases.push(Release {
+                        group,
+                        token,
+                        to,
+                        cause,
+                    });
+                }
+                GrantChange::Priority(priority) => {
+                    let declaration = self.redeclare(sid, group, priority);
+                    priorities.entry(sid).or_default().extend(declaration);
+                }
+            }
+        }
+
+        for batch in split_into_batches(releases) {
+            actions.push(Action::Propose(leadership, Command::Release(batch)));
+        }
+        for (sid, declarations) in priorities {
+            for declarations in split_into_batches(declarations) {
+                let command = Command::DeclareCandidacy { sid, declarations };
+                actions.push(Action::Propose(leadership, command));
+            }
+        }
+    }
+
+    /// The candidacy of `sid` with a new `priority`, unless the applied state already has that.
+    fn redeclare(&self, sid: SessionId, group: GroupName, priority: u8) -> Option<Declaration> {
+        let old = self.state.groups.get(&group)?.candidates.get(&sid)?;
+        if old.priority == priority {
             return None;
         }
 
-        let command = match change {
-            // No successor is named here. One Grant then covers all the groups that became free.
-            GrantChange::Release { to, cause } => {
-                let to = to.filter(|to| *to == sid && self.replication.is_replicating(now, from));
-                Command::Release {
-                    group,
-                    token,
-                    to,
-                    cause,
-                }
-            }
-            GrantChange::Priority(priority) => {
-                let old = self.state.groups.get(&group)?.candidates.get(&sid)?;
-                if old.priority == priority {
-                    return None;
-                }
-
-                Command::DeclareCandidacy {
-                    sid,
-                    group,
-                    definition: old.definition.clone(),
-                    priority,
-                    preempt: old.preempt,
-                }
-            }
-        };
-
-        Some(Action::Propose(leadership, command))
+        Some(Declaration {
+            group,
+            definition: old.definition.clone(),
+            priority,
+            preempt: old.preempt,
+        })
     }
 }
 
@@ -1058,19 +1080,12 @@ impl Grantor {
             |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
 
         match command {
-            Command::Release {
-                group,
-                token,
-                to,
-                cause,
-            } => {
-                let to = self.choose_next_holder(&group, token, to);
-                Command::Release {
-                    group,
-                    token,
-                    to,
-                    cause,
+            Command::Release(mut releases) => {
+                let held_addresses = OnceCell::new();
+                for release in &mut releases {
+                    release.to = self.choose_next_holder(release, &held_addresses);
                 }
+                Command::Release(releases)
             }
             Command::CloseSession { sid, .. } => Command::CloseSession {
                 sid,
@@ -1148,18 +1163,19 @@ impl Grantor {
             .collect()
     }
 
-    /// The next holder after the release of `token`: `to` if it is eligible, or else the best other
+    /// The next holder after `release`: the requested one if it is eligible, or else the best other
     /// candidate.
-    fn choose_next_holder(
-        &self,
-        group: &str,
-        token: FencingToken,
-        to: Option<SessionId>,
+    fn choose_next_holder<'s>(
+        &'s self,
+        release: &Release,
+        held_addresses: &OnceCell<BTreeMap<IpAddr, &'s GroupName>>,
     ) -> Option<SessionId> {
-        let leaving = self.find_grantee(group, token);
-        let held_addresses = OnceCell::new();
+        let Release {
+            group, token, to, ..
+        } = release;
+        let leaving = self.find_grantee(group, *token);
         let eligible = self
-            .candidates(group, &self.state, &held_addresses)
+            .candidates(group, &self.state, held_addresses)
             .eligible();
 
         let next = || {

@@ -34,6 +34,7 @@ use action::RETRY_INTERVAL;
 use candidacy::Candidacy;
 use claims::Claims;
 use deferral::Deferral;
+use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_state::membership::Membership;
@@ -944,6 +945,8 @@ impl Holder {
         actions: &mut Vec<Action>,
     ) -> bool {
         let mut up_to_date = true;
+        let mut declarations = Vec::new();
+        let mut withdrawals = Vec::new();
         for (group, candidacy) in &mut self.candidacies {
             let declared = self
                 .state
@@ -974,13 +977,26 @@ impl Holder {
                 && (candidacy.is_backing_off(now)
                     || self.claims.is_leaving(group)
                     || self.deferral.is_deferred(now, group));
-            if must_wait {
+            if must_wait || !candidacy.is_proposal_due(now) {
                 continue;
             }
 
-            if let Some(command) = candidacy.poll_proposal(now, sid, group) {
-                actions.push(Action::Propose(command));
+            candidacy.proposed_at = Some(now);
+            if is_wanted {
+                declarations.push(candidacy.declaration(now, group));
+            } else {
+                withdrawals.push(group.clone());
             }
+        }
+
+        for groups in split_into_batches(withdrawals) {
+            actions.push(Action::Propose(Command::WithdrawCandidacy { sid, groups }));
+        }
+        for declarations in split_into_batches(declarations) {
+            actions.push(Action::Propose(Command::DeclareCandidacy {
+                sid,
+                declarations,
+            }));
         }
 
         up_to_date

@@ -210,7 +210,7 @@ impl Voter {
             | Command::ShortenLease { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
-            | Command::Release { .. }
+            | Command::Release(_)
             | Command::PrepareTransfer { .. }
             | Command::Amend { .. }
             | Command::Grant { .. }

@@ -32,6 +32,9 @@ use std::time::{Duration, Instant};
 /// maximum length.
 pub const MAX_COMMAND: usize = 192 << 10;
 
+// A batch of releases grows to less than three times its size when the leader names next holders.
+const _: () = assert!(MAX_COMMAND >= 3 * hamesh_state::batch::MAX_BATCH_BYTES);
+
 /// The maximum size of a request or response, in bytes. Enough for a snapshot or 300 commands of
 /// maximum size.
 pub const MAX_MESSAGE: usize = 64 << 20;

@@ -144,10 +144,12 @@ impl Fixture {
         };
         self.append(Command::DeclareCandidacy {
             sid,
-            group: "web".to_owned(),
-            definition,
-            priority,
-            preempt: false,
+            declarations: vec![Declaration {
+                group: "web".to_owned(),
+                definition,
+                priority,
+                preempt: false,
+            }],
         });
     }
 
@@ -523,11 +525,13 @@ fn release_names_a_responsive_candidate() {
         panic!()
     };
     let token = fixture.state.holder("web").unwrap().token;
-    let release = |to| Command::Release {
-        group: "web".to_owned(),
-        token,
-        to,
-        cause: ReleaseCause::NotRequested,
+    let release = |to| {
+        Command::Release(vec![Release {
+            group: "web".to_owned(),
+            token,
+            to,
+            cause: ReleaseCause::NotRequested,
+        }])
     };
     assert_eq!(
         fixture.grantor.assign_next_holders(release(None)),
@@ -588,21 +592,23 @@ fn pin_moves_group_and_prevents_preemption() {
         "the pin overrides priorities"
     );
     let token = fixture.state.holder("web").unwrap().token;
-    fixture.append(Command::Release {
+    fixture.append(Command::Release(vec![Release {
         group: "web".to_owned(),
         token,
         to: Some(second),
         cause: ReleaseCause::NotRequested,
-    });
+    }]));
     for sid in [first, third] {
         let definition = fixture.state.holder("web").unwrap().definition.clone();
         let group = "web".to_owned();
         fixture.append(Command::DeclareCandidacy {
             sid,
-            group,
-            definition,
-            priority: 200,
-            preempt: true,
+            declarations: vec![Declaration {
+                group,
+                definition,
+                priority: 200,
+                preempt: true,
+            }],
         });
     }
     let reports = |node| (NodeId(node), LanReachability::Holder);
@@ -635,10 +641,12 @@ fn holder_with_priority_zero_yields_despite_pin_and_nopreempt() {
     let definition = fixture.state.holder("web").unwrap().definition.clone();
     let candidacy = |sid, priority| Command::DeclareCandidacy {
         sid,
-        group: "web".to_owned(),
-        definition: definition.clone(),
-        priority,
-        preempt: false,
+        declarations: vec![Declaration {
+            group: "web".to_owned(),
+            definition: definition.clone(),
+            priority,
+            preempt: false,
+        }],
     };
     let reports = BTreeMap::from([2, 3].map(|node| (NodeId(node), LanReachability::Holder)));
     fixture.grantor.handle(
@@ -750,10 +758,12 @@ fn candidate_with_different_definition_is_not_a_successor() {
     let (sid, group) = (third, "web".to_owned());
     fixture.append(Command::DeclareCandidacy {
         sid,
-        group,
-        definition,
-        priority: 103,
-        preempt: false,
+        declarations: vec![Declaration {
+            group,
+            definition,
+            priority: 103,
+            preempt: false,
+        }],
     });
     fixture.append(Command::Drain {
         node: NodeId(1),
@@ -801,11 +811,13 @@ fn successor_is_named_only_once() {
         "the successor may already be serving"
     );
     let token = fixture.state.successor("web").unwrap().token;
-    let release = |to| Command::Release {
-        group: "web".to_owned(),
-        token,
-        to,
-        cause: ReleaseCause::NotRequested,
+    let release = |to| {
+        Command::Release(vec![Release {
+            group: "web".to_owned(),
+            token,
+            to,
+            cause: ReleaseCause::NotRequested,
+        }])
     };
     fixture.now = at(100);
     assert_eq!(
@@ -833,10 +845,12 @@ fn free_groups_are_granted_in_one_entry() {
         grants.push((group.clone(), first));
         fixture.append(Command::DeclareCandidacy {
             sid: first,
-            group,
-            definition,
-            priority: 100,
-            preempt: false,
+            declarations: vec![Declaration {
+                group,
+                definition,
+                priority: 100,
+                preempt: false,
+            }],
         });
     }
     fixture.deliver_state(&voters(1, &[1, 2, 3]));
@@ -855,12 +869,12 @@ fn grant_to_another_candidate_resets_backoff() {
         panic!()
     };
     let token = fixture.state.holder("web").unwrap().token;
-    fixture.append(Command::Release {
+    fixture.append(Command::Release(vec![Release {
         group: "web".to_owned(),
         token,
         to: None,
         cause: ReleaseCause::NotRequested,
-    });
+    }]));
     fixture.deliver_state(&voters(1, &[1, 2, 3]));
     let grant = |to| {
         vec![Command::Grant {
@@ -897,10 +911,12 @@ fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
             let (group, definition) = (group.clone(), definition.clone());
             fixture.append(Command::DeclareCandidacy {
                 sid,
-                group,
-                definition,
-                priority: 100,
-                preempt: false,
+                declarations: vec![Declaration {
+                    group,
+                    definition,
+                    priority: 100,
+                    preempt: false,
+                }],
             });
         }
         fixture.append(Command::Grant {
@@ -926,12 +942,12 @@ fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
         });
         for Handover { group, .. } in &successors {
             let token = fixture.state.holder(group).unwrap().token;
-            fixture.append(Command::Release {
+            fixture.append(Command::Release(vec![Release {
                 group: group.clone(),
                 token,
                 to: None,
                 cause: ReleaseCause::NotRequested,
-            });
+            }]));
         }
         successors.len()
     };

@@ -3,7 +3,7 @@
 use super::action::RETRY_INTERVAL;
 use crate::clock::LeaseInstant;
 use hamesh_state::cause::ReleaseCause;
-use hamesh_state::command::{Command, SessionId};
+use hamesh_state::command::Declaration;
 use hamesh_state::state::Candidate;
 use std::time::Duration;
 
@@ -87,33 +87,21 @@ impl Candidacy {
             && declared.preempt == self.may_preempt(now)
     }
 
-    /// Returns the command that declares or withdraws this candidacy, at most once per
+    /// Whether the candidacy may be declared or withdrawn now, which is at most once per
     /// [`RETRY_INTERVAL`].
-    pub(super) fn poll_proposal(
-        &mut self,
-        now: LeaseInstant,
-        sid: SessionId,
-        group: &str,
-    ) -> Option<Command> {
-        if let Some(proposed_at) = self.proposed_at
-            && now.since(proposed_at) < RETRY_INTERVAL
-        {
-            return None;
-        }
-        self.proposed_at = Some(now);
+    pub(super) fn is_proposal_due(&self, now: LeaseInstant) -> bool {
+        self.proposed_at
+            .is_none_or(|at| now.since(at) >= RETRY_INTERVAL)
+    }
 
-        let group = group.to_owned();
-        if !self.is_wanted() {
-            return Some(Command::WithdrawCandidacy { sid, group });
-        }
-
-        Some(Command::DeclareCandidacy {
-            sid,
-            group,
+    /// The candidacy for `group`, as it is to be declared at `now`.
+    pub(super) fn declaration(&self, now: LeaseInstant, group: &str) -> Declaration {
+        Declaration {
+            group: group.to_owned(),
             definition: self.candidate.definition.clone(),
             priority: self.candidate.priority,
             preempt: self.may_preempt(now),
-        })
+        }
     }
 
     /// The expiry times of the retry interval and of both backoffs.

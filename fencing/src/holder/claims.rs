@@ -5,10 +5,11 @@ use super::candidacy::Candidacy;
 use crate::clock::LeaseInstant;
 use crate::message::{GrantChange, RelayedProposal};
 use crate::record::LeaseRecord;
+use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{
-    Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses,
-    split_anycast_group,
+    Command, FencingToken, GroupDefinition, GroupName, NodeId, Release, SessionId,
+    may_share_addresses, split_anycast_group,
 };
 use hamesh_state::state::{Grant, State};
 use std::cell::OnceCell;
@@ -875,18 +876,20 @@ impl Claims {
             claim.proposed_at = Some(now);
             self.released.insert(claim.token);
             self.recorded_grants.remove(&(group.clone(), claim.token));
-            releases.push(Action::Propose(Command::Release {
+            releases.push(Release {
                 group: group.clone(),
                 token: claim.token,
                 to: claim.to,
                 cause: claim.cause,
-            }));
+            });
         }
 
         if !releases.is_empty() {
             actions.push(self.write_record(record));
             actions.extend(self.transfer_notifications(record.sid, state));
-            actions.extend(releases);
+            for batch in split_into_batches(releases) {
+                actions.push(Action::Propose(Command::Release(batch)));
+            }
         }
     }
 

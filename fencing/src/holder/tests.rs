@@ -7,7 +7,8 @@ use crate::testing::first_member;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{
-    Family, GroupDefinition, Handover, InvitationId, Leadership, NewMember, Role,
+    Declaration, Family, GroupDefinition, Handover, InvitationId, Leadership, NewMember, Release,
+    Role,
 };
 use std::net::Ipv4Addr;
 
@@ -328,7 +329,7 @@ fn release_follows_unclaim_and_record_update() {
     assert!(
         !proposals(&actions)
             .iter()
-            .any(|c| matches!(c, Command::Release { .. })),
+            .any(|c| matches!(c, Command::Release(_))),
         "the gate is not closed yet"
     );
     let first = fixture.handle(at(30), Event::Unclaimed(web(), token));
@@ -339,7 +340,7 @@ fn release_follows_unclaim_and_record_update() {
             .position(|a| matches!(a, Action::WriteRecord(Some(r)) if r.grants.is_empty()));
         let release = actions
             .iter()
-            .position(|a| matches!(a, Action::Propose(Command::Release { .. })));
+            .position(|a| matches!(a, Action::Propose(Command::Release(_))));
         assert!(
             record.unwrap() < release.unwrap(),
             "every Release must follow a record write: {actions:?}"
@@ -385,7 +386,7 @@ fn failed_claim_releases_group_and_backs_off() {
     assert!(
         matches!(
             proposals(&actions).as_slice(),
-            [Command::Release { to: None, .. }]
+            [Command::Release(releases)] if matches!(releases[..], [Release { to: None, .. }])
         ),
         "{actions:?}"
     );
@@ -450,12 +451,12 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
             actions.extend(holder.handle(at(103), Event::AckReceived(NodeId(from), ack)));
         }
         let arms = actions.iter().any(|a| matches!(a, Action::Arm(_)));
-        let exchange = Action::Propose(Command::Release {
+        let exchange = Action::Propose(Command::Release(vec![Release {
             group: web(),
             token,
             to: Some(sid),
             cause: ReleaseCause::TokenExchanged,
-        });
+        }]));
         (
             arms,
             actions.iter().any(|a| matches!(a, Action::Claim(..))),
@@ -726,10 +727,12 @@ impl Fixture {
         } = candidate();
         self.append(&Command::DeclareCandidacy {
             sid,
-            group: web(),
-            definition,
-            priority,
-            preempt,
+            declarations: vec![Declaration {
+                group: web(),
+                definition,
+                priority,
+                preempt,
+            }],
         });
         sid
     }
@@ -764,10 +767,12 @@ impl Fixture {
             } = candidate.clone();
             self.append(&Command::DeclareCandidacy {
                 sid,
-                group: dns(),
-                definition,
-                priority,
-                preempt,
+                declarations: vec![Declaration {
+                    group: dns(),
+                    definition,
+                    priority,
+                    preempt,
+                }],
             });
         }
         let token = FencingToken(self.append(&Command::Grant {
@@ -832,12 +837,12 @@ fn transfer_ready_follows_unclaim_and_record_update() {
     assert_eq!(*ready, Action::SendTransferReady(NodeId(2), next_token));
     assert_eq!(
         *release,
-        Command::Release {
+        Command::Release(vec![Release {
             group: web(),
             token,
             to: None,
             cause: ReleaseCause::Pinned
-        }
+        }])
     );
 }
 
@@ -889,12 +894,12 @@ fn stop_releases_a_closed_group_while_another_is_withdrawing() {
     fixture.deliver_state(at(20));
     let actions = fixture.handle(at(21), Event::Unclaimed(web(), token));
     assert!(
-        actions.contains(&Action::Propose(Command::Release {
+        actions.contains(&Action::Propose(Command::Release(vec![Release {
             group: web(),
             token,
             to: None,
             cause: ReleaseCause::Pinned
-        })),
+        }]))),
         "{actions:?}"
     );
 }
@@ -942,12 +947,12 @@ fn lost_grant_or_lease_ends_a_withdrawal_at_once() {
         fixture.handle(at(10), Event::SetWithdrawalDelay(web(), TTL * 2));
         fixture.prepare_transfer(at(20), sid, successor);
         if !loses_lease {
-            fixture.append(&Command::Release {
+            fixture.append(&Command::Release(vec![Release {
                 group: web(),
                 token,
                 to: None,
                 cause: ReleaseCause::NotRequested,
-            });
+            }]));
         }
         let actions = fixture.deliver_state(at(if loses_lease { 1000 } else { 30 }));
         assert!(
@@ -1024,12 +1029,12 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
     let (_, to_other) = fixture.prepare_transfer(at(20), sid, other);
     // Release the group and become a candidate again.
     let held = fixture.state.holder("web").unwrap().token;
-    fixture.append(&Command::Release {
+    fixture.append(&Command::Release(vec![Release {
         group: web(),
         token: held,
         to: None,
         cause: ReleaseCause::NotRequested,
-    });
+    }]));
     let Candidate {
         definition,
         priority,
@@ -1037,10 +1042,12 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
     } = candidate();
     fixture.append(&Command::DeclareCandidacy {
         sid,
-        group: web(),
-        definition,
-        priority,
-        preempt,
+        declarations: vec![Declaration {
+            group: web(),
+            definition,
+            priority,
+            preempt,
+        }],
     });
     fixture.handle(at(30), Event::Unclaimed(web(), held));
     fixture.deliver_state(at(30));
@@ -1097,7 +1104,7 @@ fn claim_actions(actions: &[Action]) -> Vec<&Action> {
         | Action::Withdraw(_)
         | Action::Unclaim(..) => true,
         Action::Propose(command) => {
-            matches!(command, Command::Amend { .. } | Command::Release { .. })
+            matches!(command, Command::Amend { .. } | Command::Release(_))
         }
         Action::SendRenew(..)
         | Action::Arm(_)
@@ -1217,12 +1224,12 @@ fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration(
     };
     fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.handle(at(100), Event::Unclaimed(web(), token));
-    fixture.append(&Command::Release {
+    fixture.append(&Command::Release(vec![Release {
         group: web(),
         token,
         to: None,
         cause: ReleaseCause::NotRequested,
-    });
+    }]));
     fixture.deliver_state(at(100));
     let actions = [2, 3]
         .map(|from| fixture.ack(at(105), sid, from, &voters(1, &[1, 2, 3])))
@@ -1384,12 +1391,12 @@ fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
     }
     assert_eq!(
         proposals(&fixture.handle(at(1000), Event::Tick)),
-        [&Command::Release {
+        [&Command::Release(vec![Release {
             group: web(),
             token,
             to: None,
             cause: ReleaseCause::NotRequested
-        }]
+        }])]
     );
 }
 

@@ -365,30 +365,24 @@ pub enum Command {
         /// The next holders of its groups.
         grants: Vec<(GroupName, SessionId)>,
     },
-    /// Makes a session a candidate for a group, or updates its candidacy.
+    /// Makes a session a candidate for a [batch](crate::batch) of groups, or updates its
+    /// candidacies.
     DeclareCandidacy {
         sid: SessionId,
-        group: GroupName,
-        /// The group as configured on the candidate's node.
-        definition: GroupDefinition,
-        /// The effective VRRP priority. A holder uses 0 to request a transfer to another node.
-        priority: u8,
-        /// Whether the candidate may preempt a holder with a lower priority.
-        preempt: bool,
+        declarations: Vec<Declaration>,
     },
-    /// Ends a candidacy. A holder keeps the group until it releases it.
-    WithdrawCandidacy { sid: SessionId, group: GroupName },
-    /// Releases a group after its gate has closed, and withdraws the session's candidacy.
+    /// Ends a batch of candidacies. A holder keeps a group until it releases it.
     ///
-    /// If `to` is the holder itself, it remains a candidate and receives a new token.
-    Release {
-        group: GroupName,
-        /// The grant that ends.
-        token: FencingToken,
-        /// The next holder, chosen by the leader.
-        to: Option<SessionId>,
-        cause: ReleaseCause,
+    /// Groups without a candidacy are skipped. The command is refused only if that leaves none.
+    WithdrawCandidacy {
+        sid: SessionId,
+        groups: Vec<GroupName>,
     },
+    /// Releases a batch of groups after their gate has closed, and withdraws the candidacies of the
+    /// releasing sessions.
+    ///
+    /// Grants that have already ended are skipped. The command is refused only if that leaves none.
+    Release(Vec<Release>),
     /// Names the successors for a planned move.
     ///
     /// A successor may serve as soon as the holder reports its gate closed, so the outage includes
@@ -458,6 +452,33 @@ pub enum Command {
     /// Makes all nodes write their files at this level, which ends the possibility of a downgrade.
     /// Never lowers it.
     RaiseFormatLevel(FormatLevel),
+}
+
+/// The candidacy for one group in a [`Command::DeclareCandidacy`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Declaration {
+    /// The requested group.
+    pub group: GroupName,
+    /// The group as configured on the candidate's node.
+    pub definition: GroupDefinition,
+    /// The effective VRRP priority. A holder uses 0 to request a transfer to another node.
+    pub priority: u8,
+    /// Whether the candidate may preempt a holder with a lower priority.
+    pub preempt: bool,
+}
+
+/// The end of one grant in a [`Command::Release`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Release {
+    /// The released group.
+    pub group: GroupName,
+    /// The grant that ends, which is the holder's or the successor's.
+    pub token: FencingToken,
+    /// The next holder, chosen by the leader. It is ignored during a transfer. If it is the holder
+    /// itself, that remains a candidate and receives a new token.
+    pub to: Option<SessionId>,
+    /// Why the session gives the group up.
+    pub cause: ReleaseCause,
 }
 
 /// The planned move of one group in a [`Command::PrepareTransfer`].

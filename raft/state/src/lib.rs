@@ -8,6 +8,7 @@
 //! simulator runs the same code on its own model of Raft.
 
 pub mod address;
+pub mod batch;
 pub mod cause;
 pub mod codec;
 pub mod command;

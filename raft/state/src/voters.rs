@@ -310,8 +310,8 @@ mod tests {
     use super::*;
     use crate::command::Role::{Director, Witness};
     use crate::command::{
-        ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId,
-        Leadership, NewMember, Outcome, SessionId,
+        ClusterEpoch, ClusterId, Command, Declaration, Family, GateId, GroupDefinition,
+        InvitationId, Leadership, NewMember, Outcome, SessionId,
     };
     use crate::state::Session;
     use std::time::Duration;
@@ -387,10 +387,12 @@ mod tests {
         };
         let declare = Command::DeclareCandidacy {
             sid,
-            group: group.into(),
-            definition,
-            priority: 100,
-            preempt: true,
+            declarations: vec![Declaration {
+                group: group.into(),
+                definition,
+                priority: 100,
+                preempt: true,
+            }],
         };
         for command in [
             declare,

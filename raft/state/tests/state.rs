@@ -5,8 +5,9 @@ use hamesh_state::address::MeshAddress;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::codec;
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, Family, FencingToken, GateId, GroupDefinition, GroupName,
-    Handover, InvitationId, Leadership, NewMember, NodeId, Outcome, Role, SessionId,
+    ClusterEpoch, ClusterId, Command, Declaration, Family, FencingToken, GateId, GroupDefinition,
+    GroupName, Handover, InvitationId, Leadership, NewMember, NodeId, Outcome, Release, Role,
+    SessionId,
 };
 use hamesh_state::state::{Grant, State};
 use proptest::prelude::*;
@@ -62,10 +63,12 @@ fn candidate(sid: SessionId, group: &str, addresses: &[u8]) -> Command {
     };
     Command::DeclareCandidacy {
         sid,
-        group: group.to_owned(),
-        definition,
-        priority: 100,
-        preempt: true,
+        declarations: vec![Declaration {
+            group: group.to_owned(),
+            definition,
+            priority: 100,
+            preempt: true,
+        }],
     }
 }
 
@@ -313,7 +316,7 @@ fn expire_grants_only_to_current_candidates() {
     log.apply(&candidate(second, "dns", &[12]));
     log.apply(&Command::WithdrawCandidacy {
         sid: second,
-        group: "dns".to_owned(),
+        groups: vec!["dns".to_owned()],
     });
     assert!(log.state.may_change_voters());
     log.apply(&Command::Fence {
@@ -373,11 +376,13 @@ fn address_is_never_granted_in_two_groups() {
 #[test]
 fn successor_becomes_holder_and_cannot_be_replaced() {
     let endings: [fn(SessionId, FencingToken, SessionId) -> Command; 3] = [
-        |_, token, other| Command::Release {
-            group: "web".to_owned(),
-            token,
-            to: Some(other),
-            cause: ReleaseCause::NotRequested,
+        |_, token, other| {
+            Command::Release(vec![Release {
+                group: "web".to_owned(),
+                token,
+                to: Some(other),
+                cause: ReleaseCause::NotRequested,
+            }])
         },
         |sid, _, other| Command::CloseSession {
             sid,
@@ -481,12 +486,12 @@ fn holder_keeps_group_when_successor_leaves() {
     log.apply(&transfer);
     let token = FencingToken(log.index);
     assert_eq!(
-        log.apply(&Command::Release {
+        log.apply(&Command::Release(vec![Release {
             group: "web".to_owned(),
             token,
             to: Some(successor),
             cause: ReleaseCause::NotRequested
-        }),
+        }])),
         Outcome::Done
     );
     assert_eq!(
@@ -578,14 +583,14 @@ impl History {
             Step::Candidate(s, g, addresses) => candidate(sid(s)?, GROUPS[*g], addresses),
             Step::Withdraw(s, g) => Command::WithdrawCandidacy {
                 sid: sid(s)?,
-                group: group(g),
+                groups: vec![group(g)],
             },
-            Step::Release(g, token, to) => Command::Release {
+            Step::Release(g, token, to) => Command::Release(vec![Release {
                 group: group(g),
                 token: pick(&self.tokens, *token)?,
                 to: to.as_ref().and_then(sid),
                 cause: ReleaseCause::NotRequested,
-            },
+            }]),
             Step::PrepareTransfer(s, to) => Command::PrepareTransfer {
                 sid: sid(s)?,
                 successors: all(sid(to)?)
@@ -614,7 +619,7 @@ impl History {
 
 fn may_end_grant(command: &Command, sid: SessionId, token: FencingToken, before: &State) -> bool {
     let session = &before.sessions[&sid];
-    matches!(command, Command::Release { token: granted, .. } if *granted == token)
+    matches!(command, Command::Release(releases) if releases.iter().any(|r| r.token == token))
         || matches!(command, Command::CloseSession { sid: closed, .. } if *closed == sid)
         || matches!(command, Command::Expire { sid: ended, measured_by, .. }
             if *ended == sid && *measured_by == leader(1) && session.is_fenced())

@@ -9,7 +9,8 @@ use hamesh_config::load_node_settings;
 use hamesh_model::address::format_addresses;
 use hamesh_raft::{Store, StoreError};
 use hamesh_state::command::{
-    Command, FencingToken, GroupName, Handover, NodeId, Outcome, RealServerOverride, SessionId,
+    Command, Declaration, FencingToken, GroupName, Handover, NodeId, Outcome, RealServerOverride,
+    Release, SessionId,
 };
 use hamesh_state::entry::{EntryPayload, LogEntry};
 use hamesh_state::state::State;
@@ -186,6 +187,21 @@ fn grants_suffix(state: &State, grants: &[(GroupName, SessionId)]) -> String {
     }
 }
 
+/// Describes the release of one group.
+fn describe_release(state: &State, release: &Release) -> String {
+    let Release {
+        group,
+        token,
+        to,
+        cause,
+    } = release;
+    let successor = match to {
+        Some(sid) => format!(" to {}", state.session_owner(*sid)),
+        None => String::new(),
+    };
+    format!("{group} with token {token} was released{successor}: {cause}")
+}
+
 /// Returns a keyword for the action column, and a sentence that describes `command`.
 ///
 /// `state` is the state before the command is applied.
@@ -255,36 +271,34 @@ fn describe_command(state: &State, command: &Command) -> (&'static str, String) 
                 grants_suffix(state, grants)
             ),
         ),
-        Command::DeclareCandidacy {
-            sid,
-            group,
-            priority,
-            ..
-        } => (
-            "candidate",
+        Command::DeclareCandidacy { sid, declarations } => {
+            let groups: Vec<_> = declarations
+                .iter()
+                .map(
+                    |Declaration {
+                         group, priority, ..
+                     }| format!("{group} with priority {priority}"),
+                )
+                .collect();
+            (
+                "candidate",
+                format!("{} is a candidate for {}", owner(sid), groups.join(", ")),
+            )
+        }
+        Command::WithdrawCandidacy { sid, groups } => (
+            "withdraw",
             format!(
-                "{} is a candidate for {group} with priority {priority}",
-                owner(sid)
+                "{} is no longer a candidate for {}",
+                owner(sid),
+                groups.join(", ")
             ),
         ),
-        Command::WithdrawCandidacy { sid, group } => (
-            "withdraw",
-            format!("{} is no longer a candidate for {group}", owner(sid)),
-        ),
-        Command::Release {
-            group,
-            token,
-            to,
-            cause,
-        } => {
-            let successor = match to {
-                Some(sid) => format!(" to {}", owner(sid)),
-                None => String::new(),
-            };
-            (
-                "release",
-                format!("{group} with token {token} was released{successor}: {cause}"),
-            )
+        Command::Release(releases) => {
+            let sentences: Vec<_> = releases
+                .iter()
+                .map(|release| describe_release(state, release))
+                .collect();
+            ("release", sentences.join("; "))
         }
         Command::PrepareTransfer { sid, successors } => {
             let mut text = format!("{} prepares a handover", owner(sid));

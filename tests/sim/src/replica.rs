@@ -600,10 +600,7 @@ impl Replica {
         let kinds = [
             ("command: Fence", matches!(command, Command::Fence { .. })),
             ("command: Expire", matches!(command, Command::Expire { .. })),
-            (
-                "command: Release",
-                matches!(command, Command::Release { .. }),
-            ),
+            ("command: Release", matches!(command, Command::Release(_))),
             (
                 "command: PrepareTransfer",
                 matches!(command, Command::PrepareTransfer { .. }),

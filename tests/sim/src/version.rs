@@ -41,13 +41,12 @@ impl Version {
         if self == Self::Newer {
             return command;
         }
-        if let Command::Release {
-            group,
-            to: Some(to),
-            ..
-        } = &mut command
-        {
-            *to = newest_candidate(state, group).unwrap_or(*to);
+        if let Command::Release(releases) = &mut command {
+            for release in releases {
+                if let Some(to) = &mut release.to {
+                    *to = newest_candidate(state, &release.group).unwrap_or(*to);
+                }
+            }
         } else if let Command::Grant { grants }
         | Command::CloseSession { grants, .. }
         | Command::Expire { grants, .. } = &mut command

@@ -115,10 +115,12 @@ impl Driver {
                 };
                 self.commit([Command::DeclareCandidacy {
                     sid,
-                    group,
-                    definition,
-                    priority,
-                    preempt: true,
+                    declarations: vec![Declaration {
+                        group,
+                        definition,
+                        priority,
+                        preempt: true,
+                    }],
                 }]);
             }
             Step::Report(reachability) => {
@@ -132,11 +134,13 @@ impl Driver {
             }]),
             Step::Release => {
                 let token = self.fixture.state.holder(&group).map(|grant| grant.token);
-                self.commit(token.map(|token| Command::Release {
-                    group,
-                    token,
-                    to: None,
-                    cause: ReleaseCause::NotRequested,
+                self.commit(token.map(|token| {
+                    Command::Release(vec![Release {
+                        group,
+                        token,
+                        to: None,
+                        cause: ReleaseCause::NotRequested,
+                    }])
                 }));
             }
             Step::ToggleRenewals => self.renewing[director] ^= true,

@@ -16,10 +16,12 @@ impl Flapping {
         let (sid, group) = (fixture.sids[2], "web".to_owned());
         fixture.append(Command::DeclareCandidacy {
             sid,
-            group,
-            definition,
-            priority: 200,
-            preempt: true,
+            declarations: vec![Declaration {
+                group,
+                definition,
+                priority: 200,
+                preempt: true,
+            }],
         });
         let reports = BTreeMap::from([(NodeId(3), LanReachability::Holder)]);
         fixture.grantor.handle(
@@ -41,20 +43,22 @@ impl Flapping {
             fixture.sids[index],
         );
         let candidacy = fixture.state.groups["web"].candidates[&from.sid].clone();
-        fixture.append(Command::Release {
+        fixture.append(Command::Release(vec![Release {
             group: "web".to_owned(),
             token: from.token,
             to: Some(to),
             cause: ReleaseCause::NotRequested,
-        });
+        }]));
         let (group, definition) = ("web".to_owned(), candidacy.definition);
         let (priority, preempt) = (candidacy.priority, candidacy.preempt);
         fixture.append(Command::DeclareCandidacy {
             sid: from.sid,
-            group,
-            definition,
-            priority,
-            preempt,
+            declarations: vec![Declaration {
+                group,
+                definition,
+                priority,
+                preempt,
+            }],
         });
         fixture.now = at(self.millis);
         fixture.deliver_state(&voters(1, &[1, 2, 3]));
@@ -127,11 +131,13 @@ fn losses_survive_leader_change_and_do_not_affect_free_groups() {
     flapping.transfer_to(0);
     assert_eq!(flapping.losses(), (6, Duration::from_secs(8)));
     let token = flapping.fixture.state.holder("web").unwrap().token;
-    let release = |to| Command::Release {
-        group: "web".to_owned(),
-        token,
-        to,
-        cause: ReleaseCause::NotRequested,
+    let release = |to| {
+        Command::Release(vec![Release {
+            group: "web".to_owned(),
+            token,
+            to,
+            cause: ReleaseCause::NotRequested,
+        }])
     };
     let third = flapping.fixture.sids[2];
     flapping.fixture.tick(flapping.millis, &[]);

@@ -93,10 +93,12 @@ fn planned_move_does_not_fence_the_only_candidate_of_another_group() {
     );
     fixture.append(Command::DeclareCandidacy {
         sid,
-        group: "api".to_owned(),
-        definition,
-        priority: 100,
-        preempt: false,
+        declarations: vec![Declaration {
+            group: "api".to_owned(),
+            definition,
+            priority: 100,
+            preempt: false,
+        }],
     });
     fixture.append(Command::Grant {
         grants: vec![("api".to_owned(), sid)],

@@ -156,10 +156,12 @@ impl Cluster {
         let group = group.to_owned();
         let candidacy = Command::DeclareCandidacy {
             sid,
-            group: group.clone(),
-            definition,
-            priority: 100,
-            preempt: false,
+            declarations: vec![Declaration {
+                group: group.clone(),
+                definition,
+                priority: 100,
+                preempt: false,
+            }],
         };
         self.fixture.append(&candidacy);
         self.fixture.append(&Command::Grant {
@@ -312,7 +314,14 @@ fn candidacy_for_the_group_of_another_director_is_deferred_after_a_loss() {
     cluster.stall(1500);
 
     let last_declared = |wanted: &str| {
-        let is_wanted = |action: &Action| matches!(action, Action::Propose(Command::DeclareCandidacy { group, .. }) if group == wanted);
+        let is_wanted = |action: &Action| {
+            let Action::Propose(Command::DeclareCandidacy { declarations, .. }) = action else {
+                return false;
+            };
+            declarations
+                .iter()
+                .any(|declaration| declaration.group == wanted)
+        };
         cluster
             .history
             .iter()

@@ -1,7 +1,7 @@
 //! Dispatches each command to the method that applies it.
 
 use super::error::Result;
-use super::types::{Candidate, Invitation, Session, State};
+use super::types::{Invitation, Session, State};
 use crate::command::{Command, Leadership, Outcome, RealServerOverride, SessionId};
 use std::net::SocketAddr;
 
@@ -78,27 +78,11 @@ impl State {
             }
             &Command::ShortenLease { sid, ttl, promise } => self.shorten_lease(sid, ttl, promise),
             Command::CloseSession { sid, grants } => self.close_session(*sid, grants, index),
-            Command::DeclareCandidacy {
-                sid,
-                group,
-                definition,
-                priority,
-                preempt,
-            } => {
-                let candidate = Candidate {
-                    definition: definition.clone(),
-                    priority: *priority,
-                    preempt: *preempt,
-                };
-                self.declare_candidacy(*sid, group, candidate)
+            Command::DeclareCandidacy { sid, declarations } => {
+                self.declare_candidacies(*sid, declarations)
             }
-            Command::WithdrawCandidacy { sid, group } => self.withdraw_candidacy(*sid, group),
-            Command::Release {
-                group,
-                token,
-                to,
-                cause,
-            } => self.release(group, *token, *to, *cause, index),
+            Command::WithdrawCandidacy { sid, groups } => self.withdraw_candidacies(*sid, groups),
+            Command::Release(releases) => self.release(releases, index),
             Command::PrepareTransfer { sid, successors } => {
                 self.prepare_transfer(*sid, successors, index)
             }

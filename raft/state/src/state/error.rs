@@ -5,6 +5,17 @@ use std::net::IpAddr;
 
 pub(super) type Result<T = Outcome> = std::result::Result<T, CommandError>;
 
+/// Applies every item of a batch. Fails only if all items fail, with the error of the last one.
+pub(super) fn apply_each<T>(items: &[T], mut apply: impl FnMut(&T) -> Result) -> Result {
+    let mut result = Err(CommandError::EmptyBatch);
+    for item in items {
+        let item_result = apply(item);
+        result = result.or(item_result);
+    }
+
+    result
+}
+
 /// A precondition of a command does not hold, so the state is unchanged. Nodes and their sessions
 /// appear by node name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,8 +78,8 @@ pub enum CommandError {
     AddressHeld { address: IpAddr, group: GroupName },
     #[error("{group} is held by {holder}")]
     GroupHeld { group: GroupName, holder: String },
-    #[error("the list of grants is empty")]
-    NoGrants,
+    #[error("the list of groups is empty")]
+    EmptyBatch,
     #[error("{0} is being transferred to another node")]
     TransferInProgress(GroupName),
     #[error("{0} has been granted or amended in the meantime")]

@@ -1,11 +1,12 @@
 //! Granting, amending, transferring and releasing a group.
 
 use super::eligibility::address_conflict;
-use super::error::{CommandError, Result};
+use super::error::{CommandError, Result, apply_each};
 use super::groups::remove_candidate;
 use super::types::{Grant, Group, State};
-use crate::cause::ReleaseCause;
-use crate::command::{FencingToken, GroupDefinition, GroupName, Handover, Outcome, SessionId};
+use crate::command::{
+    FencingToken, GroupDefinition, GroupName, Handover, Outcome, Release, SessionId,
+};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,32 +22,21 @@ impl State {
             .map(|(address, group)| (address, group.clone()))
             .collect();
 
-        let mut any_granted = false;
-        let mut last_error = CommandError::NoGrants;
-        for (group, sid) in grants {
+        apply_each(grants, |(group, sid)| {
             let ineligible = self.ineligible_reason_with(group, *sid, |address| held.get(&address));
-            let result = match ineligible {
-                Some(error) => Err(error),
-                None => self.set_holder(group, *sid, index),
-            };
-            if let Err(error) = result {
-                last_error = error;
-                continue;
+            if let Some(error) = ineligible {
+                return Err(error);
             }
 
-            any_granted = true;
+            self.set_holder(group, *sid, index)?;
             if let Some(holder) = self.holder(group) {
                 for address in &holder.definition.addresses {
                     held.insert(*address, group.clone());
                 }
             }
-        }
 
-        if any_granted {
             Ok(Outcome::Done)
-        } else {
-            Err(last_error)
-        }
+        })
     }
 
     /// Like [`Self::grant`], but never fails. A group with an ineligible grantee stays free.
@@ -55,6 +45,10 @@ impl State {
         grants: &[(GroupName, SessionId)],
         index: u64,
     ) -> Outcome {
+        if grants.is_empty() {
+            return Outcome::Done;
+        }
+
         self.grant(grants, index).unwrap_or(Outcome::Done)
     }
 
@@ -156,18 +150,30 @@ impl State {
         }
     }
 
-    /// Ends the grant with `token`, which is the holder's or the successor's.
+    /// Ends each grant that is still current, and then grants the freed groups.
     ///
-    /// `to` is the next holder. It is ignored unless the holder releases a group without a
-    /// successor.
-    pub(super) fn release(
-        &mut self,
-        name: &GroupName,
-        token: FencingToken,
-        to: Option<SessionId>,
-        cause: ReleaseCause,
-        index: u64,
-    ) -> Result {
+    /// In this order, an entry cannot end a grant that it has made, and then issue its token again.
+    pub(super) fn release(&mut self, releases: &[Release], index: u64) -> Result {
+        let mut grants = Vec::new();
+        apply_each(releases, |release| {
+            if let Some(to) = self.end_grant(release, index)? {
+                grants.push((release.group.clone(), to));
+            }
+            Ok(Outcome::Done)
+        })?;
+
+        self.releases.forget_old(index);
+        Ok(self.grant_if_possible(&grants, index))
+    }
+
+    /// Ends one grant. Returns the requested next holder, if the group has become free.
+    fn end_grant(&mut self, release: &Release, index: u64) -> Result<Option<SessionId>> {
+        let Release {
+            group: ref name,
+            token,
+            to,
+            cause,
+        } = *release;
         let group = self
             .groups
             .get_mut(name)
@@ -177,7 +183,7 @@ impl State {
             // A successor takes precedence over `to`.
             let to = if group.successor.is_none() { to } else { None };
             promote_successor(Arc::make_mut(group), index);
-            self.releases.record(index, [(name.clone(), token)], cause);
+            self.releases.record(index, name.clone(), token, cause);
             (holder, to)
         } else if let Some(successor) = token_owner(group.successor.as_ref(), token) {
             take_successor(Arc::make_mut(group));
@@ -193,16 +199,8 @@ impl State {
             remove_candidate(group, sid, session.node);
         }
 
-        // If the next holder has become ineligible, the release still succeeds and the group stays
-        // free.
-        if let Some(to) = to
-            && self.ineligible_reason(name, to).is_none()
-        {
-            self.set_holder(name, to, index).ok();
-        }
-
         self.remove_group_if_empty(name);
-        Ok(Outcome::Done)
+        Ok(to)
     }
 }
 

@@ -1,9 +1,11 @@
 //! Lookups of VIP groups, and changes to their candidates and pins.
 
-use super::error::{CommandError, Result};
+use super::error::{CommandError, Result, apply_each};
 use super::types::{Candidate, Grant, Group, State};
 use crate::cause::ReleaseCause;
-use crate::command::{FencingToken, GroupName, NodeId, Outcome, SessionId, anycast_group};
+use crate::command::{
+    Declaration, FencingToken, GroupName, NodeId, Outcome, SessionId, anycast_group,
+};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -139,11 +141,10 @@ impl State {
             .map(|(name, group)| (name, &**group))
     }
 
-    pub(super) fn declare_candidacy(
+    pub(super) fn declare_candidacies(
         &mut self,
         sid: SessionId,
-        group: &GroupName,
-        candidate: Candidate,
+        declarations: &[Declaration],
     ) -> Result {
         let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
         if session.is_fenced() {
@@ -152,12 +153,24 @@ impl State {
             });
         }
 
-        let group = self.groups.entry(group.clone()).or_default();
-        Arc::make_mut(group).candidates.insert(sid, candidate);
+        for declaration in declarations {
+            let candidate = Candidate {
+                definition: declaration.definition.clone(),
+                priority: declaration.priority,
+                preempt: declaration.preempt,
+            };
+            let group = self.groups.entry(declaration.group.clone()).or_default();
+            Arc::make_mut(group).candidates.insert(sid, candidate);
+        }
+
         Ok(Outcome::Done)
     }
 
-    pub(super) fn withdraw_candidacy(&mut self, sid: SessionId, name: &str) -> Result {
+    pub(super) fn withdraw_candidacies(&mut self, sid: SessionId, names: &[GroupName]) -> Result {
+        apply_each(names, |name| self.withdraw_candidacy(sid, name))
+    }
+
+    fn withdraw_candidacy(&mut self, sid: SessionId, name: &str) -> Result {
         let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
         let group = self
             .groups

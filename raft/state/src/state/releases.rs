@@ -25,26 +25,26 @@ struct Release {
 }
 
 impl Releases {
-    /// Records that entry `index` has ended `grants`, and forgets the oldest releases.
+    /// Records that entry `index` has ended the grant of `group` with `token`.
     pub(super) fn record(
         &mut self,
         index: u64,
-        grants: impl IntoIterator<Item = (GroupName, FencingToken)>,
+        group: GroupName,
+        token: FencingToken,
         cause: ReleaseCause,
     ) {
-        let releases = Arc::make_mut(&mut self.0);
-        releases.retain(|_, release| index.saturating_sub(release.index) < RETENTION);
+        let release = Release {
+            index,
+            token,
+            cause,
+        };
+        Arc::make_mut(&mut self.0).insert(group, release);
+    }
 
-        for (group, token) in grants {
-            releases.insert(
-                group,
-                Release {
-                    index,
-                    token,
-                    cause,
-                },
-            );
-        }
+    /// Forgets the releases that precede entry `index` by [`RETENTION`] or more.
+    pub(super) fn forget_old(&mut self, index: u64) {
+        Arc::make_mut(&mut self.0)
+            .retain(|_, release| index.saturating_sub(release.index) < RETENTION);
     }
 
     pub(super) fn cause(&self, group: &str, token: FencingToken) -> Option<ReleaseCause> {

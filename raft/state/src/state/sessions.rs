@@ -168,7 +168,10 @@ impl State {
             .held_by(sid)
             .map(|(name, holder)| (name.clone(), holder.token))
             .collect();
-        self.releases.record(index, grants, cause);
+        for (name, token) in grants {
+            self.releases.record(index, name, token, cause);
+        }
+        self.releases.forget_old(index);
 
         let is_own =
             |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);

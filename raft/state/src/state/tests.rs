@@ -2,9 +2,9 @@ use super::*;
 use crate::address::MeshAddress;
 use crate::cause::{FenceCause, ReleaseCause};
 use crate::command::{
-    ClusterEpoch, ClusterId, Command, ConfigDigest, Family, FencingToken, GateId, GroupDefinition,
-    Handover, InvitationId, Leadership, LogOrigin, NewMember, NewRevision, NodeId, Outcome, Role,
-    SessionId, Trial,
+    ClusterEpoch, ClusterId, Command, ConfigDigest, Declaration, Family, FencingToken, GateId,
+    GroupDefinition, Handover, InvitationId, Leadership, LogOrigin, NewMember, NewRevision, NodeId,
+    Outcome, Release, Role, SessionId, Trial,
 };
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -111,10 +111,12 @@ impl Log {
         };
         self.apply(&Command::DeclareCandidacy {
             sid,
-            group: group.to_owned(),
-            definition,
-            priority: 100,
-            preempt: false,
+            declarations: vec![Declaration {
+                group: group.to_owned(),
+                definition,
+                priority: 100,
+                preempt: false,
+            }],
         })
     }
 
@@ -358,12 +360,12 @@ fn release_to_fenced_session_frees_group_and_withdraws_candidacy() {
         sid: two,
         cause: FenceCause::Idle,
     });
-    let release = Command::Release {
+    let release = Command::Release(vec![Release {
         group: "web".to_owned(),
         token,
         to: Some(two),
         cause: ReleaseCause::NotRequested,
-    };
+    }]);
     assert_eq!(log.apply(&release), Outcome::Done);
     assert_eq!(log.holder("web"), None);
     assert!(
@@ -418,7 +420,7 @@ fn pin_ends_with_candidacy_or_drain() {
         |log, sid| {
             drop(log.apply(&Command::WithdrawCandidacy {
                 sid,
-                group: "web".to_owned(),
+                groups: vec!["web".to_owned()],
             }));
         },
         |log, _| {
@@ -432,12 +434,12 @@ fn pin_ends_with_candidacy_or_drain() {
         let (mut log, one, two) = holder_and_standby();
         assert_eq!(log.apply(&pin(Some(2))), Outcome::Done);
         let token = log.state.holder("web").unwrap().token;
-        log.apply(&Command::Release {
+        log.apply(&Command::Release(vec![Release {
             group: "web".to_owned(),
             token,
             to: Some(two),
             cause: ReleaseCause::NotRequested,
-        });
+        }]));
         log.declare(one, "web", 1);
         assert!(
             log.state.is_pinned("web", NodeId(2)),
@@ -454,12 +456,12 @@ fn release_to_self_issues_newer_token() {
     let (mut log, one, _) = holder_and_standby();
     log.apply(&pin(Some(1)));
     let token = log.state.holder("web").unwrap().token;
-    let exchange = Command::Release {
+    let exchange = Command::Release(vec![Release {
         group: "web".to_owned(),
         token,
         to: Some(one),
         cause: ReleaseCause::NotRequested,
-    };
+    }]);
     assert_eq!(log.apply(&exchange), Outcome::Done);
     let holder = log.state.holder("web").unwrap();
     assert!(holder.sid == one && holder.token > token && log.state.is_pinned("web", NodeId(1)));
@@ -492,7 +494,7 @@ fn pin_to_ineligible_node_is_refused() {
     assert!(refused(&mut log, 2).contains("differs from the holder's"));
     log.apply(&Command::WithdrawCandidacy {
         sid: two,
-        group: "web".to_owned(),
+        groups: vec!["web".to_owned()],
     });
     assert!(refused(&mut log, 2).contains("not a candidate"));
     assert_eq!(
@@ -771,12 +773,12 @@ fn advanced_epoch_raises_later_tokens_once() {
     assert!(log.state.is_superseded(old_token));
     assert_eq!(log.state.cluster.as_ref().unwrap().log_origin, LogOrigin(0));
 
-    log.apply(&Command::Release {
+    log.apply(&Command::Release(vec![Release {
         group: "web".to_owned(),
         token: old_token,
         to: Some(one),
         cause: ReleaseCause::NotRequested,
-    });
+    }]));
     assert_eq!(log.holder("web"), Some((one, 6002)));
 }
 
@@ -868,12 +870,12 @@ fn anycast_groups_share_an_address_only_with_each_other() {
     for group in ["web@lb1", "web@lb2"] {
         assert!(!log.grant("web", two), "{group} still holds the address");
         let token = log.state.holder(group).unwrap().token;
-        log.apply(&Command::Release {
+        log.apply(&Command::Release(vec![Release {
             group: group.to_owned(),
             token,
             to: None,
             cause: ReleaseCause::NotRequested,
-        });
+        }]));
     }
     assert!(log.grant("web", two));
     log.declare(one, "web@lb1", 1);
@@ -894,10 +896,12 @@ fn unfit_anycast_director_withdraws_only_while_a_fit_one_announces() {
             let definition = log.state.groups[group].candidates[&sid].definition.clone();
             let degrade = Command::DeclareCandidacy {
                 sid,
-                group: group.into(),
-                definition,
-                priority: 0,
-                preempt: false,
+                declarations: vec![Declaration {
+                    group: group.into(),
+                    definition,
+                    priority: 0,
+                    preempt: false,
+                }],
             };
             log.apply(&if by_drain {
                 Command::Drain {
@@ -955,6 +959,48 @@ fn changed_holders_ignores_changes_of_candidates() {
     log.grant("granted", sid);
     assert!(log.state.changed_holders(&before).eq(["granted"]));
     assert!(before.changed_holders(&log.state).eq(["granted"]));
+}
+
+#[test]
+fn stale_items_do_not_fail_a_batch() {
+    let mut log = Log::new();
+    let [first, second] = [1, 2].map(|node| log.open(node, 1, 1, false).unwrap());
+    for (group, address) in [("a", 1), ("b", 2), ("c", 3)] {
+        log.declare(first, group, address);
+        log.declare(second, group, address);
+        log.grant(group, first);
+    }
+    let [a, b, c] = ["a", "b", "c"].map(|group| log.holder(group).unwrap().1);
+    let release = |group: &str, token, cause| Release {
+        group: group.to_owned(),
+        token: FencingToken(token),
+        to: Some(second),
+        cause,
+    };
+
+    let index = log.index + 1;
+    let batch = Command::Release(vec![
+        release("a", a, ReleaseCause::Drained),
+        release("b", a, ReleaseCause::Drained),
+        release("c", c, ReleaseCause::Pinned),
+        release("a", index, ReleaseCause::Stopped),
+    ]);
+    assert_eq!(log.apply(&batch), Outcome::Done);
+    assert_eq!(
+        ["a", "b", "c"].map(|group| log.holder(group).unwrap()),
+        [(second, index), (first, b), (second, index)]
+    );
+    let cause = |group, token| log.state.release_cause(group, FencingToken(token));
+    assert_eq!(cause("a", a), Some(ReleaseCause::Drained));
+    assert_eq!(cause("c", c), Some(ReleaseCause::Pinned));
+
+    let withdrawal = Command::WithdrawCandidacy {
+        sid: first,
+        groups: ["unknown", "b", "c"].map(str::to_owned).into(),
+    };
+    assert_eq!(log.apply(&withdrawal), Outcome::Done);
+    assert_eq!(log.state.candidate_on("b", NodeId(1)), None);
+    assert!(matches!(log.apply(&withdrawal), Outcome::Refused(_)));
 }
 
 #[test]
@@ -1056,12 +1102,12 @@ fn cause_of_a_release_outlives_its_group() {
     let token = log.state.holder("web").unwrap().token;
 
     let cause = ReleaseCause::Reconfigured;
-    log.apply(&Command::Release {
+    log.apply(&Command::Release(vec![Release {
         group: "web".to_owned(),
         token,
         to: None,
         cause,
-    });
+    }]));
 
     assert!(log.state.groups.is_empty());
     assert_eq!(log.state.release_cause("web", token), Some(cause));

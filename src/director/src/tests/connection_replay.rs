@@ -2,7 +2,7 @@
 
 use super::*;
 use hamesh_state::cause::ReleaseCause;
-use hamesh_state::command::Handover;
+use hamesh_state::command::{Declaration, Handover};
 
 const CONNECTION_SYNC: &str = "[ipvs]\nsync = { interface = 'eth0' }\n";
 
@@ -13,14 +13,16 @@ fn with_standby(ipvs: &str) -> (Fixture, SessionId) {
     let definition = test.state.holder("a").unwrap().definition.clone();
     test.commit(&Command::WithdrawCandidacy {
         sid,
-        group: "other".into(),
+        groups: vec!["other".into()],
     });
     test.commit(&Command::DeclareCandidacy {
         sid,
-        group: "a".into(),
-        definition,
-        priority: 50,
-        preempt: false,
+        declarations: vec![Declaration {
+            group: "a".into(),
+            definition,
+            priority: 50,
+            preempt: false,
+        }],
     });
     test.send(Event::Tick);
     (test, sid)

@@ -3,7 +3,7 @@
 use super::*;
 use hamesh_model::route::Route;
 use hamesh_state::cause::ReleaseCause;
-use hamesh_state::command::{Handover, InvitationId};
+use hamesh_state::command::{Declaration, Handover, InvitationId, Release};
 use hamesh_vrrp::router::StateKind;
 
 const PEER: NodeId = NodeId(2);
@@ -61,10 +61,12 @@ impl Fixture {
         };
         self.commit(&Command::DeclareCandidacy {
             sid,
-            group,
-            definition,
-            priority: 100,
-            preempt: false,
+            declarations: vec![Declaration {
+                group,
+                definition,
+                priority: 100,
+                preempt: false,
+            }],
         });
         sid
     }
@@ -192,12 +194,12 @@ fn successor_keeps_its_announcement_through_the_claim() {
 fn successor_withdraws_if_it_will_not_claim() {
     let cancellations: [fn(&mut Fixture, FencingToken); 4] = [
         |test, token| {
-            test.commit(&Command::Release {
+            test.commit(&Command::Release(vec![Release {
                 group: "a".into(),
                 token,
                 to: None,
                 cause: ReleaseCause::NotRequested,
-            });
+            }]));
         },
         |test, _| test.now = test.now + SECOND * 2,
         |test, _| test.director.handle_event(Event::Reload(config(""))),

@@ -15,7 +15,7 @@ use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Applied, ProposeError};
 use hamesh_state::codec::{LEVELS, WIRE};
 use hamesh_state::command::{
-    Command, GroupName, Handover, Leadership, NodeId, Outcome, Role, SessionId,
+    Command, GroupName, Handover, Leadership, NodeId, Outcome, Release, Role, SessionId,
 };
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
@@ -401,12 +401,14 @@ impl Proposer {
             | Command::DeclareCandidacy { sid, .. }
             | Command::WithdrawCandidacy { sid, .. }
             | Command::PrepareTransfer { sid, .. } => owns(sid),
-            Command::Release { group, token, .. } => {
-                let mut grants = state
-                    .holder(group)
-                    .into_iter()
-                    .chain(state.successor(group));
-                grants.all(|grant| grant.token != *token || owns(&grant.sid))
+            Command::Release(releases) => {
+                releases.iter().all(|Release { group, token, .. }| {
+                    let mut grants = state
+                        .holder(group)
+                        .into_iter()
+                        .chain(state.successor(group));
+                    grants.all(|grant| grant.token != *token || owns(&grant.sid))
+                })
             }
             Command::Amend { group, since, .. } => state
                 .holder(group)

@@ -9,8 +9,8 @@ use hamesh_state::ClusterView;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::LEVELS;
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, GateId, InvitationId, Leadership, NewMember, NodeId, Outcome,
-    Role, SessionId,
+    ClusterEpoch, ClusterId, Command, Declaration, GateId, InvitationId, Leadership, NewMember,
+    NodeId, Outcome, Role, SessionId,
 };
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
@@ -106,10 +106,12 @@ impl TestCluster {
     pub(super) fn declare_candidacy(&mut self, node: NodeId, priority: u8) {
         let command = Command::DeclareCandidacy {
             sid: self.session(node),
-            group: VIP.to_owned(),
-            definition: self.config.instances[VIP].definition(),
-            priority,
-            preempt: false,
+            declarations: vec![Declaration {
+                group: VIP.to_owned(),
+                definition: self.config.instances[VIP].definition(),
+                priority,
+                preempt: false,
+            }],
         };
         self.apply(&command);
     }

@@ -4,8 +4,8 @@
 use super::*;
 use crate::cluster::history::event::{Event, TransferPhase};
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, Handover, InvitationId,
-    Leadership, NewMember, Outcome, Role, SessionId, anycast_group,
+    ClusterEpoch, ClusterId, Command, Declaration, Family, GateId, GroupDefinition, Handover,
+    InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId, anycast_group,
 };
 use std::time::Duration;
 
@@ -155,10 +155,12 @@ impl Cluster {
         let sid = self.session(node);
         self.apply(Command::DeclareCandidacy {
             sid,
-            group,
-            definition,
-            priority,
-            preempt: true,
+            declarations: vec![Declaration {
+                group,
+                definition,
+                priority,
+                preempt: true,
+            }],
         });
     }
 
@@ -168,12 +170,12 @@ impl Cluster {
 
     fn withdraw(&mut self, node: NodeId, cause: ReleaseCause) {
         let group = self.anycast_group(node);
-        self.apply(Command::Release {
+        self.apply(Command::Release(vec![Release {
             token: self.state.holder(&group).unwrap().token,
             group,
             to: None,
             cause,
-        });
+        }]));
     }
 
     fn to(&self, node: NodeId) -> Vec<(GroupName, SessionId)> {
@@ -187,12 +189,12 @@ impl Cluster {
     }
 
     fn release(&mut self, cause: ReleaseCause) {
-        self.apply(Command::Release {
+        self.apply(Command::Release(vec![Release {
             group: "web".into(),
             token: self.state.holder("web").unwrap().token,
             to: None,
             cause,
-        });
+        }]));
     }
 
     fn transfer_to_lb2(&mut self, cause: ReleaseCause) {
