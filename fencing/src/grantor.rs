@@ -9,6 +9,7 @@ mod candidates;
 mod losses;
 mod replication;
 mod schedule;
+mod transfers;
 
 use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
@@ -29,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use transfers::TransferQueue;
 
 pub use losses::Losses;
 pub use replication::LogProgress;
@@ -47,10 +49,6 @@ const PREEMPT_DELAY: Duration = Duration::from_secs(1);
 const LAN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The minimum time between two transfers of a group that are caused by LAN reports.
 const LAN_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
-/// The size of a batch of transfers. The groups of a batch are down together, so a large batch
-/// lengthens their outage. Every node makes several passes over all groups for each batch, so small
-/// batches prolong a large failback.
-const MAX_CONCURRENT_TRANSFERS: usize = 128;
 /// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive
 /// together.
 const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -74,6 +72,8 @@ pub enum Event {
     Progress(LogProgress),
     /// A holder sent these proposals over the lease port.
     Relayed(NodeId, Vec<RelayedProposal>),
+    /// A director sent [`crate::message::Message::Claimed`].
+    Claimed(NodeId, FencingToken),
     /// A voter replied to [`Action::SendQuery`].
     ReportReceived(NodeId, SessionReport),
     /// Each director's reachability on the LAN of each group.
@@ -110,8 +110,7 @@ pub struct Grantor {
     local_activity: BTreeMap<SessionId, SessionActivity>,
     suspects: BTreeMap<SessionId, Suspect>,
     groups: BTreeMap<GroupName, GroupTimers>,
-    /// The groups whose transfer waits for [`MAX_CONCURRENT_TRANSFERS`].
-    queued_transfers: BTreeSet<GroupName>,
+    transfers: TransferQueue,
     /// Sessions that hold groups, with the index of the latest entry that granted one or named its
     /// successor.
     latest_grants: BTreeMap<SessionId, u64>,
@@ -333,7 +332,7 @@ impl Grantor {
             local_activity: BTreeMap::new(),
             suspects: BTreeMap::new(),
             groups: BTreeMap::new(),
-            queued_transfers: BTreeSet::new(),
+            transfers: TransferQueue::default(),
             latest_grants: BTreeMap::new(),
             losses: LossHistory::new(max_hold_down),
             round: 0,
@@ -362,7 +361,8 @@ impl Grantor {
             self.check_sessions(now, leadership, &mut actions);
             let names = self.groups_in_scope(&scope);
             self.grant_free_groups(now, leadership, &names, &mut actions);
-            self.propose_transfers(now, leadership, &names, &mut actions);
+            self.queue_transfers(now, &names);
+            self.propose_transfers(now, leadership, &mut actions);
 
             if scope == Scope::All {
                 self.schedule
@@ -418,6 +418,10 @@ impl Grantor {
             Event::Relayed(from, batch) => {
                 self.propose_relayed(now, from, batch, actions);
                 None
+            }
+            Event::Claimed(from, token) => {
+                self.transfers.on_claimed(from, token);
+                Some(Scope::Free)
             }
             Event::ReportReceived(from, report) => {
                 self.record_report(now, from, &report);
@@ -498,7 +502,7 @@ impl Grantor {
         }
         self.suspects.clear();
         self.groups.clear();
-        self.queued_transfers.clear();
+        self.transfers = TransferQueue::default();
         self.replication.reset_progress();
 
         self.leadership = leadership;
@@ -955,86 +959,71 @@ impl Grantor {
         }
     }
 
-    /// Proposes a transfer of each group in `names` whose holder is displaced.
+    /// Queues a transfer of each group in `names` whose holder is displaced.
+    fn queue_transfers(&mut self, now: LeaseInstant, names: &[GroupName]) {
+        for name in names {
+            if self.due_challenger(now, name).is_some() {
+                self.transfers.push(name.clone());
+            }
+        }
+    }
+
+    /// Proposes as many batches of the queued transfers as may run now.
     fn propose_transfers(
         &mut self,
         now: LeaseInstant,
         leadership: Leadership,
-        names: &[GroupName],
         actions: &mut Vec<Action>,
     ) {
-        let state = self.state.clone();
-        let held_addresses = OnceCell::new();
-
-        let in_progress = self
-            .groups
-            .values()
-            .filter(|timers| timers.is_transferring(now))
-            .count();
-        let mut free_slots = MAX_CONCURRENT_TRANSFERS.saturating_sub(in_progress);
-
-        // Waiting for the end of the previous batch lets the transfers share a log entry and a gate
-        // transaction.
-        let dequeued = if in_progress == 0 {
-            self.dequeue_transfers()
-        } else {
-            Vec::new()
-        };
-
-        let mut successors: BTreeMap<SessionId, Vec<Handover>> = BTreeMap::new();
-        for name in dequeued.iter().chain(names) {
-            let Some(holder) = state.holder(name) else {
-                continue;
-            };
-            if state.successor(name).is_some() {
-                continue;
+        self.transfers.remove_finished(now, &self.state);
+        while let Some(batch) = self.transfers.pop_batch() {
+            for (sid, successors) in self.start_transfers(now, batch) {
+                let command = Command::PrepareTransfer { sid, successors };
+                actions.push(Action::Propose(leadership, command));
             }
-
-            let challengers = self.candidates(name, &state, &held_addresses).challengers(
-                now,
-                holder,
-                self.lan_failover(now, name),
-            );
-            let Some(timers) = self.groups.get_mut(name) else {
-                continue;
-            };
-            let Some(Challenger { sid: to, cause }) = timers.choose_challenger(now, &challengers)
-            else {
-                continue;
-            };
-
-            if free_slots == 0 {
-                self.queued_transfers.insert(name.clone());
-                continue;
-            }
-            free_slots -= 1;
-            timers.start_transfer(now, cause);
-
-            let handover = Handover {
-                group: name.clone(),
-                to,
-                cause,
-            };
-            successors.entry(holder.sid).or_default().push(handover);
         }
 
-        for (sid, successors) in successors {
-            let command = Command::PrepareTransfer { sid, successors };
-            actions.push(Action::Propose(leadership, command));
-        }
+        self.schedule.request_tick(self.transfers.deadline());
     }
 
-    /// Removes one batch of groups from the queue of transfers.
-    fn dequeue_transfers(&mut self) -> Vec<GroupName> {
-        let mut batch = Vec::new();
-        for _ in 0..MAX_CONCURRENT_TRANSFERS {
-            let Some(name) = self.queued_transfers.pop_first() else {
-                break;
-            };
-            batch.push(name);
+    /// Starts the transfers in `batch` that are still due, and returns them by holder.
+    fn start_transfers(
+        &mut self,
+        now: LeaseInstant,
+        batch: Vec<GroupName>,
+    ) -> BTreeMap<SessionId, Vec<Handover>> {
+        let mut handovers: BTreeMap<SessionId, Vec<Handover>> = BTreeMap::new();
+        for group in batch {
+            let challenger = self.due_challenger(now, &group);
+            if let Some(Challenger { sid: to, cause }) = challenger
+                && let Some(holder) = self.state.holder(&group)
+                && let Some(timers) = self.groups.get_mut(&group)
+            {
+                timers.start_transfer(now, cause);
+                self.transfers.start(now, group.clone(), to);
+
+                let handover = Handover { group, to, cause };
+                handovers.entry(holder.sid).or_default().push(handover);
+            }
         }
 
-        batch
+        handovers
+    }
+
+    /// Updates the preemption timer of `group`, and returns the challenger to transfer it to now.
+    fn due_challenger(&mut self, now: LeaseInstant, group: &str) -> Option<Challenger> {
+        let holder = self.state.holder(group)?;
+        if self.state.successor(group).is_some() {
+            return None;
+        }
+
+        let held_addresses = OnceCell::new();
+        let challengers = self
+            .candidates(group, &self.state, &held_addresses)
+            .challengers(now, holder, self.lan_failover(now, group));
+        self.groups
+            .get_mut(group)?
+            .choose_challenger(now, &challengers)
     }
 
     /// LAN reports do not move a group shortly after its grant, or after they last moved it.

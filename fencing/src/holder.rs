@@ -927,6 +927,11 @@ impl Holder {
             actions,
         );
 
+        if let Some(token) = self.claims.take_completed(sid, &self.state) {
+            let voters = self.renewals.voters(&self.membership);
+            actions.push(Action::SendClaimed(voters, token));
+        }
+
         // A claim may cause the next stall. Report the grant at once, so that the leader does not
         // have to wait for that report during the stall.
         let is_claim = |action: &Action| matches!(action, Action::Claim(..));

@@ -21,6 +21,9 @@ pub enum Message {
     /// Holder to successor: the sender has closed its gate for all groups that are transferred
     /// under this token.
     TransferReady(FencingToken),
+    /// Holder to voters: the sender has finished claiming the groups that it was granted under this
+    /// token. The leader paces transfers by it.
+    Claimed(FencingToken),
     /// Holder to voters: proposals that have stayed unapplied, for the leader to propose.
     Relay(Vec<RelayedProposal>),
     /// Director to its peer, in a pair with a tie-breaker: requests confirmation that the peer is

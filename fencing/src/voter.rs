@@ -281,6 +281,7 @@ impl Voter {
             Message::Ack(_)
             | Message::SessionReport(_)
             | Message::TransferReady(_)
+            | Message::Claimed(_)
             | Message::Relay(_)
             | Message::Ping(_)
             | Message::Pong(_) => None,

@@ -81,8 +81,9 @@ impl Candidates<'_, '_> {
         for Ranked { director, reason } in self.rank_against(now, holder, lan_failover) {
             let sid = director.id;
             if let Reason::Displaces(cause) = reason
-                && self.is_eligible(sid)
+                // In this order, the addresses of the other groups are never needed.
                 && self.has_definition_of(holder, sid)
+                && self.is_eligible(sid)
             {
                 challengers.push(Challenger { sid, cause });
             }

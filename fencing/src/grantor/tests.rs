@@ -1,4 +1,5 @@
 mod deadlines;
+mod failback;
 mod flapping;
 mod reachability;
 mod stalled;
@@ -889,70 +890,6 @@ fn grant_to_another_candidate_resets_backoff() {
         .insert(third, activity(500, 99, false));
     assert_eq!(fixture.tick(1710, &[]), grant(second));
     assert_eq!(fixture.tick(1720, &[]), []);
-}
-
-#[test]
-fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
-    let mut fixture = Fixture::new();
-    let [first, _, third] = fixture.sids.clone()[..] else {
-        panic!()
-    };
-    for vrid in 2..=200 {
-        let addresses = vec![Ipv4Addr::new(203, 0, 113, vrid).into()];
-        let (group, definition) = (
-            format!("g{vrid}"),
-            GroupDefinition {
-                family: Family::V4,
-                vrid,
-                addresses,
-            },
-        );
-        for sid in [first, third] {
-            let (group, definition) = (group.clone(), definition.clone());
-            fixture.append(Command::DeclareCandidacy {
-                sid,
-                declarations: vec![Declaration {
-                    group,
-                    definition,
-                    priority: 100,
-                    preempt: false,
-                }],
-            });
-        }
-        fixture.append(Command::Grant {
-            grants: vec![(group, first)],
-        });
-    }
-    fixture.append(Command::Drain {
-        node: NodeId(1),
-        drained: true,
-    });
-    fixture.tick(0, &[]);
-    let mut named = |millis| {
-        fixture.now = at(millis);
-        let actions = fixture.deliver_state(&voters(1, &[1, 2, 3]));
-        let successors = actions.into_iter().filter_map(|action| match action {
-            Action::Propose(_, Command::PrepareTransfer { successors, .. }) => Some(successors),
-            Action::SendQuery(..) | Action::Propose(..) => None,
-        });
-        let successors = successors.flatten().collect::<Vec<_>>();
-        fixture.append(Command::PrepareTransfer {
-            sid: first,
-            successors: successors.clone(),
-        });
-        for Handover { group, .. } in &successors {
-            let token = fixture.state.holder(group).unwrap().token;
-            fixture.append(Command::Release(vec![Release {
-                group: group.clone(),
-                token,
-                to: None,
-                cause: ReleaseCause::NotRequested,
-            }]));
-        }
-        successors.len()
-    };
-    let rounds: Vec<usize> = (1..=3).map(|round| named(round * 20)).collect();
-    assert_eq!(rounds, [128, 72, 0]);
 }
 
 #[test]

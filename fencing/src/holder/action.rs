@@ -37,6 +37,8 @@ pub enum Action {
     Unclaim(GroupName, FencingToken),
     /// Send [`crate::message::Message::TransferReady`] to this node.
     SendTransferReady(NodeId, FencingToken),
+    /// Send [`crate::message::Message::Claimed`] to these voters, including the local one.
+    SendClaimed(BTreeSet<NodeId>, FencingToken),
     /// Forward the command to the Raft leader. The holder observes the result in the applied state.
     Propose(Command),
     /// Send these proposals to these voters over the lease port.

@@ -17,8 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Limits the work between two renewals.
-const MAX_CONCURRENT_CLAIMS: usize = 32;
+/// Limits the work between two renewals. It equals the leader's batch of transfers, so that a batch
+/// needs one write of the lease record and one gate transaction.
+pub(super) const MAX_CONCURRENT_CLAIMS: usize = 128;
 /// How long a stopping holder keeps serving while it waits for the leader to name successors.
 pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -33,6 +34,8 @@ pub(super) struct Claims {
     released: BTreeSet<FencingToken>,
     /// The sender and token of each `TransferReady` message received.
     ready_transfers: BTreeSet<(NodeId, FencingToken)>,
+    /// The tokens under which a claim has succeeded since the last `Claimed` message for them.
+    unreported: BTreeSet<FencingToken>,
     /// The previous process may have released grants up to this token. `None` until the
     /// registration is applied.
     registration_token: Option<FencingToken>,
@@ -495,6 +498,7 @@ impl Claims {
         match self.groups.get_mut(group) {
             Some(claim) if claim.token == token && claim.step == Step::Claiming => {
                 claim.step = Step::Held;
+                self.unreported.insert(token);
                 true
             }
             Some(_) | None => false,
@@ -891,6 +895,25 @@ impl Claims {
                 actions.push(Action::Propose(Command::Release(batch)));
             }
         }
+    }
+
+    /// Returns the highest token whose last claim has finished since the previous call.
+    pub(super) fn take_completed(&mut self, sid: SessionId, state: &State) -> Option<FencingToken> {
+        if self.unreported.is_empty() {
+            return None;
+        }
+
+        let mut incomplete = BTreeSet::new();
+        for (group, grant) in self.usable_grants(sid, state) {
+            let step = self.groups.get(group).map(|claim| claim.step);
+            if matches!(step, None | Some(Step::Resumed | Step::Claiming)) {
+                incomplete.insert(grant.token);
+            }
+        }
+
+        self.unreported
+            .extract_if(.., |token| !incomplete.contains(token))
+            .max()
     }
 
     /// A `TransferReady` for each successor and token whose groups are all closed here.

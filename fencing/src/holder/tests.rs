@@ -1,6 +1,7 @@
 mod deadlines;
 mod overload;
 
+use super::claims::MAX_CONCURRENT_CLAIMS;
 use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};
 use crate::testing::first_member;
@@ -546,7 +547,7 @@ fn resumed_grant_without_candidacy_is_kept_for_one_lease() {
 #[test]
 fn many_grants_are_claimed_in_batches_with_one_record_each() {
     let (mut fixture, sid, held) = Fixture::holding();
-    let names: Vec<GroupName> = (0..100).map(|n| format!("vip{n}")).collect();
+    let names: Vec<GroupName> = (0..200).map(|n| format!("vip{n:03}")).collect();
     for (n, name) in (2..).zip(&names) {
         let definition = GroupDefinition {
             vrid: 2,
@@ -572,7 +573,8 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
         fixture.deliver_state(at(30)),
         BTreeSet::from([(web(), held)]),
     );
-    for _ in 0..names.len().div_ceil(32) {
+    for _ in 0..names.len().div_ceil(MAX_CONCURRENT_CLAIMS) {
+        actions.retain(|action| !matches!(action, Action::SendClaimed(..)));
         let Some((Action::WriteRecord(Some(record)), claims)) = actions.split_first() else {
             panic!("{actions:?}")
         };
@@ -584,7 +586,7 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
         };
         let grants: BTreeSet<_> = claims.iter().map(grant).collect();
         assert!(
-            (1..=32).contains(&grants.len()) && grants.is_disjoint(&claimed),
+            (1..=MAX_CONCURRENT_CLAIMS).contains(&grants.len()) && grants.is_disjoint(&claimed),
             "{grants:?}"
         );
         claimed.extend(grants.iter().cloned());
@@ -597,7 +599,31 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
             .map(|(group, token)| Event::Claimed(group, token));
         actions = fixture.holder.handle_all(at(40), done);
     }
-    assert_eq!((claimed.len(), actions), (101, vec![]));
+    assert_eq!(claimed.len(), 201);
+
+    let last_token = FencingToken(fixture.index);
+    let voters = voters(1, &[1, 2, 3]).voters();
+    assert_eq!(actions, [Action::SendClaimed(voters, last_token)]);
+}
+
+#[test]
+fn token_is_reported_once_all_its_groups_are_claimed() {
+    let (mut fixture, sid, _) = Fixture::holding();
+    let names = ["a", "b"].map(str::to_owned);
+    for (n, name) in (2..).zip(&names) {
+        let mut candidate = candidate();
+        candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, n).into()];
+        let actions = fixture.handle(at(20), Event::Campaign(name.clone(), candidate));
+        fixture.commit(&actions);
+    }
+    let grants = names.iter().map(|name| (name.clone(), sid)).collect();
+    let token = FencingToken(fixture.append(&Command::Grant { grants }));
+    fixture.deliver_state(at(30));
+
+    let report = Action::SendClaimed(voters(1, &[1, 2, 3]).voters(), token);
+    let actions = names.map(|name| fixture.handle(at(40), Event::Claimed(name, token)));
+    assert_eq!(actions, [vec![], vec![report]]);
+    assert_eq!(fixture.deliver_state(at(50)), []);
 }
 
 #[test]
@@ -1110,6 +1136,7 @@ fn claim_actions(actions: &[Action]) -> Vec<&Action> {
         | Action::Arm(_)
         | Action::CloseGate
         | Action::SendTransferReady(..)
+        | Action::SendClaimed(..)
         | Action::Relay(..)
         | Action::Stopped => false,
     };

@@ -76,7 +76,7 @@ impl Iterator for ActionSequence {
                     !failed
                 }
                 CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..)
-                | Stopped => true,
+                | SendClaimed(..) | Stopped => true,
             };
             if is_allowed {
                 return Some(action);

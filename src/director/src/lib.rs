@@ -582,6 +582,7 @@ impl Director {
             }
             Message::Renew(_)
             | Message::SessionQuery(_)
+            | Message::Claimed(_)
             | Message::Relay(_)
             | Message::Ping(_)
             | Message::Pong(_) => {}
@@ -647,6 +648,9 @@ impl Director {
             holder::Action::SendTransferReady(successor, token) => {
                 let message = Message::TransferReady(token);
                 cx.emit(Action::Send([successor].into(), message));
+            }
+            holder::Action::SendClaimed(voters, token) => {
+                cx.emit(Action::Send(voters, Message::Claimed(token)));
             }
             holder::Action::Propose(command) => cx.emit(Action::Propose(command)),
             holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),

@@ -19,6 +19,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "command: Pin",
     "command: PrepareTransfer",
     "command: Release",
+    "command: Release of several groups",
     "director: gate removed at a stop",
     "director: host checked after settling",
     "director: release overtook a claim",

@@ -300,6 +300,9 @@ impl Replica {
             LeaseMessage::SessionReport(report) if report.round != STANDBY_ROUND => {
                 self.run_grantor(env, now, grantor::Event::ReportReceived(from, report));
             }
+            LeaseMessage::Claimed(token) => {
+                self.run_grantor(env, now, grantor::Event::Claimed(from, token));
+            }
             LeaseMessage::Relay(proposals) => {
                 self.run_grantor(env, now, grantor::Event::Relayed(from, proposals));
             }
@@ -601,6 +604,10 @@ impl Replica {
             ("command: Fence", matches!(command, Command::Fence { .. })),
             ("command: Expire", matches!(command, Command::Expire { .. })),
             ("command: Release", matches!(command, Command::Release(_))),
+            (
+                "command: Release of several groups",
+                matches!(&command, Command::Release(releases) if releases.len() > 1),
+            ),
             (
                 "command: PrepareTransfer",
                 matches!(command, Command::PrepareTransfer { .. }),

@@ -159,7 +159,7 @@ impl EventLoop {
 
         self.leases.poll_timer(lease_now());
         if let Some(executor) = &mut self.executor {
-            executor.run_slice(&self.leases, &mut self.reports);
+            executor.run_slice(&mut self.leases, &mut self.reports);
         }
 
         self.reports.poll(lease_now());

@@ -27,7 +27,7 @@ use hamesh_director::{
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message;
-use hamesh_fencing::tie_breaker;
+use hamesh_fencing::{grantor, tie_breaker};
 use hamesh_gate::{Gate, lease_now};
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
@@ -295,13 +295,13 @@ impl Executor {
     }
 
     /// Runs the director for at most one time slice, and then the tie-breaker.
-    pub(super) fn run_slice(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
+    pub(super) fn run_slice(&mut self, leases: &mut LeaseService, reports: &mut ReportWriter) {
         self.run_director(leases, reports);
         self.with_tie_breaker(leases, TieBreakerDriver::poll);
     }
 
     /// Feeds the queued inputs to the director, and performs its actions for up to one time slice.
-    fn run_director(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
+    fn run_director(&mut self, leases: &mut LeaseService, reports: &mut ReportWriter) {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
         }
@@ -355,7 +355,7 @@ impl Executor {
 
 /// The director's actions.
 impl Executor {
-    fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
+    fn perform(&mut self, action: Action, leases: &mut LeaseService, reports: &mut ReportWriter) {
         // Batched advertisements must leave before a later action, such as closing the gate.
         if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
             self.transmitter.flush();
@@ -390,6 +390,10 @@ impl Executor {
             Action::Send(recipients, message) => {
                 if let Some(reply) = leases.send(&recipients, &message) {
                     self.handle_event(Event::Message(leases.node(), reply));
+                }
+                // This node may be the leader, and it sends no datagrams to itself.
+                if let Message::Claimed(token) = message {
+                    leases.run_grantor(grantor::Event::Claimed(leases.node(), token));
                 }
             }
             Action::Propose(command) => leases.propose(None, command),

@@ -84,6 +84,7 @@ impl LeaseService {
             Message::SessionReport(report) if report.round != STANDBY_ROUND => {
                 self.run_grantor(grantor::Event::ReportReceived(*from, report));
             }
+            Message::Claimed(token) => self.run_grantor(grantor::Event::Claimed(*from, token)),
             Message::Relay(proposals) => {
                 self.run_grantor(grantor::Event::Relayed(*from, proposals));
             }

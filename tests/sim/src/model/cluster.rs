@@ -480,6 +480,7 @@ impl Cluster {
             | Message::SessionQuery(_)
             | Message::SessionReport(_)
             | Message::TransferReady(_)
+            | Message::Claimed(_)
             | Message::Relay(_)
             | Message::Ping(_)
             | Message::Pong(_) => {
@@ -537,6 +538,8 @@ impl Cluster {
                     Action::Propose(command) => self.propose(command),
                     // A relayed proposal is a copy of one that is already in flight.
                     Action::Relay(..) => {}
+                    // The report only paces the transfers of many groups.
+                    Action::SendClaimed(..) => {}
                     Action::Stopped => {}
                 }
             }
