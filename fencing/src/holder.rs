@@ -34,6 +34,7 @@ use action::RETRY_INTERVAL;
 use candidacy::Candidacy;
 use claims::Claims;
 use deferral::Deferral;
+use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_state::membership::Membership;
@@ -961,6 +962,11 @@ impl Holder {
             actions,
         );
 
+        if let Some(token) = self.claims.take_completed(sid, &self.state) {
+            let voters = self.renewals.voters(&self.membership);
+            actions.push(Action::SendClaimed(voters, token));
+        }
+
         // A claim may cause the next stall. Report the grant at once, so that the leader does not
         // have to wait for that report during the stall.
         let is_claim = |action: &Action| matches!(action, Action::Claim(..));
@@ -979,6 +985,8 @@ impl Holder {
         actions: &mut Vec<Action>,
     ) -> bool {
         let mut up_to_date = true;
+        let mut declarations = Vec::new();
+        let mut withdrawals = Vec::new();
         for (group, candidacy) in &mut self.candidacies {
             let declared = self
                 .state
@@ -1009,13 +1017,26 @@ impl Holder {
                 && (candidacy.is_backing_off(now)
                     || self.claims.is_leaving(group)
                     || self.deferral.is_deferred(now, group));
-            if must_wait {
+            if must_wait || !candidacy.is_proposal_due(now) {
                 continue;
             }
 
-            if let Some(command) = candidacy.poll_proposal(now, sid, group) {
-                actions.push(Action::Propose(command));
+            candidacy.proposed_at = Some(now);
+            if is_wanted {
+                declarations.push(candidacy.declaration(now, group));
+            } else {
+                withdrawals.push(group.clone());
             }
+        }
+
+        for groups in split_into_batches(withdrawals) {
+            actions.push(Action::Propose(Command::WithdrawCandidacy { sid, groups }));
+        }
+        for declarations in split_into_batches(declarations) {
+            actions.push(Action::Propose(Command::DeclareCandidacy {
+                sid,
+                declarations,
+            }));
         }
 
         up_to_date

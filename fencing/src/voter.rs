@@ -243,7 +243,7 @@ impl Voter {
             | Command::ShortenLease { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
-            | Command::Release { .. }
+            | Command::Release(_)
             | Command::PrepareTransfer { .. }
             | Command::Amend { .. }
             | Command::Grant { .. }
@@ -317,6 +317,7 @@ impl Voter {
             Message::Ack(_)
             | Message::SessionReport(_)
             | Message::TransferReady(_)
+            | Message::Claimed(_)
             | Message::Relay(_)
             | Message::Ping(_)
             | Message::Pong(_) => None,

@@ -2,13 +2,15 @@ mod deadlines;
 mod overload;
 mod standby;
 
+use super::claims::MAX_CONCURRENT_CLAIMS;
 use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};
 use crate::testing::first_member;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{
-    Family, GroupDefinition, Handover, InvitationId, Leadership, NewMember, Role,
+    Declaration, Family, GroupDefinition, Handover, InvitationId, Leadership, NewMember, Release,
+    Role,
 };
 use std::net::Ipv4Addr;
 
@@ -329,7 +331,7 @@ fn release_follows_unclaim_and_record_update() {
     assert!(
         !proposals(&actions)
             .iter()
-            .any(|c| matches!(c, Command::Release { .. })),
+            .any(|c| matches!(c, Command::Release(_))),
         "the gate is not closed yet"
     );
     let first = fixture.handle(at(30), Event::Unclaimed(web(), token));
@@ -340,7 +342,7 @@ fn release_follows_unclaim_and_record_update() {
             .position(|a| matches!(a, Action::WriteRecord(Some(r)) if r.grants.is_empty()));
         let release = actions
             .iter()
-            .position(|a| matches!(a, Action::Propose(Command::Release { .. })));
+            .position(|a| matches!(a, Action::Propose(Command::Release(_))));
         assert!(
             record.unwrap() < release.unwrap(),
             "every Release must follow a record write: {actions:?}"
@@ -386,7 +388,7 @@ fn failed_claim_releases_group_and_backs_off() {
     assert!(
         matches!(
             proposals(&actions).as_slice(),
-            [Command::Release { to: None, .. }]
+            [Command::Release(releases)] if matches!(releases[..], [Release { to: None, .. }])
         ),
         "{actions:?}"
     );
@@ -451,12 +453,12 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
             actions.extend(holder.handle(at(103), Event::AckReceived(NodeId(from), ack)));
         }
         let arms = actions.iter().any(|a| matches!(a, Action::Arm(_)));
-        let exchange = Action::Propose(Command::Release {
+        let exchange = Action::Propose(Command::Release(vec![Release {
             group: web(),
             token,
             to: Some(sid),
             cause: ReleaseCause::TokenExchanged,
-        });
+        }]));
         (
             arms,
             actions.iter().any(|a| matches!(a, Action::Claim(..))),
@@ -546,7 +548,7 @@ fn resumed_grant_without_candidacy_is_kept_for_one_lease() {
 #[test]
 fn many_grants_are_claimed_in_batches_with_one_record_each() {
     let (mut fixture, sid, held) = Fixture::holding();
-    let names: Vec<GroupName> = (0..100).map(|n| format!("vip{n}")).collect();
+    let names: Vec<GroupName> = (0..200).map(|n| format!("vip{n:03}")).collect();
     for (n, name) in (2..).zip(&names) {
         let definition = GroupDefinition {
             vrid: 2,
@@ -572,7 +574,8 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
         fixture.deliver_state(at(30)),
         BTreeSet::from([(web(), held)]),
     );
-    for _ in 0..names.len().div_ceil(32) {
+    for _ in 0..names.len().div_ceil(MAX_CONCURRENT_CLAIMS) {
+        actions.retain(|action| !matches!(action, Action::SendClaimed(..)));
         let Some((Action::WriteRecord(Some(record)), claims)) = actions.split_first() else {
             panic!("{actions:?}")
         };
@@ -584,7 +587,7 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
         };
         let grants: BTreeSet<_> = claims.iter().map(grant).collect();
         assert!(
-            (1..=32).contains(&grants.len()) && grants.is_disjoint(&claimed),
+            (1..=MAX_CONCURRENT_CLAIMS).contains(&grants.len()) && grants.is_disjoint(&claimed),
             "{grants:?}"
         );
         claimed.extend(grants.iter().cloned());
@@ -597,7 +600,31 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
             .map(|(group, token)| Event::Claimed(group, token));
         actions = fixture.holder.handle_all(at(40), done);
     }
-    assert_eq!((claimed.len(), actions), (101, vec![]));
+    assert_eq!(claimed.len(), 201);
+
+    let last_token = FencingToken(fixture.index);
+    let voters = voters(1, &[1, 2, 3]).voters();
+    assert_eq!(actions, [Action::SendClaimed(voters, last_token)]);
+}
+
+#[test]
+fn token_is_reported_once_all_its_groups_are_claimed() {
+    let (mut fixture, sid, _) = Fixture::holding();
+    let names = ["a", "b"].map(str::to_owned);
+    for (n, name) in (2..).zip(&names) {
+        let mut candidate = candidate();
+        candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, n).into()];
+        let actions = fixture.handle(at(20), Event::Campaign(name.clone(), candidate));
+        fixture.commit(&actions);
+    }
+    let grants = names.iter().map(|name| (name.clone(), sid)).collect();
+    let token = FencingToken(fixture.append(&Command::Grant { grants }));
+    fixture.deliver_state(at(30));
+
+    let report = Action::SendClaimed(voters(1, &[1, 2, 3]).voters(), token);
+    let actions = names.map(|name| fixture.handle(at(40), Event::Claimed(name, token)));
+    assert_eq!(actions, [vec![], vec![report]]);
+    assert_eq!(fixture.deliver_state(at(50)), []);
 }
 
 #[test]
@@ -727,10 +754,12 @@ impl Fixture {
         } = candidate();
         self.append(&Command::DeclareCandidacy {
             sid,
-            group: web(),
-            definition,
-            priority,
-            preempt,
+            declarations: vec![Declaration {
+                group: web(),
+                definition,
+                priority,
+                preempt,
+            }],
         });
         sid
     }
@@ -765,10 +794,12 @@ impl Fixture {
             } = candidate.clone();
             self.append(&Command::DeclareCandidacy {
                 sid,
-                group: dns(),
-                definition,
-                priority,
-                preempt,
+                declarations: vec![Declaration {
+                    group: dns(),
+                    definition,
+                    priority,
+                    preempt,
+                }],
             });
         }
         let token = FencingToken(self.append(&Command::Grant {
@@ -833,12 +864,12 @@ fn transfer_ready_follows_unclaim_and_record_update() {
     assert_eq!(*ready, Action::SendTransferReady(NodeId(2), next_token));
     assert_eq!(
         *release,
-        Command::Release {
+        Command::Release(vec![Release {
             group: web(),
             token,
             to: None,
             cause: ReleaseCause::Pinned
-        }
+        }])
     );
 }
 
@@ -890,12 +921,12 @@ fn stop_releases_a_closed_group_while_another_is_withdrawing() {
     fixture.deliver_state(at(20));
     let actions = fixture.handle(at(21), Event::Unclaimed(web(), token));
     assert!(
-        actions.contains(&Action::Propose(Command::Release {
+        actions.contains(&Action::Propose(Command::Release(vec![Release {
             group: web(),
             token,
             to: None,
             cause: ReleaseCause::Pinned
-        })),
+        }]))),
         "{actions:?}"
     );
 }
@@ -943,12 +974,12 @@ fn lost_grant_or_lease_ends_a_withdrawal_at_once() {
         fixture.handle(at(10), Event::SetWithdrawalDelay(web(), TTL * 2));
         fixture.prepare_transfer(at(20), sid, successor);
         if !loses_lease {
-            fixture.append(&Command::Release {
+            fixture.append(&Command::Release(vec![Release {
                 group: web(),
                 token,
                 to: None,
                 cause: ReleaseCause::NotRequested,
-            });
+            }]));
         }
         let actions = fixture.deliver_state(at(if loses_lease { 1000 } else { 30 }));
         assert!(
@@ -1025,12 +1056,12 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
     let (_, to_other) = fixture.prepare_transfer(at(20), sid, other);
     // Release the group and become a candidate again.
     let held = fixture.state.holder("web").unwrap().token;
-    fixture.append(&Command::Release {
+    fixture.append(&Command::Release(vec![Release {
         group: web(),
         token: held,
         to: None,
         cause: ReleaseCause::NotRequested,
-    });
+    }]));
     let Candidate {
         definition,
         priority,
@@ -1038,10 +1069,12 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
     } = candidate();
     fixture.append(&Command::DeclareCandidacy {
         sid,
-        group: web(),
-        definition,
-        priority,
-        preempt,
+        declarations: vec![Declaration {
+            group: web(),
+            definition,
+            priority,
+            preempt,
+        }],
     });
     fixture.handle(at(30), Event::Unclaimed(web(), held));
     fixture.deliver_state(at(30));
@@ -1098,12 +1131,13 @@ fn claim_actions(actions: &[Action]) -> Vec<&Action> {
         | Action::Withdraw(_)
         | Action::Unclaim(..) => true,
         Action::Propose(command) => {
-            matches!(command, Command::Amend { .. } | Command::Release { .. })
+            matches!(command, Command::Amend { .. } | Command::Release(_))
         }
         Action::SendRenew(..)
         | Action::Arm(_)
         | Action::CloseGate
         | Action::SendTransferReady(..)
+        | Action::SendClaimed(..)
         | Action::Relay(..)
         | Action::Stopped => false,
     };
@@ -1218,12 +1252,12 @@ fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration(
     };
     fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.handle(at(100), Event::Unclaimed(web(), token));
-    fixture.append(&Command::Release {
+    fixture.append(&Command::Release(vec![Release {
         group: web(),
         token,
         to: None,
         cause: ReleaseCause::NotRequested,
-    });
+    }]));
     fixture.deliver_state(at(100));
     let actions = [2, 3]
         .map(|from| fixture.ack(at(105), sid, from, &voters(1, &[1, 2, 3])))
@@ -1385,12 +1419,12 @@ fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
     }
     assert_eq!(
         proposals(&fixture.handle(at(1000), Event::Tick)),
-        [&Command::Release {
+        [&Command::Release(vec![Release {
             group: web(),
             token,
             to: None,
             cause: ReleaseCause::NotRequested
-        }]
+        }])]
     );
 }
 

@@ -310,6 +310,9 @@ impl Replica {
             LeaseMessage::SessionReport(report) if report.round != STANDBY_ROUND => {
                 self.run_grantor(env, now, grantor::Event::ReportReceived(from, report));
             }
+            LeaseMessage::Claimed(token) => {
+                self.run_grantor(env, now, grantor::Event::Claimed(from, token));
+            }
             LeaseMessage::Relay(proposals) => {
                 self.run_grantor(env, now, grantor::Event::Relayed(from, proposals));
             }
@@ -728,9 +731,10 @@ impl Replica {
         let kinds = [
             ("command: Fence", matches!(command, Command::Fence { .. })),
             ("command: Expire", matches!(command, Command::Expire { .. })),
+            ("command: Release", matches!(command, Command::Release(_))),
             (
-                "command: Release",
-                matches!(command, Command::Release { .. }),
+                "command: Release of several groups",
+                matches!(&command, Command::Release(releases) if releases.len() > 1),
             ),
             (
                 "command: PrepareTransfer",
