@@ -719,10 +719,10 @@ impl Grantor {
     }
 
     /// The time until the session's last renewal reaches [`stale_limit`]. `None` if it already has,
-    /// or if the session has no quorum yet.
+    /// or if the session has no quorum yet or defers to other directors.
     fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
         let activity = self.local_activity.get(&sid)?;
-        if activity.acted_index == 0 {
+        if activity.acted_index == 0 || activity.is_deferring {
             return None;
         }
 

@@ -214,6 +214,8 @@ pub struct Holder {
     renewals: Renewals,
     /// See [`Event::SetLeaseNeeded`].
     is_lease_needed: bool,
+    /// The last [`Renew::is_deferring`] that was sent.
+    is_deferring: bool,
     claims: Claims,
     relay: RelayTimer,
     /// When a resumed session ends if the applied state is still too old to act on.
@@ -272,6 +274,7 @@ impl Holder {
             stopping_since: None,
             renewals: Renewals::default(),
             is_lease_needed: false,
+            is_deferring: false,
             claims: Claims::default(),
             relay: RelayTimer::default(),
             catch_up_deadline: None,
@@ -580,6 +583,10 @@ impl Holder {
         if let Some(previous) = previous_deadline {
             self.backoff
                 .on_renewed(now, self.timing.ttl, now.until(previous));
+            if now.reached(previous) {
+                self.deferral
+                    .on_lapse_ended(now, self.backoff.configured().ttl);
+            }
         }
 
         // Arming opens every held group, so groups that the session has lost must be closed first.
@@ -928,19 +935,22 @@ impl Holder {
         }
 
         self.send_due_renewal(now, sid, actions);
-        if self.is_quiet_standby() {
+        if self.is_quiet_standby(now) {
             self.renewals.slow_down(self.timing.ttl);
         }
     }
 
     /// Whether the session has no grant, nothing to do, and no other use for its lease.
     ///
-    /// A lengthened lease needs every renewal to find out whether the stalls continue.
-    fn is_quiet_standby(&self) -> bool {
+    /// A lengthened lease needs every renewal to find out whether the stalls continue. A deferral
+    /// needs them to announce its end on time.
+    fn is_quiet_standby(&self, now: LeaseInstant) -> bool {
         self.scan == Scan::Idle
             && self.claims.are_all_closed()
             && !self.is_granted
             && !self.is_lease_needed
+            && !self.is_deferring
+            && !self.deferral.follows_lapse(now)
             && !self.is_lengthened()
             && self.shortening.is_none()
     }
@@ -1057,6 +1067,9 @@ impl Holder {
             return;
         };
 
+        let has_lapsed = self.renewals.deadline().is_some_and(|end| now.reached(end));
+        self.is_deferring = has_lapsed || self.deferral.follows_lapse(now);
+
         let acted_index = if self.renewals.deadline().is_some() {
             self.applied
         } else {
@@ -1067,6 +1080,7 @@ impl Holder {
             seq,
             process: self.identity.process,
             acted_index,
+            is_deferring: self.is_deferring,
         };
 
         let voters = self.renewals.voters(&self.membership);

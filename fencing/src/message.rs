@@ -78,6 +78,9 @@ pub struct Renew {
     pub process: u64,
     /// The log index up to which the holder has acted on its grants. Zero until it has a quorum.
     pub acted_index: u64,
+    /// The lease of this standby has recently lapsed, perhaps with that of a holder. It must not
+    /// receive a group yet (rule "previous holder first").
+    pub is_deferring: bool,
 }
 
 /// A voter's promise not to support the session's expiry. It lasts for
@@ -124,6 +127,8 @@ pub struct SessionActivity {
     pub renewal_age: Option<Duration>,
     /// The highest acknowledged [`Renew::acted_index`].
     pub acted_index: u64,
+    /// The last acknowledged [`Renew::is_deferring`].
+    pub is_deferring: bool,
     /// The voter has applied the session's Fence and flushed it to disk, so it never acknowledges
     /// the session again.
     pub durably_fenced: bool,

@@ -79,6 +79,8 @@ struct TrackedSession {
     promised_at: Option<LeaseInstant>,
     /// The highest [`Renew::acted_index`] that this voter has acknowledged.
     acted_index: u64,
+    /// The last acknowledged [`Renew::is_deferring`].
+    is_deferring: bool,
     /// The log index of the applied Fence.
     fenced: Option<u64>,
     /// The time without a renewal after which the session is silent. `None` unless it has a grant.
@@ -170,6 +172,7 @@ impl Voter {
                 .promised_at
                 .map(|promised_at| now.since(promised_at)),
             acted_index: tracked.acted_index,
+            is_deferring: tracked.is_deferring,
             durably_fenced: tracked
                 .fenced
                 .is_some_and(|index| index <= self.flushed_index),
@@ -274,6 +277,7 @@ impl Voter {
                 opened_at: now,
                 promised_at: None,
                 acted_index: 0,
+                is_deferring: false,
                 fenced: None,
                 silence_limit: None,
             });
@@ -346,6 +350,7 @@ impl Voter {
 
         tracked.promised_at = Some(now);
         tracked.acted_index = tracked.acted_index.max(renew.acted_index);
+        tracked.is_deferring = renew.is_deferring;
 
         let membership = Membership {
             learners: Default::default(),

@@ -45,6 +45,7 @@ fn activity(idle: u64, acted_index: u64, durably_fenced: bool) -> SessionActivit
         idle_time: idle,
         renewal_age: Some(idle),
         acted_index,
+        is_deferring: false,
         durably_fenced,
     }
 }

@@ -3,6 +3,9 @@
 //! All leases end together then, and the first candidate to open a new session would receive every
 //! group. A director whose lease has expired therefore defers its candidacy for the groups that
 //! other directors held.
+//!
+//! A standby's session can outlast its lease, and then keeps its candidacies. Its renewals make
+//! the leader skip it instead.
 
 use crate::clock::LeaseInstant;
 use hamesh_state::command::{GroupName, NodeId};
@@ -30,6 +33,8 @@ pub(super) struct Deferral {
     /// The applied log index at which this director lost groups of its own. It is cleared when any
     /// director opens a session.
     lost_index: Option<u64>,
+    /// The end of the deferral after a standby has renewed a lease that had lapsed.
+    lapse_until: Option<LeaseInstant>,
 }
 
 impl Deferral {
@@ -70,6 +75,7 @@ impl Deferral {
         ttl: Duration,
     ) {
         self.lost_index = None;
+        self.lapse_until = None;
         if !self.has_expired {
             return;
         }
@@ -78,6 +84,16 @@ impl Deferral {
         // A group may have moved while this director was cut off.
         self.note_holders(node, state);
         self.until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
+    }
+
+    /// Notes that a standby has renewed its lease after the end. `ttl` is the configured lease.
+    pub(super) fn on_lapse_ended(&mut self, now: LeaseInstant, ttl: Duration) {
+        self.lapse_until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
+    }
+
+    /// Whether the deferral that [`Self::on_lapse_ended`] has started is still running.
+    pub(super) fn follows_lapse(&self, now: LeaseInstant) -> bool {
+        self.lapse_until.is_some_and(|until| !now.reached(until))
     }
 
     /// Updates `groups` from the holders in `state`. A group without a holder is left as it was.

@@ -1439,6 +1439,7 @@ fn holder_is_confirmed_only_by_a_renewal_and_a_current_log() {
                 idle_time: TTL,
                 renewal_age,
                 acted_index,
+                is_deferring: false,
                 durably_fenced: false,
             },
         };

@@ -1,7 +1,7 @@
 use super::*;
 use crate::testing::first_member;
 use hamesh_state::cause::FenceCause;
-use hamesh_state::command::{Family, GroupDefinition, Leadership};
+use hamesh_state::command::{Declaration, Family, GroupDefinition, Leadership};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -72,6 +72,7 @@ fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
         seq: 9,
         process: 5,
         acted_index: 3,
+        is_deferring: false,
     });
     let Action::Reply(reply) = voter.handle(now, Event::Received(NODE, &message)).pop()?;
     if let Message::Ack(ack) = reply {
@@ -272,6 +273,7 @@ fn renewal_from_another_node_is_ignored() {
         seq: 1,
         process: 1,
         acted_index: 0,
+        is_deferring: false,
     });
     assert!(
         voter
@@ -291,12 +293,15 @@ fn only_a_session_with_a_grant_falls_silent() {
         vrid: 1,
         addresses: vec![[203, 0, 113, 1].into()],
     };
-    let candidacy = Command::DeclareCandidacy {
-        sid: SID,
+    let declaration = Declaration {
         group: "web".to_owned(),
         definition,
         priority: 100,
         preempt: false,
+    };
+    let candidacy = Command::DeclareCandidacy {
+        sid: SID,
+        declarations: vec![declaration],
     };
     let grant = Command::Grant {
         grants: vec![("web".to_owned(), SID)],

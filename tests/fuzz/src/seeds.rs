@@ -165,6 +165,7 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
                 seq: 900,
                 process: u64::MAX,
                 acted_index: 3,
+                is_deferring: false,
             }),
         ),
         RECORD.encode(LEVELS.newest, &record),

@@ -100,3 +100,22 @@ fn grant_waits_for_a_renewal_if_the_last_one_is_old() {
         assert_eq!(next, Some(at(granted_at + 200)));
     }
 }
+
+#[test]
+fn standby_defers_for_one_lease_after_its_own_has_lapsed() {
+    let (mut fixture, sid) = standby();
+    let mut renew_at = |millis| {
+        let actions = fixture.handle(at(millis), Event::Tick);
+        let [Action::SendRenew(_, renew)] = &actions[..] else {
+            panic!("{actions:?} at {millis}");
+        };
+        acknowledge(&mut fixture, at(millis), sid);
+        renew.is_deferring
+    };
+
+    let times = [1100, 1300, 1500, 1700, 1900, 2100, 2900];
+    assert_eq!(
+        times.map(&mut renew_at),
+        [true, true, true, true, true, false, false]
+    );
+}

@@ -108,6 +108,7 @@ pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
                         seq,
                         process,
                         acted_index: 0,
+                        is_deferring: false,
                     })),
                 );
             }

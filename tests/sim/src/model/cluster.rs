@@ -1043,6 +1043,7 @@ impl Cluster {
                 seq: 1,
                 process: 9,
                 acted_index: u64::MAX,
+                is_deferring: false,
             });
             changed |= !voter
                 .handle(now, voter::Event::Received(NodeId(2), &renew))
