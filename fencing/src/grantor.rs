@@ -107,15 +107,23 @@ pub struct Grantor {
     suspects: BTreeMap<SessionId, Suspect>,
     groups: BTreeMap<GroupName, GroupTimers>,
     transfers: TransferQueue,
-    /// Sessions that hold groups, with the index of the latest entry that granted one or named its
-    /// successor.
-    latest_grants: BTreeMap<SessionId, u64>,
+    /// The sessions that hold groups.
+    grant_indexes: BTreeMap<SessionId, GrantIndexes>,
     /// The sessions that hold a group or are named as its successor.
     grantees: BTreeSet<SessionId>,
     losses: LossHistory,
     /// The highest [`Suspect::round`] so far.
     round: u64,
     schedule: Schedule,
+}
+
+/// The log entries that concern the groups of one holder.
+#[derive(Clone, Copy, Debug, Hash)]
+struct GrantIndexes {
+    /// The earliest entry that granted one of them.
+    first: u64,
+    /// The latest entry that granted one of them or named its successor.
+    latest: u64,
 }
 
 /// The groups to examine after an event. With many groups, examining all of them each time would be
@@ -331,7 +339,7 @@ impl Grantor {
             suspects: BTreeMap::new(),
             groups: BTreeMap::new(),
             transfers: TransferQueue::default(),
-            latest_grants: BTreeMap::new(),
+            grant_indexes: BTreeMap::new(),
             grantees: BTreeSet::new(),
             losses: LossHistory::new(max_hold_down),
             round: 0,
@@ -465,7 +473,7 @@ impl Grantor {
             }
         }
 
-        self.latest_grants = latest_grants(&self.state);
+        self.grant_indexes = grant_indexes(&self.state);
         self.grantees = self.state.grantees();
 
         let changed: Vec<GroupName> = self
@@ -726,23 +734,29 @@ impl Grantor {
             return None;
         }
 
-        // A new holder keeps the pace of a standby until it has applied its grant.
-        let pace = if self.latest_grants.contains_key(&sid) && self.has_acted(sid) {
-            Pace::Full
-        } else {
-            Pace::Standby
-        };
-
         let age = activity.renewal_age?;
-        stale_limit(session.ttl, pace)
+        stale_limit(session.ttl, self.pace(sid))
             .checked_sub(age)
             .filter(|remaining| !remaining.is_zero())
+    }
+
+    /// The pace of the session's renewals. A new holder keeps that of a standby until it has applied
+    /// a grant.
+    fn pace(&self, sid: SessionId) -> Pace {
+        let acted_index = self.local_activity.get(&sid).map(|local| local.acted_index);
+        match self.grant_indexes.get(&sid) {
+            Some(indexes) if acted_index >= Some(indexes.first) => Pace::Full,
+            Some(_) | None => Pace::Standby,
+        }
     }
 
     /// Whether the local voter has seen the session act on its latest grant or transfer, and
     /// therefore on all of them.
     fn has_acted(&self, sid: SessionId) -> bool {
-        let latest = self.latest_grants.get(&sid).copied().unwrap_or(0);
+        let latest = self
+            .grant_indexes
+            .get(&sid)
+            .map_or(0, |indexes| indexes.latest);
         self.local_activity
             .get(&sid)
             .is_some_and(|activity| activity.acted_index >= latest)
@@ -792,7 +806,7 @@ impl Grantor {
         }
 
         // Only a renewal reports that a session has acted. Without renewals, it may well have.
-        if lacks_quorum_for(stale_limit(session.ttl, Pace::Full)) {
+        if lacks_quorum_for(stale_limit(session.ttl, self.pace(sid))) {
             Some(FenceCause::Idle)
         } else {
             Some(FenceCause::Lagging)
@@ -839,7 +853,7 @@ impl Grantor {
             .replication
             .is_stalled(now, session.node, stall_limit(session));
         let index = if is_stalled {
-            *self.latest_grants.get(&sid)?
+            self.grant_indexes.get(&sid)?.latest
         } else {
             let timeout = session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now);
             let named = self
@@ -1239,9 +1253,8 @@ fn report_lifetime(session: &Session) -> Duration {
     session.ttl / 4
 }
 
-/// For each session that holds groups, the latest entry that granted one or named its successor.
-fn latest_grants(state: &State) -> BTreeMap<SessionId, u64> {
-    let mut latest_grants = BTreeMap::new();
+fn grant_indexes(state: &State) -> BTreeMap<SessionId, GrantIndexes> {
+    let mut grant_indexes = BTreeMap::new();
     for group in state.groups.values() {
         let Some(holder) = &group.holder else {
             continue;
@@ -1251,11 +1264,15 @@ fn latest_grants(state: &State) -> BTreeMap<SessionId, u64> {
             Some(successor) => successor.since,
             None => holder.since,
         };
-        let latest = latest_grants.entry(holder.sid).or_insert(holder.since);
-        *latest = changed_index.max(*latest);
+        let indexes = grant_indexes.entry(holder.sid).or_insert(GrantIndexes {
+            first: holder.since,
+            latest: changed_index,
+        });
+        indexes.first = indexes.first.min(holder.since);
+        indexes.latest = indexes.latest.max(changed_index);
     }
 
-    latest_grants
+    grant_indexes
 }
 
 #[cfg(test)]
