@@ -27,6 +27,8 @@ pub struct TestCase {
     name: String,
     programs: Vec<&'static str>,
     needs_root: bool,
+    /// The major and minor number of the oldest kernel that the test runs on.
+    oldest_kernel: [u32; 2],
     body: TestBody,
 }
 
@@ -37,6 +39,7 @@ impl TestCase {
             name: name.into(),
             programs: Vec::new(),
             needs_root: false,
+            oldest_kernel: [0, 0],
             body: Box::new(body),
         }
     }
@@ -65,6 +68,14 @@ impl TestCase {
         }
     }
 
+    /// The test is skipped on a kernel older than Linux `major`.`minor`.
+    pub fn needs_linux(self, major: u32, minor: u32) -> Self {
+        Self {
+            oldest_kernel: [major, minor],
+            ..self
+        }
+    }
+
     fn missing_prerequisites(&self) -> Option<String> {
         let root = (self.needs_root && !Uid::effective().is_root()).then_some("root");
         let programs = self
@@ -72,7 +83,12 @@ impl TestCase {
             .iter()
             .copied()
             .filter(|program| find_program(program).is_none());
-        let missing: Vec<&str> = root.into_iter().chain(programs).collect();
+        let [major, minor] = self.oldest_kernel;
+        let linux = format!("Linux {major}.{minor}");
+        let kernel = (kernel_version() < self.oldest_kernel).then_some(linux.as_str());
+
+        let mut missing: Vec<&str> = root.into_iter().chain(programs).collect();
+        missing.extend(kernel);
         (!missing.is_empty()).then(|| format!("needs {}", missing.join(", ")))
     }
 
@@ -86,6 +102,16 @@ impl TestCase {
         })
         .with_ignored_flag(ignored)
     }
+}
+
+/// The major and minor number of the running kernel.
+fn kernel_version() -> [u32; 2] {
+    let system = rustix::system::uname();
+    let release = system.release().to_string_lossy();
+    let mut numbers = release
+        .split(['.', '-'])
+        .map_while(|part| part.parse().ok());
+    [numbers.next(), numbers.next()].map(|number| number.unwrap_or(0))
 }
 
 /// The hamesh binary under test.

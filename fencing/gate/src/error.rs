@@ -26,7 +26,10 @@ pub enum GateError {
     )]
     NoNfTables,
     /// A process that does not hold the lock owns the tables.
-    #[error("the nftables table `hamesh` belongs to another process (netlink port {0})")]
+    #[error(
+        "the nftables table `hamesh` belongs to another process (netlink port {0}). \
+         If hamesh is running or restarting, stop it first: `systemctl stop hamesh`"
+    )]
     Owned(u32),
     /// The deadline is too near, or arming took too long. In the second case the gate is disarmed.
     #[error("cannot arm the gate: the lease is about to expire or the update took too long")]

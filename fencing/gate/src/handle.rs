@@ -11,6 +11,7 @@ use super::dump::{self, TableInfo};
 use super::error::GateError;
 use super::lock::Lock;
 use super::netlink::{CommitError, NftSocket, Rejection, Request};
+use super::owner::OwnerSocket;
 use super::requests;
 use super::sets::{self, Elements, Resources, Scope, Set};
 use super::table::{KernelFeatures, Table};
@@ -113,20 +114,20 @@ impl Gate {
     /// while, because both also occur while the previous process is exiting or a child of it has
     /// not yet called `exec`.
     pub fn acquire() -> Result<LockedRuleset, GateError> {
-        let mut socket = NftSocket::open_if_supported()
-            .map_err(|source| GateError::Io {
-                operation: "open a netlink socket for nftables",
-                source,
-            })?
-            .ok_or(GateError::NoNfTables)?;
-        let lock = Lock::take()?;
-        let existing = find_intact_gate(&mut socket)?;
+        let socket = NftSocket::open_for_gate()?;
+        LockedRuleset::new(socket, Lock::take()?)
+    }
 
-        Ok(LockedRuleset {
-            socket,
-            lock,
-            existing,
-        })
+    /// As [`Gate::acquire`], but the tables will belong to `owner`, and may already do so. `owner`
+    /// must be a socket of this network namespace.
+    pub fn acquire_with(owner: &OwnerSocket) -> Result<LockedRuleset, GateError> {
+        // The holder of the lock may be using the same socket, so the lock comes first.
+        let lock = Lock::take()?;
+        let socket = owner
+            .copy_descriptor()
+            .and_then(NftSocket::resume)
+            .map_err(read_error)?;
+        LockedRuleset::new(socket, lock)
     }
 
     /// Whether the kernel has nf_tables. Needs `CAP_NET_ADMIN`.
@@ -650,7 +651,9 @@ fn find_intact_gate(socket: &mut NftSocket) -> Result<Option<TableInfo>, GateErr
     let mut is_intact = true;
     for table in Table::ALL {
         let info = dump::table_info(socket, table).map_err(read_error)?;
-        if let Some(port) = info.and_then(|info| info.owner) {
+        if let Some(port) = info.and_then(|info| info.owner)
+            && port != socket.port()
+        {
             return Err(GateError::Owned(port));
         }
 
@@ -723,6 +726,15 @@ impl Default for Adopted {
 }
 
 impl LockedRuleset {
+    fn new(mut socket: NftSocket, lock: Lock) -> Result<Self, GateError> {
+        let existing = find_intact_gate(&mut socket)?;
+        Ok(Self {
+            socket,
+            lock,
+            existing,
+        })
+    }
+
     /// The gate of an earlier process, if it is intact. Its held groups stay open until its lease
     /// expires.
     pub fn existing_gate(&self) -> Option<GateId> {

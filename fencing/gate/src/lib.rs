@@ -23,8 +23,8 @@
 //! `chains.rs` explains the rules.
 //!
 //! Limits: another process can change the tables before Linux 6.9 ([`RulesetMonitor`]), and on any
-//! kernel while no daemon runs. [`flowtables`], XDP and tc programs bypass the gate. So do packet
-//! sockets before Linux 5.16.
+//! kernel once their [`OwnerSocket`] is closed. [`flowtables`], XDP and tc programs bypass the
+//! gate. So do packet sockets before Linux 5.16.
 //!
 //! This crate also has the other system calls of the lease protocol: [`lease_now`] and
 //! [`RecordFile`].
@@ -42,6 +42,7 @@ mod handle;
 mod lock;
 mod monitor;
 mod netlink;
+mod owner;
 mod record_file;
 mod requests;
 mod sets;
@@ -58,5 +59,6 @@ pub use dump::{flowtables, is_mesh_untracked};
 pub use error::GateError;
 pub use handle::{Gate, LockedRuleset};
 pub use monitor::RulesetMonitor;
+pub use owner::OwnerSocket;
 pub use record_file::RecordFile;
 pub use table::TABLE_NAME;

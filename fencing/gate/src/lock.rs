@@ -4,6 +4,9 @@
 //! namespace, and is released when the process exits. Unlike an abstract socket, it needs
 //! `CAP_NET_ADMIN`. Unlike an owned table, it exists on all kernels and is not part of a saved
 //! ruleset.
+//!
+//! The lock has a socket of its own, which is never passed to another process. It thereby also
+//! decides which process may use the shared [`OwnerSocket`](crate::OwnerSocket).
 
 use super::error::{GateError, LOCK_GROUP};
 use super::netlink::{encode, request};

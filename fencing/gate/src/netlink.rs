@@ -20,7 +20,9 @@ use netlink_packet_netfilter::{
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
-use rustix::net::sockopt;
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{RecvFlags, SendFlags, getsockname, recv, send, sockopt};
+use std::os::fd::{AsFd, OwnedFd};
 use std::{fmt, io};
 
 pub(super) const NFNL_SUBSYS_NFTABLES: u16 = 10;
@@ -143,13 +145,23 @@ impl SequenceNumbers {
 /// A socket for nf_tables. Tables with the owner flag can only be changed through the socket that
 /// owns them.
 pub(super) struct NftSocket {
-    socket: Socket,
+    socket: OwnedFd,
     port: u32,
     /// The sequence number of the last message sent.
     sequence: u32,
 }
 
 impl NftSocket {
+    /// Opens a socket, and fails if the kernel has no nf_tables.
+    pub(super) fn open_for_gate() -> Result<Self, GateError> {
+        Self::open_if_supported()
+            .map_err(|source| GateError::Io {
+                operation: "open a netlink socket for nftables",
+                source,
+            })?
+            .ok_or(GateError::NoNfTables)
+    }
+
     /// Opens a socket. Returns `None` if the kernel has no nf_tables and cannot load the module.
     pub(super) fn open_if_supported() -> io::Result<Option<Self>> {
         let mut socket = match Self::open() {
@@ -183,10 +195,40 @@ impl NftSocket {
         }
 
         Ok(Self {
-            socket,
+            socket: socket.as_fd().try_clone_to_owned()?,
             port,
             sequence: 0,
         })
+    }
+
+    /// Continues to use a socket that other processes have used. The caller must hold the lock.
+    pub(super) fn resume(socket: OwnedFd) -> io::Result<Self> {
+        let port = SocketAddrNetlink::try_from(getsockname(&socket)?)?.pid();
+        // All copies share this flag, and systemd may have changed it.
+        rustix::io::ioctl_fionbio(&socket, true)?;
+
+        let mut socket = Self {
+            socket,
+            port,
+            sequence: 0,
+        };
+        socket.discard_replies()?;
+        Ok(socket)
+    }
+
+    /// Discards the replies that a killed process has left, whose sequence numbers will recur.
+    ///
+    /// Reading also completes an unfinished dump, during which the kernel would refuse another.
+    fn discard_replies(&mut self) -> io::Result<()> {
+        match self.receive_all() {
+            // The kernel reports an overflow once, before the replies that it has queued.
+            Err(error) if is_errno(&error, Errno::NOBUFS) => self.receive_all().map(drop),
+            result => result.map(drop),
+        }
+    }
+
+    pub(super) fn into_descriptor(self) -> OwnedFd {
+        self.socket
     }
 
     /// The netlink port, which identifies this socket's transactions in notifications.
@@ -237,7 +279,7 @@ impl NftSocket {
         let last_request = self.sequence;
         self.append(&mut bytes, &delimiter(ControlMessage::BatchEnd), 0);
 
-        self.socket.send(&bytes, 0)?;
+        send(&self.socket, &bytes, SendFlags::empty())?;
         Ok(SequenceNumbers {
             begin,
             last_request,
@@ -351,7 +393,7 @@ impl NftSocket {
     fn query(&mut self, message: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, message, 0);
-        self.socket.send(&bytes, 0)?;
+        send(&self.socket, &bytes, SendFlags::empty())?;
         self.receive_all()
     }
 
@@ -359,12 +401,23 @@ impl NftSocket {
     fn receive_all(&mut self) -> io::Result<Vec<Vec<u8>>> {
         let mut messages = Vec::new();
         loop {
-            match self.socket.recv_from_full() {
-                Ok((datagram, _)) => messages.extend(split_messages(&datagram)?),
+            match self.receive_datagram() {
+                Ok(datagram) => messages.extend(split_messages(&datagram)?),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(messages),
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    fn receive_datagram(&mut self) -> io::Result<Vec<u8>> {
+        let (_, length) = recv(
+            &self.socket,
+            &mut [0; 0],
+            RecvFlags::PEEK | RecvFlags::TRUNC,
+        )?;
+        let mut datagram = vec![0; length];
+        recv(&self.socket, &mut datagram, RecvFlags::empty())?;
+        Ok(datagram)
     }
 }
 

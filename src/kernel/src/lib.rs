@@ -4,6 +4,7 @@
 pub mod address;
 mod error;
 pub mod files;
+pub mod inherit;
 pub mod ipvs;
 pub mod link;
 pub mod main_thread;

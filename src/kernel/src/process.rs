@@ -13,6 +13,7 @@ mod table;
 
 pub use table::list_command_lines;
 
+use crate::inherit;
 use derive_more::Display;
 use futures_util::future::join_all;
 use hamesh_config::program::Program;
@@ -38,7 +39,7 @@ const TERMINATION_GRACE: Duration = Duration::from_secs(2);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of bytes that [`is_text_file`] examines.
 const TEXT_SAMPLE_BYTES: u64 = 128;
-/// The environment variables that a script does not inherit.
+/// The environment variables that a script does not inherit, besides [`inherit::VARIABLES`].
 const REMOVED_VARIABLES: [&str; 4] = ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"];
 
 /// The reason why a command did not start or did not succeed.
@@ -390,7 +391,7 @@ fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
 
-        for variable in REMOVED_VARIABLES {
+        for variable in REMOVED_VARIABLES.into_iter().chain(inherit::VARIABLES) {
             command.env_remove(variable);
         }
 

@@ -7,10 +7,10 @@ use super::fixture::{
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::VIP;
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::topology::Topology;
 use hamesh_lab::wait::{wait_for, wait_until};
+use hamesh_lab::{PREFIX, VIP};
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use std::fs::{self, Permissions};
@@ -55,6 +55,13 @@ pub fn cases() -> Vec<TestCase> {
             "frozen_supervisor_is_reported_and_moves_no_vip",
             freeze_supervisor,
         )
+        .full(),
+        scenario(
+            "frozen_supervisor_protects_the_gate_of_a_killed_daemon",
+            flush_after_killing_daemon,
+        )
+        .needs(&["ip", "nft"])
+        .needs_linux(6, 9)
         .full(),
         scenario("daemon_dies_with_its_supervisor", kill_supervisor).full(),
         prepared_scenario(
@@ -241,6 +248,28 @@ fn freeze_supervisor(fixture: &mut Fixture) -> Result<()> {
         );
         Ok(())
     })
+}
+
+/// The supervisor can neither start a daemon nor remove the address, so only the gate fences it.
+fn flush_after_killing_daemon(fixture: &mut Fixture) -> Result<()> {
+    // The socket must survive the exec of the supervisor.
+    fixture.cluster.restart(LB1)?;
+    fixture.wait_healthy()?;
+
+    let supervisor = fixture.cluster.process(LB1)?;
+    let daemon = supervisor.daemon_id()?;
+    supervisor.signal(Signal::SIGSTOP)?;
+    supervisor.signal_daemon(Signal::SIGKILL)?;
+    wait_until("the daemon to close its sockets", || {
+        let status = fs::read_to_string(format!("/proc/{daemon}/status")).unwrap_or_default();
+        status.contains("(zombie)") && status.contains("Threads:\t1\n")
+    })?;
+    fixture.host(LB1).bash("nft flush ruleset")?;
+
+    fixture.wait_owner(LB2)?;
+    fixture.wait_address(LB1, &format!("{VIP}/{PREFIX}"), false)?;
+    fixture.check_single_owner()?;
+    ensure_contains(&fixture.host(LB1).bash("nft list tables")?, &["hamesh"])
 }
 
 fn kill_supervisor(fixture: &mut Fixture) -> Result<()> {

@@ -433,12 +433,17 @@ fn readiness_is_reported_with_and_without_quorum(dir: &Path) -> Result<()> {
     let (socket_path, script_output) = (dir.join("notify"), dir.join("environment"));
     let socket = UnixDatagram::bind(&socket_path)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
-    let wait_ready = || {
+    let wait_ready = || -> Result<()> {
         let mut message = [0; 64];
-        let length = socket
-            .recv(&mut message)
-            .context("waiting for the readiness notification")?;
-        ensure_contains(str::from_utf8(&message[..length])?, &["READY=1"])
+        loop {
+            let length = socket
+                .recv(&mut message)
+                .context("waiting for the readiness notification")?;
+            let text = str::from_utf8(&message[..length])?;
+            if !text.starts_with("FDSTORE") {
+                return ensure_contains(text, &["READY=1"]);
+            }
+        }
     };
     let script = format!(
         r#"startup = {{ command = ["/bin/sh", "-c", "env > {}"] }}"#,

@@ -6,6 +6,7 @@ use super::fixture::{
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
+use hamesh_lab::VIP;
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::{holds_for, wait_for};
 use std::time::{Duration, Instant};
@@ -25,6 +26,18 @@ pub fn cases() -> Vec<TestCase> {
             "crash_and_transient_error_restart_the_daemon",
             crash_and_transient_error_restart_the_daemon,
         ),
+        case(
+            "flush_after_killing_both_processes_gives_no_second_owner",
+            flush_after_killing_both_processes,
+        )
+        .needs(&["nft"])
+        .needs_linux(6, 9),
+        case(
+            "gate_socket_passes_to_the_next_supervisor_and_to_no_script",
+            gate_socket_passes_to_the_next_supervisor,
+        )
+        .needs(&["nft"])
+        .needs_linux(6, 9),
         case(
             "journal_has_priorities_and_no_second_timestamp",
             journal_has_priorities,
@@ -56,6 +69,28 @@ fn link_drop_in(node: &Container, file: &str) -> Result<()> {
          systemctl daemon-reload"
     ))
     .map(drop)
+}
+
+/// Waits until the cluster has three voters, and `lb2` could take over the VIP.
+fn wait_for_standby(lb2: &Container) -> Result<()> {
+    wait_for("three voters", || {
+        let status = lb2.status()?;
+        ensure!(
+            status
+                .nodes
+                .iter()
+                .filter(|node| node.voter && node.reachable)
+                .count()
+                == 3,
+            "{:?}",
+            status.nodes
+        );
+        ensure!(
+            status.vip().context("no VIP")?.candidates.len() == 2,
+            "lb2 is not a candidate"
+        );
+        Ok(())
+    })
 }
 
 fn permanent_error_fails_the_unit_once(lab: &Fixture) -> Result<()> {
@@ -124,6 +159,94 @@ fn crash_and_transient_error_restart_the_daemon(lab: &Fixture) -> Result<()> {
         ensure_property(&lb1, "ActiveState", "active")
     })?;
     lab.wait_owner("lb1")
+}
+
+fn flush_after_killing_both_processes(lab: &Fixture) -> Result<()> {
+    let [lb1, lb2, witness] = lab.install(["lb1", "lb2", "witness"])?;
+    let start = Instant::now();
+    // A quick restart would hide a missing gate.
+    lb1.write(
+        "/etc/systemd/system/hamesh.service.d/slow.conf",
+        "[Service]\nRestartSec=1h\n",
+    )?;
+    configure(&lb1, "director", "")?;
+    init_cluster(&lb1)?;
+    for (node, role) in [(&lb2, "director"), (&witness, "witness")] {
+        configure(node, role, "")?;
+        join_cluster(node, &lb1, role)?;
+    }
+    wait_for_standby(&lb2)?;
+    lab.wait_owner("lb1")?;
+
+    lb1.bash(
+        "systemctl kill --signal=KILL hamesh
+         while grep -sqx 'hamesh\\(-daemon\\)\\?' /proc/[0-9]*/comm; do sleep 0.01; done
+         nft flush ruleset",
+    )?;
+    lab.wait_owner("lb2")?;
+    wait_for("the address to expire", || {
+        lb1.bash(&format!("! ip address | grep -wF {VIP}"))
+    })?;
+    ensure!(
+        lab.observer()
+            .overlap(start, Instant::now(), |_| true)
+            .is_zero(),
+        "the VIP had two owners"
+    );
+
+    ensure_contains(&lb1.bash("nft list tables")?, &["hamesh"])?;
+    ensure_contains(
+        &lb1.bash("! hamesh guard --off 2>&1")?,
+        &["systemctl stop hamesh"],
+    )?;
+    lb1.bash("systemctl stop hamesh; hamesh guard --off; test -z \"$(nft list tables)\"")?;
+    lb1.bash("systemctl start hamesh")?;
+    lab.wait_owner("lb1")
+}
+
+fn gate_socket_passes_to_the_next_supervisor(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    let script = "{ ls -l /proc/$$/fd; env; } >/run/seen.new; mv /run/seen.new /run/seen";
+    let notify = format!("notify.master = {{ command = ['/bin/sh', '-c', '{script}'] }}");
+    configure(&lb1, "director", &notify)?;
+    init_cluster(&lb1)?;
+    lab.wait_owner("lb1")?;
+
+    // The port of a process's first netfilter socket (protocol 12) is its process ID.
+    let port = unit_property(&lb1, "MainPID")?;
+    let find = format!("awk '$2 == 12 && $3 == {port} {{ print $10 }}' /proc/net/netlink");
+    let socket = format!("socket:[{}]", lb1.bash(&find)?.trim());
+    let ensure_passed_on = |command: &str| {
+        let incarnation = lb1.status()?.incarnation("lb1")?;
+        lb1.bash(command)?;
+        wait_for("a new daemon", || {
+            ensure!(lb1.status()?.incarnation("lb1")? > incarnation);
+            ensure_property(&lb1, "ActiveState", "active")
+        })?;
+        lab.wait_owner("lb1")?;
+
+        let supervisor = unit_property(&lb1, "MainPID")?;
+        let descriptors = lb1.bash(&format!("ls -l /proc/{supervisor}/fd"))?;
+        ensure_contains(&descriptors, &[&socket])?;
+        ensure_property(&lb1, "NFileDescriptorStore", "1")
+    };
+    ensure_passed_on("systemctl kill --signal=KILL hamesh")?;
+    ensure_passed_on("hamesh upgrade")?;
+    ensure_passed_on("rm -f /run/seen; systemctl restart hamesh")?;
+
+    let seen = wait_for("the script", || lb1.read("/run/seen"))?;
+    ensure!(
+        !seen.contains(&socket) && !seen.contains("LISTEN_"),
+        "the script has inherited the socket:\n{seen}"
+    );
+
+    // A unit that has failed keeps nothing that would block the removal of the gate.
+    configure(&lb1, "director", "no_such_key = 1")?;
+    lb1.bash("systemctl kill --signal=KILL hamesh")?;
+    wait_for("the unit to fail", || {
+        ensure_property(&lb1, "ActiveState", "failed")
+    })?;
+    lb1.bash("hamesh guard --off").map(drop)
 }
 
 fn journal_has_priorities(lab: &Fixture) -> Result<()> {
@@ -290,24 +413,7 @@ fn unprivileged_witness_decides_a_failover(lab: &Fixture) -> Result<()> {
     ];
     ensure_contains(&process, &[&uid, &permitted, &bounding, "NoNewPrivs:\t1"])?;
 
-    wait_for("three voters", || {
-        let status = lb2.status()?;
-        ensure!(
-            status
-                .nodes
-                .iter()
-                .filter(|node| node.voter && node.reachable)
-                .count()
-                == 3,
-            "{:?}",
-            status.nodes
-        );
-        ensure!(
-            status.vip().context("no VIP")?.candidates.len() == 2,
-            "lb2 is not a candidate"
-        );
-        Ok(())
-    })?;
+    wait_for_standby(&lb2)?;
     lab.wait_owner("lb1")?;
     lb1.power_off()?;
     lab.wait_owner("lb2")?;

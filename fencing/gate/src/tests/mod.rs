@@ -9,6 +9,7 @@ mod ipv6;
 mod lab;
 mod lifecycle;
 mod monitor;
+mod owner;
 mod virtual_mac;
 
 use super::handle::{
@@ -62,14 +63,21 @@ fn config() -> GateConfig {
 /// Retries transient errors. A child that another test has forked shares the sockets of a dropped
 /// gate until it calls `exec`, and so keeps the lock and the tables.
 fn acquire_retrying(is_transient: fn(&GateError) -> bool) -> Result<LockedRuleset, GateError> {
+    retry(Gate::acquire, is_transient)
+}
+
+fn retry(
+    acquire: impl Fn() -> Result<LockedRuleset, GateError>,
+    is_transient: fn(&GateError) -> bool,
+) -> Result<LockedRuleset, GateError> {
     let start = Instant::now();
     while start.elapsed() < TIMEOUT {
-        match Gate::acquire() {
+        match acquire() {
             Err(error) if is_transient(&error) => thread::sleep(SECOND / 100),
             result => return result,
         }
     }
-    Gate::acquire()
+    acquire()
 }
 
 fn acquire() -> LockedRuleset {

@@ -1,10 +1,11 @@
 //! Removes the kernel state of a daemon that stops or is gone.
 
 use super::error::FailoverError;
+use super::ruleset::{lock_ruleset, try_lock_ruleset};
 use crate::host::lvs;
 use hamesh_config::Config;
 use hamesh_director::localnode_addresses;
-use hamesh_gate::{Gate, GateConfig, RecordFile};
+use hamesh_gate::{Gate, GateConfig, OwnerSocket, RecordFile};
 use hamesh_kernel::link;
 use hamesh_kernel::routing::Routes;
 use std::collections::BTreeSet;
@@ -23,9 +24,13 @@ pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
 /// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate and
 /// `[static]` stay in place.
 ///
-/// Fails, and changes nothing, while a daemon runs in this network namespace.
-pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
-    let mut ruleset = Gate::acquire()?;
+/// `owner` is the socket that the daemon was given. Fails, and changes nothing, while a daemon runs
+/// in this network namespace.
+pub async fn remove_claims(
+    config: &Config,
+    owner: Option<&OwnerSocket>,
+) -> Result<(), FailoverError> {
+    let mut ruleset = try_lock_ruleset(owner)?;
     let record = RecordFile::in_directory(&config.admin.runtime_dir());
     record
         .write(None)
@@ -55,14 +60,15 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
 /// If `data_dir` is given, the daemon's IPVS services and virtual MAC devices are removed too. Pass
 /// `None` if they may belong to a guarded keepalived. After an error, the gate stays in place.
 pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
-    let mut ruleset = Gate::acquire()?;
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(FailoverError::io("create a runtime"))?;
+
+    let mut ruleset = runtime.block_on(lock_ruleset(None))?;
     let mut released: BTreeSet<_> = ruleset.stale_addresses(&[])?.into_iter().collect();
     let devices = ruleset.stale_devices(&GateConfig::default())?;
 
-    let runtime = Builder::new_current_thread()
-        .enable_io()
-        .build()
-        .map_err(FailoverError::io("create a runtime"))?;
     runtime.block_on(async {
         let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
         // This also finds the addresses of a gate that has been flushed.

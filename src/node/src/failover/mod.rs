@@ -27,6 +27,7 @@ mod netlink;
 mod off_lan_file;
 mod probe_targets;
 mod recovery;
+mod ruleset;
 mod rx;
 mod sockets;
 mod static_network;

@@ -8,6 +8,7 @@
 use super::error::FailoverError;
 use super::foreign::left_by_keepalived;
 use super::gate_driver::gate_config;
+use super::ruleset::lock_ruleset;
 use super::sockets::LinkSockets;
 use super::{fault_injection, static_network};
 use crate::host::lvs::Lvs;
@@ -15,7 +16,7 @@ use crate::host::privsep;
 use hamesh_config::Config;
 use hamesh_director::{LinkSpec, link_specs, localnode_addresses};
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_gate::{Gate, GateError, LockedRuleset, RecordFile};
+use hamesh_gate::{Gate, GateError, RecordFile};
 use hamesh_kernel::address::Addresses;
 use hamesh_kernel::link::{self, Links};
 use hamesh_kernel::ownership::Origin;
@@ -31,12 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
-/// How many times to retry the gate's lock. A child of a killed daemon still holds that lock
-/// between its fork and its exec.
-const LOCK_RETRIES: u32 = 20;
-const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_ADDRESS_LIST_FILE_LEN: usize = 64 << 20;
 
 /// A host on which a director can start.
@@ -322,7 +318,10 @@ async fn take_over_gate(
 ) -> Result<(Gate, Option<LeaseRecord>), FailoverError> {
     let definitions = config.definitions();
     let gate_config = gate_config(&[config]);
-    let mut ruleset = lock_ruleset().await?;
+    let owner = privsep::request_gate_socket().map_err(FailoverError::io(
+        "obtain the gate's socket from the supervisor",
+    ))?;
+    let mut ruleset = lock_ruleset(owner.as_ref()).await?;
 
     // The new gate will not guard addresses and devices that are no longer configured, so they are
     // removed first.
@@ -354,7 +353,7 @@ async fn take_over_gate(
             Ok(gate) => return Ok((gate, Some(record))),
             Err(error) => tracing::warn!(%error, "cannot adopt the existing gate; closing it"),
         }
-        ruleset = lock_ruleset().await?;
+        ruleset = lock_ruleset(owner.as_ref()).await?;
     }
 
     Ok((ruleset.install(id, &definitions, &gate_config)?, None))
@@ -365,7 +364,7 @@ async fn take_over_gate(
 pub enum CloseOutcome {
     /// A closed gate was installed.
     Closed,
-    /// A running daemon owns the gate, so nothing was changed.
+    /// hamesh is running or restarting, and owns the gate, so nothing was changed.
     OwnedByDaemon,
 }
 
@@ -398,19 +397,6 @@ pub(super) fn gate_id(existing: Option<GateId>) -> Result<GateId, FailoverError>
 
 pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], FailoverError> {
     hamesh_kernel::random::bytes().map_err(FailoverError::io("generate an identifier"))
-}
-
-/// Acquires the gate's lock, and retries briefly while another process holds it.
-async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
-    for _ in 0..LOCK_RETRIES {
-        match Gate::acquire() {
-            Err(GateError::Locked | GateError::Owned(_)) => {
-                tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
-            }
-            result => return result,
-        }
-    }
-    Gate::acquire()
 }
 
 /// Preserves the address lists of legacy peers across a restart. Like the lease record, the file is

@@ -2,6 +2,7 @@
 
 use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
 use super::protocol::Request;
+use hamesh_gate::OwnerSocket;
 use hamesh_kernel::process::{self, Completion, Job};
 use hamesh_kernel::{memory, realtime};
 use rustix::net::SendFlags;
@@ -137,6 +138,19 @@ pub fn open_file(path: &Path) -> io::Result<File> {
             Ok(descriptor.into())
         }
         result => result,
+    }
+}
+
+/// Returns the supervisor's socket for the gate, or `None` if there is no such socket. Blocks.
+pub fn request_gate_socket() -> io::Result<Option<OwnerSocket>> {
+    if !is_supervised() {
+        return Ok(None);
+    }
+
+    match request_descriptor(&Request::GateSocket) {
+        Ok((descriptor, _)) => OwnerSocket::from_descriptor(descriptor).map(Some),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

@@ -149,12 +149,22 @@ pub(super) fn send_descriptor(
     descriptor: BorrowedFd<'_>,
     flags: SendFlags,
 ) -> io::Result<()> {
+    send_with_descriptor(socket, &[0], descriptor, flags)
+}
+
+/// Sends `data` over a Unix socket, with `descriptor` attached.
+pub fn send_with_descriptor(
+    socket: BorrowedFd<'_>,
+    data: &[u8],
+    descriptor: BorrowedFd<'_>,
+    flags: SendFlags,
+) -> io::Result<()> {
     let descriptors = [descriptor];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
 
-    rustix::io::retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, flags))?;
+    rustix::io::retry_on_intr(|| sendmsg(socket, &[IoSlice::new(data)], &mut control, flags))?;
     Ok(())
 }
 

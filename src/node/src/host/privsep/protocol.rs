@@ -62,6 +62,9 @@ pub enum Request {
     OpenFile(PathBuf),
     /// Passes a descriptor for `node.watchdog`, which starts its timer.
     OpenWatchdog,
+    /// Passes the gate's [`OwnerSocket`](hamesh_gate::OwnerSocket). Fails with `ENOENT` if the
+    /// supervisor has none.
+    GateSocket,
     /// Passes a listener for `admin.socket`. The socket is removed when the connection is closed.
     BindAdminSocket,
     /// Gives one of the daemon's threads real-time scheduling.

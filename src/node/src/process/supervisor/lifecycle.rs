@@ -4,7 +4,7 @@ use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
 use super::state::{LoadedConfig, State};
 use super::upgrade::{self, Predecessor};
-use super::{files, systemd};
+use super::{files, gate_socket, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
 use crate::host::lvs::IpvsMode;
 use crate::host::notify::{FinishReason, open_fifos};
@@ -56,8 +56,9 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     files::warn_of_exposed_config(node_file, &loaded.config);
 
     let signals = Signals::install()?;
+    let gate_socket = gate_socket::establish(loaded.config.node.role);
     let monitor = Monitor::new(lease_now(), is_restarted_in_place());
-    let state = Arc::new(State::new(node_file, loaded, monitor));
+    let state = Arc::new(State::new(node_file, loaded, monitor, gate_socket));
 
     // The daemon is killed when the thread that started it exits, so this must be the main thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -182,7 +183,8 @@ impl Supervisor {
 
     /// Removes the addresses, routes and rules that a daemon has left in the kernel.
     async fn clean_up(&self) {
-        match failover::remove_claims(&self.state.config()).await {
+        let owner = self.state.gate_socket.as_ref();
+        match failover::remove_claims(&self.state.config(), owner).await {
             Ok(()) => {
                 tracing::warn!("removed the addresses, routes and rules of the previous daemon");
             }
@@ -317,7 +319,7 @@ impl Supervisor {
             if has_stop_signal || lock(&self.state.monitor).is_stop_requested() {
                 nix::sys::signal::raise(nix::sys::signal::SIGTERM).ok();
             }
-            upgrade::exec(daemon_id)
+            upgrade::exec(daemon_id, self.state.gate_socket.as_ref())
         });
 
         tracing::error!(

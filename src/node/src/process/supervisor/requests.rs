@@ -125,6 +125,13 @@ impl Server {
                 let config = state.config();
                 reply_with_file(connection, move || open_watchdog(&config)).await
             }
+            Request::GateSocket => {
+                let copy = match &state.gate_socket {
+                    Some(socket) => socket.copy_descriptor(),
+                    None => Err(io::Error::from_raw_os_error(libc::ENOENT)),
+                };
+                connection.reply_with_descriptor(copy).await
+            }
             Request::BindAdminSocket => self.serve_admin_socket(connection).await,
             Request::Realtime { thread, priority } => {
                 connection
@@ -498,6 +505,7 @@ mod tests {
             &path("hamesh.toml"),
             loaded,
             Monitor::new(lease_now(), false),
+            None,
         ));
         let (daemon_id, predecessor) = (std::process::id(), Arc::default());
         let server = Arc::new(Server {

@@ -11,7 +11,7 @@ use crate::host::privsep::Report;
 use hamesh_config::{
     Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig, ScriptCommand,
 };
-use hamesh_gate::lease_now;
+use hamesh_gate::{OwnerSocket, lease_now};
 use hamesh_kernel::memory;
 use hamesh_kernel::thread::lock;
 use hamesh_model::event::{Event, LeaseEvent};
@@ -73,6 +73,8 @@ pub struct State {
     pub monitor: Mutex<Monitor>,
     /// Receives the reports of the daemon's lease thread.
     pub inbox: Arc<Inbox>,
+    /// Owns the gate's tables. `None` on a witness, or if it could not be opened.
+    pub gate_socket: Option<OwnerSocket>,
     active: Mutex<ActiveConfig>,
     /// Lets the notification thread check that a lease is still valid before it notifies MASTER.
     leases: LeaseTracker,
@@ -86,7 +88,12 @@ pub struct State {
 
 impl State {
     /// Creates the state with `loaded` in effect, and without a notification thread.
-    pub fn new(node_file: &Path, loaded: LoadedConfig, monitor: Monitor) -> Self {
+    pub fn new(
+        node_file: &Path,
+        loaded: LoadedConfig,
+        monitor: Monitor,
+        gate_socket: Option<OwnerSocket>,
+    ) -> Self {
         let (lease_sender, lease_events) = std::sync::mpsc::channel();
         let inbox = Arc::new(Inbox::new(lease_sender));
 
@@ -100,6 +107,7 @@ impl State {
             node_file: node_file.to_owned(),
             monitor: Mutex::new(monitor),
             inbox,
+            gate_socket,
             active: Mutex::new(ActiveConfig {
                 loaded: Arc::new(loaded),
                 previous_policy: Arc::default(),

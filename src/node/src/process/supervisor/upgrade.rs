@@ -10,10 +10,9 @@ use crate::process::daemon::format_check;
 use crate::process::daemon::restart::RESTARTED_VARIABLE;
 use hamesh_config::Config;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_gate::RecordFile;
-use hamesh_gate::lease_now;
-use hamesh_kernel::netns;
+use hamesh_gate::{OwnerSocket, RecordFile, lease_now};
 use hamesh_kernel::thread::lock;
+use hamesh_kernel::{inherit, netns};
 use hamesh_model::event::{Event, EventKind, Subject};
 use hamesh_state::codec::FormatLevel;
 use rustix::process::{
@@ -21,7 +20,7 @@ use rustix::process::{
 };
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 use std::{env, fs, io, process};
@@ -50,6 +49,7 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<Faile
         .args(["config", "check"])
         .arg(&state.node_file)
         .env(format_check::VARIABLE, level.to_string())
+        .stdin(Stdio::null())
         .kill_on_drop(true);
 
     let output = match timeout(CONFIG_CHECK_TIMEOUT, command.output()).await {
@@ -76,11 +76,26 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<Faile
 /// Executes the binary on disk with the original arguments. Returns only on failure.
 ///
 /// `daemon_id` is the running daemon, which becomes the next supervisor's [`Predecessor`].
-pub fn exec(daemon_id: u32) -> io::Error {
-    Command::new(binary())
+/// `gate_socket` becomes its standard input.
+pub fn exec(daemon_id: u32, gate_socket: Option<&OwnerSocket>) -> io::Error {
+    let mut command = Command::new(binary());
+    command
         .args(env::args_os().skip(1))
-        .env(RESTARTED_VARIABLE, daemon_id.to_string())
-        .exec()
+        .env(RESTARTED_VARIABLE, daemon_id.to_string());
+    for variable in inherit::VARIABLES {
+        command.env_remove(variable);
+    }
+
+    // Every child gets a standard input of its own. A script that starts at this moment would
+    // inherit any other descriptor that survives the exec.
+    if let Some(socket) = gate_socket {
+        match socket.copy_descriptor() {
+            Ok(descriptor) => command.stdin(descriptor),
+            Err(error) => return error,
+        };
+    }
+
+    command.exec()
 }
 
 /// Returns the path of the binary on disk.

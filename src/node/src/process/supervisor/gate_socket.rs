@@ -1,0 +1,80 @@
+//! Keeps the socket that owns the gate's tables open while processes come and go.
+//!
+//! Other processes cannot flush the tables while any copy of the socket is open. The supervisor
+//! passes a copy to each daemon, and another to systemd's descriptor store. The next supervisor
+//! receives the socket from systemd, or as its standard input after a restart in place.
+//!
+//! systemd closes its copy when the unit stops or fails, so that `hamesh guard --off` can remove
+//! the gate.
+
+use super::systemd;
+use crate::process::daemon::restart::is_restarted_in_place;
+use hamesh_gate::OwnerSocket;
+use hamesh_kernel::inherit;
+use hamesh_state::command::Role;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+/// The name of the socket in the descriptor store.
+const STORED_NAME: &str = "gate";
+
+/// Returns the socket of the previous supervisor, or else opens and stores a new one. Returns
+/// `None` on a witness, and if no socket can be opened.
+///
+/// Call this in the configured network namespace, and before starting any process.
+pub fn establish(role: Role) -> Option<OwnerSocket> {
+    let inherited = take_inherited();
+    let has_inherited = !inherited.is_empty();
+    if role == Role::Director
+        && let Some(socket) = inherited.into_iter().find(is_in_current_namespace)
+    {
+        return Some(socket);
+    }
+
+    // The role or the namespace has changed. The stored socket would keep the old gate from being
+    // removed, and the old namespace from being deleted.
+    if has_inherited && let Err(error) = systemd::remove_descriptor(STORED_NAME) {
+        tracing::warn!(%error, "cannot remove the gate's previous socket from systemd");
+    }
+
+    match role {
+        Role::Director => open_and_store(),
+        Role::Witness => None,
+    }
+}
+
+/// Takes the netfilter sockets that this process has inherited, so that no script inherits them.
+fn take_inherited() -> Vec<OwnerSocket> {
+    let mut descriptors = inherit::take_descriptors();
+    if is_restarted_in_place() {
+        descriptors.extend(take_standard_input().ok());
+    }
+
+    descriptors
+        .into_iter()
+        .filter_map(|descriptor| OwnerSocket::from_descriptor(descriptor).ok())
+        .collect()
+}
+
+/// Returns standard input, and replaces it with `/dev/null`.
+fn take_standard_input() -> io::Result<OwnedFd> {
+    let descriptor = io::stdin().as_fd().try_clone_to_owned()?;
+    nix::unistd::dup2_stdin(File::open("/dev/null")?)?;
+    Ok(descriptor)
+}
+
+/// A kernel that cannot name a socket's namespace has no owned tables, so a new socket is as good.
+fn is_in_current_namespace(socket: &OwnerSocket) -> bool {
+    inherit::is_in_current_namespace(socket.as_fd()).unwrap_or(false)
+}
+
+fn open_and_store() -> Option<OwnerSocket> {
+    // The daemon then tries for itself, and reports the cause if it fails too.
+    let socket = OwnerSocket::open().ok()?;
+
+    if let Err(error) = systemd::store_descriptor(STORED_NAME, socket.as_fd()) {
+        tracing::warn!(%error, "cannot store the gate's socket in systemd");
+    }
+    Some(socket)
+}
