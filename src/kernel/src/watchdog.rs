@@ -10,6 +10,9 @@ use std::time::Duration;
 
 /// The minimum time between two writes: half of the shortest timeout that a driver can have.
 const FEED_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum time between two writes. The margin lets a caller that wakes for other reasons do
+/// without a timer.
+const MAX_FEED_INTERVAL: Duration = Duration::from_millis(750);
 /// Writing this before closing the device stops the timer.
 const MAGIC_CLOSE: &[u8] = b"V";
 
@@ -52,6 +55,14 @@ impl Watchdog {
         }
     }
 
+    /// The time until [`Self::feed`] must be called.
+    pub fn timeout(&self, now: LeaseInstant) -> Duration {
+        match self.last_fed {
+            Some(at) => MAX_FEED_INTERVAL.saturating_sub(now.since(at)),
+            None => Duration::ZERO,
+        }
+    }
+
     /// Stops the timer, unless the driver was loaded with `nowayout`.
     pub fn disarm(mut self) -> io::Result<()> {
         self.device.write_all(MAGIC_CLOSE)
@@ -78,6 +89,7 @@ mod tests {
         );
         (0..=200).for_each(|tick| watchdog.feed(at(10_000 + tick * 10)));
         assert_eq!(std::fs::read(&path).unwrap(), b"\0\0\0\0\0");
+        assert_eq!(watchdog.timeout(at(12_050)), Duration::from_millis(700));
         watchdog.disarm().unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"\0\0\0\0\0V");
     }

@@ -158,11 +158,11 @@ impl EventLoop {
         }
 
         self.leases.poll_timer(lease_now());
+        self.reports.poll(lease_now());
         if let Some(executor) = &mut self.executor {
             executor.run_slice(&self.leases, &mut self.reports);
         }
 
-        self.reports.poll(lease_now());
         if !self.is_gate_stuck()
             && let Some(watchdog) = &mut self.watchdog
         {
@@ -171,8 +171,6 @@ impl EventLoop {
     }
 
     /// How long the loop may sleep if no input arrives.
-    ///
-    /// The next heartbeat to the supervisor bounds this, which is often enough to feed a watchdog.
     fn sleep_time(&self, now: LeaseInstant) -> Duration {
         let mut timeout = self.reports.timeout(now);
         if let Some(deadline) = self.leases.next_deadline() {
@@ -182,6 +180,11 @@ impl EventLoop {
             && let Some(until_work) = executor.timeout(now)
         {
             timeout = timeout.min(until_work);
+        }
+        if let Some(watchdog) = &self.watchdog
+            && !self.is_gate_stuck()
+        {
+            timeout = timeout.min(watchdog.timeout(now));
         }
 
         let until_next_view = now.until(self.next_view_at);

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 /// How often an overdue lease is checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How often events are read without a notification, so that they do not pile up in the channel.
-const DRAIN_INTERVAL: Duration = Duration::from_secs(10);
+const DRAIN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The lease that this node must hold when a notification is delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,9 +12,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -23,14 +21,9 @@ use tokio::time::{sleep, timeout};
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The supervisor may need this long, beyond a script's own time limits, to report its result.
 const SCRIPT_REPLY_MARGIN: Duration = Duration::from_secs(3);
-/// The time between a heartbeat's reply and the next heartbeat.
-const HEARTBEAT_PAUSE: Duration = Duration::from_secs(1);
-/// The supervisor counts as unresponsive if a heartbeat's reply takes longer than this.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The socket over which connections are passed to the supervisor. Set by [`attach`].
 static SUPERVISOR: OnceLock<OwnedFd> = OnceLock::new();
-static IS_RESPONSIVE: AtomicBool = AtomicBool::new(true);
 
 /// Adopts standard input as the socket to the supervisor. Fails if it is not a socket.
 pub fn attach() -> io::Result<()> {
@@ -83,31 +76,6 @@ pub fn request_descriptor(request: &Request) -> io::Result<(OwnedFd, UnixStream)
     let ((), connection) = call_blocking(request)?;
     let descriptor = receive_descriptor(connection.as_fd())?;
     Ok((descriptor, connection))
-}
-
-/// Sends heartbeats until the connection fails, to show the supervisor that the current runtime
-/// makes progress. The lease thread has its own heartbeats.
-pub async fn exchange_heartbeats() -> io::Result<()> {
-    let mut connection = connect().await?;
-    connection.send(&Request::Heartbeats).await?;
-
-    loop {
-        let mut reply = pin!(connection.call::<()>(&()));
-        match timeout(HEARTBEAT_TIMEOUT, &mut reply).await {
-            Ok(result) => result?,
-            Err(_) => {
-                IS_RESPONSIVE.store(false, Ordering::Relaxed);
-                reply.await?;
-                IS_RESPONSIVE.store(true, Ordering::Relaxed);
-            }
-        }
-        sleep(HEARTBEAT_PAUSE).await;
-    }
-}
-
-/// False while the reply to a [heartbeat](exchange_heartbeats) is overdue.
-pub fn is_supervisor_responsive() -> bool {
-    IS_RESPONSIVE.load(Ordering::Relaxed)
 }
 
 /// Runs a configured script until it exits or exceeds its time limit. Dropping the future kills the

@@ -118,6 +118,12 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
     decode_unversioned(body).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
 
+/// Splits `bytes` into the body of the first message and the rest, if that message is complete.
+pub(super) fn split_message(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+}
+
 /// Reads a [reply](Connection::reply), but not the descriptor that may follow it.
 pub(super) fn read_reply<T: DeserializeOwned>(mut stream: &BlockingStream) -> io::Result<T> {
     let mut length = [0; 4];

@@ -11,15 +11,16 @@
 mod client;
 mod confinement;
 mod connection;
+mod heartbeats;
 mod protocol;
 mod reports;
 
 pub use client::{
-    attach, call, call_blocking, connect, enable_realtime, exchange_heartbeats,
-    is_supervisor_responsive, list_command_lines, open_file, request_descriptor,
-    request_gate_socket, run_script,
+    attach, call, call_blocking, connect, enable_realtime, list_command_lines, open_file,
+    request_descriptor, request_gate_socket, run_script,
 };
 pub use confinement::{Confinement, confine, reachable_path, restore_paths};
 pub use connection::{Connection, Listener, send_with_descriptor};
+pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use protocol::{FailedCheck, ReloadStep, Request, Startup};
-pub use reports::{HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter, StreamState};
+pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

@@ -20,15 +20,15 @@ use std::path::PathBuf;
 pub enum Request {
     /// Returns the [`Startup`] parameters of the daemon.
     Start,
-    /// Opens the stream of the lease thread's [`Report`](super::Report)s. During a restart in
-    /// place, the supervisor first ends the previous daemon.
+    /// Passes a socket for the lease thread's [`Report`](super::Report)s. Each byte that follows on
+    /// the connection wakes the supervisor. During a restart in place, the supervisor first ends
+    /// the previous daemon.
     Reports,
     /// Starts notifications and initializes the tracked files. The connection then carries notices.
     Notifications,
     /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
     NextMail,
-    /// Opens the stream of heartbeats, and has no reply itself. Each `()` that follows shows that
-    /// Raft and the mesh are making progress, and is answered.
+    /// Passes a pipe for the heartbeats which show that Raft and the mesh are making progress.
     Heartbeats,
     /// The node participates in the cluster, or has stopped waiting for a quorum.
     Ready,

@@ -2,23 +2,30 @@
 //!
 //! The thread writes to the socket itself. The supervisor can therefore see a release before any
 //! other node does, and a busy host cannot make a working thread appear hung.
+//!
+//! Writing to the stream does not wake the supervisor. Heartbeats and renewals only postpone its
+//! deadlines, so they wait until it reads the stream before its next decision. After any other
+//! report, the thread wakes the supervisor through a second socket.
 
-use super::client::call_blocking;
-use super::connection::{decode, encode};
+use super::client::request_descriptor;
+use super::connection::{decode, encode, split_message};
 use super::protocol::Request;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_model::event::{Event, LeaseEvent};
+use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// The longest time between two [`Report::Heartbeat`]s.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// A heartbeat is sent up to this much early if the thread is awake anyway.
-const HEARTBEAT_SLACK: Duration = Duration::from_millis(60);
+/// The longest time between two [`Report::Heartbeat`]s while any subject is MASTER.
+pub const MASTER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// The same at other times. A standby's renewals wake the thread more often than this.
+const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The thread sends a heartbeat whenever it is awake, unless the last one is more recent than this.
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(40);
 /// The size of the socket's send buffer. The kernel charges about 1 KiB for each report, and
 /// thousands of instances can change state at once.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
@@ -31,8 +38,8 @@ const MAX_BACKLOG_BYTES: usize = 4 << 20;
 /// A message from the lease thread.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
-    /// The thread is running its event loop.
-    Heartbeat,
+    /// The thread was running its event loop at this time.
+    Heartbeat(LeaseInstant),
     /// A lease has changed.
     Lease(LeaseEvent),
     /// An instance or sync group has changed.
@@ -43,27 +50,37 @@ pub enum Report {
 #[derive(Debug)]
 pub struct ReportWriter {
     socket: UnixStream,
+    /// Each byte on this socket wakes the supervisor.
+    waker: UnixStream,
     /// Bytes for which the socket had no room.
     backlog: VecDeque<u8>,
-    next_heartbeat: LeaseInstant,
+    last_heartbeat: LeaseInstant,
+    /// The end of the lease, as last reported.
+    lease_end: LeaseInstant,
+    /// The subjects that were last reported as MASTER.
+    masters: BTreeSet<Subject>,
 }
 
 impl ReportWriter {
     /// Opens the stream to the supervisor. Blocks until any previous daemon of this
     /// node has exited.
     pub fn connect() -> io::Result<Self> {
-        let ((), socket) = call_blocking(&Request::Reports)?;
+        let (socket, waker) = request_descriptor(&Request::Reports)?;
         // A witness lacks the capability, but reports little besides heartbeats.
         set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).ok();
-        Self::new(socket)
+        Self::new(socket.into(), waker)
     }
 
-    fn new(socket: UnixStream) -> io::Result<Self> {
+    fn new(socket: UnixStream, waker: UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
+        waker.set_nonblocking(true)?;
         Ok(Self {
             socket,
+            waker,
             backlog: VecDeque::new(),
-            next_heartbeat: LeaseInstant::default(),
+            last_heartbeat: LeaseInstant::default(),
+            lease_end: LeaseInstant::default(),
+            masters: BTreeSet::new(),
         })
     }
 
@@ -74,26 +91,63 @@ impl ReportWriter {
             return;
         }
 
+        let must_wake = self.is_urgent(report) || !self.backlog.is_empty();
+        self.record(report);
         self.backlog.extend(encode(report).unwrap_or_default());
         self.flush();
-    }
 
-    /// Sends the heartbeat if it is due, and retries queued reports. Call it again after
-    /// [`Self::timeout`].
-    pub fn poll(&mut self, now: LeaseInstant) {
-        self.flush();
-        if self.backlog.is_empty() && (now + HEARTBEAT_SLACK).reached(self.next_heartbeat) {
-            self.next_heartbeat = now + HEARTBEAT_INTERVAL;
-            self.send(&Report::Heartbeat);
+        if must_wake {
+            self.wake_supervisor();
         }
     }
 
-    /// The time until [`Self::poll`] has work to do.
+    /// Retries queued reports, and sends a heartbeat. Call it whenever the thread wakes, and at the
+    /// latest after [`Self::timeout`].
+    ///
+    /// Call it before [`Self::send`], because a new MASTER needs a recent heartbeat.
+    pub fn poll(&mut self, now: LeaseInstant) {
+        if !self.backlog.is_empty() {
+            self.flush();
+            self.wake_supervisor();
+        }
+
+        if self.backlog.is_empty() && now.reached(self.last_heartbeat + MIN_HEARTBEAT_INTERVAL) {
+            self.send(&Report::Heartbeat(now));
+        }
+    }
+
+    /// The time until [`Self::poll`] must be called.
     pub fn timeout(&self, now: LeaseInstant) -> Duration {
-        if self.backlog.is_empty() {
-            now.until(self.next_heartbeat)
-        } else {
+        if !self.backlog.is_empty() {
             BACKLOG_RETRY_INTERVAL
+        } else if self.masters.is_empty() {
+            now.until(self.last_heartbeat + IDLE_HEARTBEAT_INTERVAL)
+        } else {
+            now.until(self.last_heartbeat + MASTER_HEARTBEAT_INTERVAL)
+        }
+    }
+
+    /// Whether the supervisor may have to act on `report` before its next deadline.
+    fn is_urgent(&self, report: &Report) -> bool {
+        match report {
+            Report::Heartbeat(_) => false,
+            Report::Lease(LeaseEvent::Renewed(lease_end)) => !lease_end.reached(self.lease_end),
+            Report::Lease(_) | Report::Event(_) => true,
+        }
+    }
+
+    /// Tracks the state that the supervisor derives from the reports.
+    fn record(&mut self, report: &Report) {
+        match report {
+            Report::Heartbeat(now) => self.last_heartbeat = *now,
+            Report::Lease(LeaseEvent::Renewed(lease_end)) => self.lease_end = *lease_end,
+            Report::Event(event) if event.kind == EventKind::Master => {
+                self.masters.insert(event.subject.clone());
+            }
+            Report::Event(event) if event.kind.is_transition() => {
+                self.masters.remove(&event.subject);
+            }
+            Report::Lease(_) | Report::Event(_) => {}
         }
     }
 
@@ -110,15 +164,11 @@ impl ReportWriter {
             }
         }
     }
-}
 
-/// Whether further reports can arrive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StreamState {
-    /// The daemon is still connected.
-    Open,
-    /// The stream has ended or failed.
-    Closed,
+    fn wake_supervisor(&mut self) {
+        // If the socket is full, its unread bytes wake the supervisor.
+        self.waker.write_all(&[0]).ok();
+    }
 }
 
 /// Receives reports without ever blocking.
@@ -130,17 +180,22 @@ pub struct ReportReader {
 }
 
 impl ReportReader {
-    /// Wraps the supervisor's end of the stream, which must be non-blocking.
-    pub fn new(socket: UnixStream) -> Self {
-        Self {
+    /// Creates the stream. Returns the reader, and the end for the daemon.
+    pub fn new() -> io::Result<(Self, OwnedFd)> {
+        let (socket, daemon_end) = UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
+
+        let reader = Self {
             socket,
             partial: Vec::new(),
-        }
+        };
+        Ok((reader, daemon_end.into()))
     }
 
     /// Passes every report that has arrived to `deliver`.
-    pub fn read(&mut self, mut deliver: impl FnMut(Report)) -> StreamState {
-        let result = self.socket.read_to_end(&mut self.partial);
+    pub fn read(&mut self, mut deliver: impl FnMut(Report)) {
+        // This normally ends with `WouldBlock`.
+        self.socket.read_to_end(&mut self.partial).ok();
 
         let mut rest = self.partial.as_slice();
         while let Some((body, tail)) = split_message(rest) {
@@ -150,56 +205,131 @@ impl ReportReader {
             rest = tail;
         }
         self.partial = rest.to_vec();
-
-        match result {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => StreamState::Open,
-            Ok(_) | Err(_) => StreamState::Closed,
-        }
     }
-}
-
-/// Splits `bytes` into the body of the first message and the rest, if that message is complete.
-fn split_message(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_model::event::Subject;
+
+    /// Both ends of a stream.
+    struct Stream {
+        writer: ReportWriter,
+        reader: ReportReader,
+        wakeups: UnixStream,
+    }
+
+    impl Stream {
+        fn new() -> Self {
+            let (reader, socket) = ReportReader::new().unwrap();
+            let (waker, wakeups) = UnixStream::pair().unwrap();
+            wakeups.set_nonblocking(true).unwrap();
+            Self {
+                writer: ReportWriter::new(socket.into(), waker).unwrap(),
+                reader,
+                wakeups,
+            }
+        }
+
+        /// Whether the supervisor has been woken since the last call.
+        fn take_wakeup(&mut self) -> bool {
+            let mut bytes = Vec::new();
+            self.wakeups.read_to_end(&mut bytes).ok();
+            !bytes.is_empty()
+        }
+    }
+
+    fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(millis)
+    }
+
+    fn web() -> Subject {
+        Subject::Instance("web".to_owned())
+    }
+
+    fn event(kind: EventKind) -> Report {
+        Report::Event(Event {
+            subject: web(),
+            kind,
+            priority: 100,
+            token: Some(7),
+        })
+    }
+
+    fn renewal(millis: u64) -> Report {
+        Report::Lease(LeaseEvent::Renewed(at(millis)))
+    }
+
+    #[test]
+    fn only_heartbeats_and_extensions_let_the_supervisor_sleep() {
+        let mut stream = Stream::new();
+        for (report, is_urgent) in [
+            (Report::Heartbeat(at(100)), false),
+            (renewal(1000), false),
+            (renewal(1200), false),
+            (renewal(1100), true),
+            (Report::Lease(LeaseEvent::Released(web())), true),
+            (event(EventKind::Backup), true),
+        ] {
+            stream.writer.send(&report);
+            assert_eq!(stream.take_wakeup(), is_urgent, "{report:?}");
+
+            let mut count = 0;
+            stream.reader.read(|_| count += 1);
+            assert_eq!(count, 1, "{report:?}");
+        }
+    }
+
+    #[test]
+    fn heartbeats_need_no_timer_beside_the_renewals() {
+        for (kind, interval, limit) in [
+            (EventKind::Master, 200, MASTER_HEARTBEAT_INTERVAL),
+            (EventKind::Backup, 800, IDLE_HEARTBEAT_INTERVAL),
+        ] {
+            let mut writer = Stream::new().writer;
+            writer.send(&event(EventKind::Master));
+            writer.send(&event(kind));
+            writer.send(&event(EventKind::MasterPriority));
+            writer.poll(at(interval));
+            assert_eq!(writer.timeout(at(interval)), limit);
+
+            // Another input may precede a renewal by any time.
+            for lead in 0..interval {
+                let renewal = (lead + 2) * interval;
+                writer.poll(at(renewal - lead));
+                writer.poll(at(renewal));
+                assert!(writer.timeout(at(renewal)) > Duration::from_millis(interval));
+            }
+        }
+    }
 
     #[test]
     fn reports_beyond_the_socket_buffer_arrive_later_and_in_order() {
-        let (sending, receiving) = UnixStream::pair().unwrap();
-        receiving.set_nonblocking(true).unwrap();
-        let (mut writer, mut reader) = (
-            ReportWriter::new(sending).unwrap(),
-            ReportReader::new(receiving),
-        );
+        let mut stream = Stream::new();
         for token in 0..50_000 {
-            writer.send(&Report::Lease(LeaseEvent::Acquired(
-                Subject::Instance("web".to_owned()),
-                token,
-            )));
+            let report = Report::Lease(LeaseEvent::Acquired(web(), token));
+            stream.writer.send(&report);
         }
-        let (now, mut tokens, mut has_heartbeat) = (LeaseInstant::default(), Vec::new(), false);
+        let now = at(1000);
         assert_eq!(
-            writer.timeout(now),
+            stream.writer.timeout(now),
             BACKLOG_RETRY_INTERVAL,
             "the socket took all reports"
         );
-        while !has_heartbeat {
-            writer.poll(now);
-            let state = reader.read(|report| match report {
-                Report::Lease(LeaseEvent::Acquired(_, token)) => tokens.push(token),
-                Report::Heartbeat | Report::Lease(_) | Report::Event(_) => has_heartbeat = true,
+
+        let mut tokens = Vec::new();
+        while tokens.len() < 50_000 {
+            stream.writer.poll(now);
+            assert!(stream.take_wakeup());
+            stream.reader.read(|report| {
+                if let Report::Lease(LeaseEvent::Acquired(_, token)) = report {
+                    tokens.push(token);
+                }
             });
-            assert_eq!(state, StreamState::Open);
         }
         assert_eq!(tokens, (0..50_000).collect::<Vec<_>>());
-        assert_eq!(writer.timeout(now), HEARTBEAT_INTERVAL);
-        drop(writer);
-        assert_eq!(reader.read(drop), StreamState::Closed);
+
+        stream.writer.poll(now);
+        assert_eq!(stream.writer.timeout(now), IDLE_HEARTBEAT_INTERVAL);
     }
 }

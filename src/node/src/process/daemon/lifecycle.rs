@@ -116,7 +116,7 @@ fn run_confined(
         .enable_all()
         .build()?;
     runtime.spawn(ignore_dump_requests(dump));
-    runtime.spawn(privsep::exchange_heartbeats());
+    runtime.spawn(privsep::connect_heartbeats()?);
 
     let reports = ReportWriter::connect()?;
     let result = runtime.block_on(run_node(

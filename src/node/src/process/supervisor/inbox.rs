@@ -1,17 +1,19 @@
-//! Receives the reports of the daemon's lease thread.
+//! Receives the reports of the daemon's lease thread, and the heartbeats of its tokio runtime.
 //!
 //! Both the supervisor's main loop and its notification thread need the latest reports before they
 //! act, so either can call [`Inbox::read`]. Each report is then queued for the main loop, and lease
 //! events are also sent to the notification thread.
+//!
+//! Only urgent reports wake the main loop. The others wait in the kernel until one of them reads.
 
-use crate::host::privsep::{Report, ReportReader, StreamState};
+use crate::host::privsep::{HeartbeatReader, Report, ReportReader};
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_kernel::thread::lock;
 use hamesh_model::event::LeaseEvent;
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
-use std::os::fd::AsFd;
+use std::io;
 use std::sync::{Mutex, mpsc};
-use tokio::io::Interest;
+use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 
@@ -20,7 +22,7 @@ pub struct Inbox {
     source: Mutex<Source>,
     /// Forwards lease events to the notification thread.
     leases: mpsc::Sender<LeaseEvent>,
-    /// Wakes the main loop when a report has been queued.
+    /// Wakes the main loop when an urgent report has arrived.
     arrived: Notify,
 }
 
@@ -28,6 +30,7 @@ pub struct Inbox {
 struct Source {
     /// `None` while no daemon is connected.
     reader: Option<ReportReader>,
+    heartbeats: Option<HeartbeatReader>,
     /// The reports that the main loop has not taken yet.
     unread: VecDeque<Report>,
 }
@@ -43,25 +46,35 @@ impl Inbox {
         }
     }
 
-    /// Reads from `stream` until the daemon closes it.
-    pub async fn follow(&self, stream: UnixStream) -> io::Result<()> {
-        let socket = stream.as_fd().try_clone_to_owned()?;
-        lock(&self.source).reader = Some(ReportReader::new(socket.into()));
+    /// Makes `reader` the source of reports.
+    pub fn attach_reports(&self, reader: ReportReader) {
+        lock(&self.source).reader = Some(reader);
+    }
 
-        stream
-            .async_io(Interest::READABLE, || match self.read() {
-                // Makes `async_io` wait for more data and call again.
-                StreamState::Open => Err(ErrorKind::WouldBlock.into()),
-                StreamState::Closed => Ok(()),
-            })
-            .await
+    /// Makes `reader` the source of the runtime's heartbeats.
+    pub fn attach_heartbeats(&self, reader: HeartbeatReader) {
+        lock(&self.source).heartbeats = Some(reader);
+    }
+
+    /// Wakes the main loop whenever the daemon writes to `stream`, until the daemon closes it.
+    pub async fn forward_wakeups(&self, mut stream: UnixStream) -> io::Result<()> {
+        let mut bytes = [0; 512];
+        while stream.read(&mut bytes).await? > 0 {
+            self.wake_main_loop();
+        }
+        Ok(())
+    }
+
+    /// Makes [`Self::wait`] return, so that the main loop polls the monitor.
+    pub fn wake_main_loop(&self) {
+        self.arrived.notify_one();
     }
 
     /// Reads everything that the lease thread has sent up to now.
-    pub fn read(&self) -> StreamState {
-        let Source { reader, unread } = &mut *lock(&self.source);
+    pub fn read(&self) {
+        let Source { reader, unread, .. } = &mut *lock(&self.source);
         let Some(reader) = reader else {
-            return StreamState::Closed;
+            return;
         };
 
         reader.read(|report| {
@@ -69,8 +82,12 @@ impl Inbox {
                 self.leases.send(event.clone()).ok();
             }
             unread.push_back(report);
-            self.arrived.notify_one();
-        })
+        });
+    }
+
+    /// Returns the time of the runtime's latest heartbeat, if it has sent any since the last call.
+    pub fn take_runtime_heartbeat(&self) -> Option<LeaseInstant> {
+        lock(&self.source).heartbeats.as_mut()?.read()
     }
 
     /// Returns the reports that have been sent since the last call.
@@ -79,7 +96,7 @@ impl Inbox {
         std::mem::take(&mut lock(&self.source).unread)
     }
 
-    /// Waits until [`Self::take`] may have a report.
+    /// Waits until [`Self::take`] may have an urgent report.
     pub async fn wait(&self) {
         self.arrived.notified().await;
     }
@@ -89,7 +106,9 @@ impl Inbox {
     /// The notification thread then discards the MASTER notifications that are still queued.
     pub fn disconnect(&self) {
         self.read();
-        lock(&self.source).reader = None;
+        let mut source = lock(&self.source);
+        source.reader = None;
+        source.heartbeats = None;
         self.leases.send(LeaseEvent::ReleasedAll).ok();
     }
 }

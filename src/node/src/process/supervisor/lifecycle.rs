@@ -3,6 +3,7 @@
 use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
 use super::state::{LoadedConfig, State};
+use super::timer::Timer;
 use super::upgrade::{self, Predecessor};
 use super::{files, gate_socket, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
@@ -34,7 +35,6 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::sleep;
 
 /// Runs the daemon until it is stopped or fails permanently, and returns its exit code.
 pub fn run(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode, DaemonError> {
@@ -63,21 +63,24 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     // The daemon is killed when the thread that started it exits, so this must be the main thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(async {
-        tokio::spawn(systemd::feed_watchdog());
+        let awake = Arc::new(Notify::new());
+        tokio::spawn(systemd::feed_watchdog(awake.clone()));
         let predecessor = Arc::new(Predecessor::find());
         let supervisor = Supervisor {
             state,
             ipvs,
             signals,
+            timer: Timer::new().context("cannot create a timer")?,
+            awake,
             predecessor,
             daemon: None,
             last_exit: None,
         };
-        supervisor.run().await
+        Ok(supervisor.run().await)
     });
 
     runtime.shutdown_background();
-    Ok(code)
+    code
 }
 
 /// The state of the main loop.
@@ -85,6 +88,9 @@ struct Supervisor {
     state: Arc<State>,
     ipvs: IpvsMode,
     signals: Signals,
+    timer: Timer,
+    /// Lets the task that feeds the watchdog share the wake-ups of the main loop.
+    awake: Arc<Notify>,
     predecessor: Arc<Predecessor>,
     /// `None` between the exit of one daemon and the start of the next.
     daemon: Option<Daemon>,
@@ -144,6 +150,8 @@ impl Supervisor {
     /// Handles one signal or event, or returns when the monitor is due.
     async fn wait(&mut self, now: LeaseInstant) {
         let timeout = lock(&self.state.monitor).timeout(now);
+        self.awake.notify_one();
+
         let has_daemon = self.daemon.is_some();
         let Signals { exit, hangup, dump } = &mut self.signals;
 
@@ -161,7 +169,7 @@ impl Supervisor {
                 DaemonEvent::RestartRequested => self.restart_in_place(),
             },
             () = self.state.inbox.wait() => {}
-            () = sleep(timeout) => {}
+            () = self.timer.sleep(timeout) => {}
         }
     }
 

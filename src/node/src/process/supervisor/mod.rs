@@ -17,6 +17,7 @@ mod policy;
 mod requests;
 mod state;
 mod systemd;
+mod timer;
 mod upgrade;
 
 pub use lifecycle::run;

@@ -5,9 +5,12 @@
 //! resume the lease. If the lease ends first, the supervisor *demotes* the orphans. It removes
 //! their addresses, and notifies BACKUP.
 //!
+//! Heartbeats and renewals do not wake the supervisor. It reads them before each poll, and polls
+//! only when the daemon would be close to hung without them.
+//!
 //! The [`Monitor`] performs no I/O and reads no clock.
 
-use crate::host::privsep::HEARTBEAT_INTERVAL;
+use crate::host::privsep::MASTER_HEARTBEAT_INTERVAL;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::event::{Event, EventKind, Subject};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,17 +18,20 @@ use std::mem::take;
 use std::time::Duration;
 
 /// A MASTER whose lease has ended is hung if its lease thread has missed three heartbeats.
-const HOLDER_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
+const HOLDER_TIMEOUT: Duration = MASTER_HEARTBEAT_INTERVAL.saturating_mul(3);
 /// In any other case, a daemon is hung after this time without a heartbeat.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Before its first heartbeat, the daemon parses the configuration, which can be large.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// A longer time between two polls shows that the supervisor was paused too, for example with its
-/// virtual machine.
-const MAX_POLL_GAP: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
-/// The longest wait between two polls is the heartbeat interval plus the interval divided by this,
-/// so that a heartbeat usually comes first.
-const POLL_MARGIN_DIVISOR: u32 = 4;
+/// The longest time between two polls. The daemon considers the supervisor unresponsive if its
+/// heartbeats stay unread for 3 s.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The monitor also polls this long before the daemon would count as hung. A pause of both
+/// processes then either delays that poll, or leaves the daemon time for a heartbeat.
+const HANG_CHECK_LEAD: Duration = Duration::from_millis(250);
+/// A poll that is later than this shows that the supervisor was paused, for example with its
+/// virtual machine. Must be shorter than [`HANG_CHECK_LEAD`].
+const MAX_POLL_DELAY: Duration = Duration::from_millis(150);
 /// The delay before the second restart in a row, which doubles with each further one.
 ///
 /// The first restart is immediate, so that the daemon can resume its lease.
@@ -118,7 +124,8 @@ enum Phase {
 #[derive(Debug)]
 pub struct Monitor {
     phase: Phase,
-    last_poll: LeaseInstant,
+    /// The latest time of the next poll, unless the supervisor is paused.
+    poll_due: LeaseInstant,
     /// The delay between the next exit of the daemon and the following start.
     restart_delay: Duration,
     /// Whether any daemon has reported readiness. Until then an error ends the supervisor too, so
@@ -152,7 +159,7 @@ impl Monitor {
                 until: now,
                 rereads_config: false,
             },
-            last_poll: now,
+            poll_due: now,
             restart_delay: Duration::ZERO,
             has_been_ready: is_restarted_in_place,
             is_stop_requested: false,
@@ -174,23 +181,27 @@ impl Monitor {
         }
     }
 
-    pub fn on_runtime_heartbeat(&mut self, now: LeaseInstant) {
+    /// Records a heartbeat. It may have been `sent` before a pause that has reset the timeouts.
+    pub fn on_runtime_heartbeat(&mut self, sent: LeaseInstant) {
         if let Phase::Running {
+            started,
             last_runtime_heartbeat,
             ..
         } = &mut self.phase
         {
-            *last_runtime_heartbeat = Some(now);
+            *last_runtime_heartbeat = Some(sent.later(last_runtime_heartbeat.unwrap_or(*started)));
         }
     }
 
-    pub fn on_lease_heartbeat(&mut self, now: LeaseInstant) {
+    /// As [`Self::on_runtime_heartbeat`], for the lease thread.
+    pub fn on_lease_heartbeat(&mut self, sent: LeaseInstant) {
         if let Phase::Running {
+            started,
             last_lease_heartbeat,
             ..
         } = &mut self.phase
         {
-            *last_lease_heartbeat = Some(now);
+            *last_lease_heartbeat = Some(sent.later(last_lease_heartbeat.unwrap_or(*started)));
 
             // By its first heartbeat, the daemon has removed everything that it does not resume.
             if self.orphans.is_empty() {
@@ -284,19 +295,17 @@ impl Monitor {
 
 /// Deriving the actions.
 impl Monitor {
-    /// Returns the next action. Call it until it returns `None`, and again after an input or
-    /// [`Self::timeout`].
+    /// Returns the next action. Call it until it returns `None`, and again after an urgent input or
+    /// [`Self::timeout`]. Record all pending reports before each call.
     pub fn poll(&mut self, now: LeaseInstant) -> Option<Action> {
-        if now.since(self.last_poll) > MAX_POLL_GAP {
+        if now.since(self.poll_due) > MAX_POLL_DELAY {
             self.reset_timeouts(now);
         }
-        self.last_poll = now;
+        // This allows for an action. `timeout` replaces it.
+        self.poll_due = now + HANG_CHECK_LEAD;
 
-        // If the supervisor exits, no daemon will resume the lease.
-        let is_orphan_lease_over =
-            now.reached(self.orphans_end) || matches!(self.phase, Phase::Exiting);
         let has_daemon = matches!(self.phase, Phase::Running { .. } | Phase::Killed { .. });
-        if is_orphan_lease_over && !self.orphans.is_empty() {
+        if self.is_orphan_lease_over(now) && !self.orphans.is_empty() {
             let events = self.demote_orphans();
             // A daemon may hold the gate's lock, in which case the demotion cannot clean up.
             if !has_daemon {
@@ -305,8 +314,7 @@ impl Monitor {
             return Some(Action::Demote(events));
         }
 
-        let is_cleanup_due = is_orphan_lease_over && self.needs_cleanup;
-        if is_cleanup_due && !has_daemon {
+        if self.is_cleanup_due(now) && !has_daemon {
             self.needs_cleanup = false;
             return Some(Action::CleanUp);
         }
@@ -324,7 +332,11 @@ impl Monitor {
                 Some(Action::Start { rereads_config })
             }
             Phase::Running { started, .. } => {
-                let threads = self.find_hung_threads(now, is_cleanup_due)?;
+                let (threads, remaining) = self.next_hang(now)?;
+                if !remaining.is_zero() {
+                    return None;
+                }
+
                 self.phase = Phase::Killed { started };
                 // The process may be stuck in the kernel, so the demotion must not await its exit.
                 self.orphan_masters();
@@ -335,19 +347,31 @@ impl Monitor {
         }
     }
 
-    /// The longest time until the next call of [`Self::poll`].
-    pub fn timeout(&self, now: LeaseInstant) -> Duration {
-        let mut deadlines = vec![self.lease_end, self.orphans_end];
+    /// Schedules the next call of [`Self::poll`], and returns the time until then.
+    pub fn timeout(&mut self, now: LeaseInstant) -> Duration {
+        let mut timeouts = vec![now.until(self.orphans_end)];
         if let Phase::Waiting { until, .. } = self.phase {
-            deadlines.push(until);
+            timeouts.push(now.until(until));
+        }
+        if let Some((_, remaining)) = self.next_hang(now) {
+            timeouts.extend([remaining.saturating_sub(HANG_CHECK_LEAD), remaining]);
         }
 
-        let limit = HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL / POLL_MARGIN_DIVISOR;
-        deadlines
+        let timeout = timeouts
             .into_iter()
-            .map(|deadline| now.until(deadline))
             .filter(|remaining| !remaining.is_zero())
-            .fold(limit, Ord::min)
+            .fold(MAX_POLL_INTERVAL, Ord::min);
+        self.poll_due = now + timeout;
+        timeout
+    }
+
+    /// Also true if the supervisor exits, because no daemon will then resume the lease.
+    fn is_orphan_lease_over(&self, now: LeaseInstant) -> bool {
+        now.reached(self.orphans_end) || matches!(self.phase, Phase::Exiting)
+    }
+
+    fn is_cleanup_due(&self, now: LeaseInstant) -> bool {
+        self.needs_cleanup && self.is_orphan_lease_over(now)
     }
 
     /// Counts all heartbeat timeouts from `now`, so that a pause of the supervisor does not make
@@ -385,8 +409,9 @@ impl Monitor {
         events
     }
 
-    /// Returns the threads of a running daemon whose heartbeat has timed out.
-    fn find_hung_threads(&self, now: LeaseInstant, is_cleanup_due: bool) -> Option<HungThreads> {
+    /// Returns the threads of a running daemon that will time out first without further reports,
+    /// and the time until then.
+    fn next_hang(&self, now: LeaseInstant) -> Option<(HungThreads, Duration)> {
         let Phase::Running {
             started,
             last_runtime_heartbeat,
@@ -396,28 +421,31 @@ impl Monitor {
             return None;
         };
 
-        let is_master_without_lease = !self.masters.is_empty() && now.reached(self.lease_end);
-        let lease_thread_timeout = if is_master_without_lease {
-            HOLDER_TIMEOUT
-        } else {
-            HANG_TIMEOUT
-        };
+        let remaining = |start, timeout: Duration| timeout.saturating_sub(now.since(start));
+        let mut hangs = Vec::new();
 
-        if last_lease_heartbeat
-            .is_some_and(|heartbeat| now.since(heartbeat) >= lease_thread_timeout)
-        {
-            return Some(HungThreads::Lease);
+        if let Some(heartbeat) = last_lease_heartbeat {
+            hangs.push((HungThreads::Lease, remaining(heartbeat, HANG_TIMEOUT)));
+            if !self.masters.is_empty() {
+                let until_silent = remaining(heartbeat, HOLDER_TIMEOUT);
+                hangs.push((
+                    HungThreads::Lease,
+                    until_silent.max(now.until(self.lease_end)),
+                ));
+            }
         }
-        if last_runtime_heartbeat.is_some_and(|heartbeat| now.since(heartbeat) >= HANG_TIMEOUT) {
-            return Some(HungThreads::Workers);
-        }
+
+        hangs.push(match last_runtime_heartbeat {
+            Some(heartbeat) => (HungThreads::Workers, remaining(heartbeat, HANG_TIMEOUT)),
+            None => (HungThreads::Main, remaining(started, START_TIMEOUT)),
+        });
 
         // A daemon that is still starting gets less time if it delays the cleanup of the orphans.
-        let run_time = now.since(started);
-        let delays_cleanup =
-            last_lease_heartbeat.is_none() && is_cleanup_due && run_time >= HANG_TIMEOUT;
-        let has_not_started = last_runtime_heartbeat.is_none() && run_time >= START_TIMEOUT;
-        (delays_cleanup || has_not_started).then_some(HungThreads::Main)
+        if last_lease_heartbeat.is_none() && self.is_cleanup_due(now) {
+            hangs.push((HungThreads::Main, remaining(started, HANG_TIMEOUT)));
+        }
+
+        hangs.into_iter().min_by_key(|(_, remaining)| *remaining)
     }
 
     /// Turns the MASTER subjects of the running daemon into orphans.
@@ -473,9 +501,9 @@ mod tests {
         monitor
     }
 
-    /// Polls as the supervisor does. Returns the first action up to `end`, and its time.
-    fn next_action(monitor: &mut Monitor, end: u64) -> Option<(u128, Action)> {
-        let mut now = monitor.last_poll;
+    /// Polls as the supervisor does. Returns the first action from `start` to `end`, and its time.
+    fn next_action(monitor: &mut Monitor, start: u64, end: u64) -> Option<(u128, Action)> {
+        let mut now = at(start);
         while at(end).reached(now) {
             if let Some(action) = monitor.poll(now) {
                 return Some((now.since(at(0)).as_millis(), action));
@@ -489,7 +517,7 @@ mod tests {
     fn hung_holder_is_killed_and_demoted_when_its_lease_ends() {
         let mut monitor = holder();
         assert_eq!(
-            next_action(&mut monitor, 5000),
+            next_action(&mut monitor, 0, 5000),
             Some((1000, Action::Kill(HungThreads::Lease)))
         );
         assert_eq!(monitor.poll(at(1000)), Some(demotion()));
@@ -526,7 +554,7 @@ mod tests {
     #[test]
     fn each_kind_of_hang_is_detected() {
         let kill = |monitor: &mut Monitor| {
-            next_action(monitor, 99_000).map(|(time, action)| (time / 1000, action))
+            next_action(monitor, 0, 99_000).map(|(time, action)| (time / 1000, action))
         };
         assert_eq!(
             kill(&mut standby()),
@@ -551,7 +579,50 @@ mod tests {
     fn pause_of_both_processes_is_not_a_hang() {
         let mut monitor = holder();
         assert_eq!(monitor.poll(at(30_000)), None);
-        assert_eq!(next_action(&mut monitor, 30_700), None);
+        assert_eq!(next_action(&mut monitor, 30_000, 30_700), None);
+    }
+
+    #[test]
+    fn pause_that_ends_during_the_sleep_of_the_supervisor_is_not_a_hang() {
+        for pause_end in 0..3000 {
+            let mut monitor = holder();
+            // The daemon needs this long to send a heartbeat after the pause.
+            let heartbeat = at(pause_end + 90);
+
+            let mut now = (at(0) + monitor.timeout(at(0))).later(at(pause_end));
+            while !now.reached(heartbeat) {
+                assert_eq!(monitor.poll(now), None, "pause until {pause_end} ms");
+                now = now + monitor.timeout(now);
+            }
+        }
+    }
+
+    #[test]
+    fn heartbeat_from_before_a_pause_does_not_undo_the_reset() {
+        let mut monitor = holder();
+        assert_eq!(monitor.poll(at(30_000)), None);
+        monitor.on_lease_heartbeat(at(100));
+        monitor.on_runtime_heartbeat(at(100));
+        assert_eq!(monitor.poll(at(30_000)), None);
+    }
+
+    #[test]
+    fn healthy_daemon_needs_at_most_two_polls_per_second() {
+        for (mut monitor, renewal_interval) in [(holder(), 200), (standby(), 800)] {
+            let mut now = 0;
+            let mut polls = 0;
+            while now < 100_000 {
+                let renewal = now - now % renewal_interval;
+                monitor.on_lease_heartbeat(at(renewal));
+                monitor.on_renewal(at(renewal + 950));
+                monitor.on_runtime_heartbeat(at(now - now % 1000));
+
+                assert_eq!(monitor.poll(at(now)), None);
+                now += u64::try_from(monitor.timeout(at(now)).as_millis()).unwrap();
+                polls += 1;
+            }
+            assert!((100..=200).contains(&polls), "{polls}");
+        }
     }
 
     #[test]
@@ -564,7 +635,7 @@ mod tests {
             monitor.on_event(&event(EventKind::Master)),
             Delivery::Notify
         );
-        assert_eq!(next_action(&mut monitor, 2900), None);
+        assert_eq!(next_action(&mut monitor, 100, 2900), None);
     }
 
     #[test]
@@ -574,11 +645,11 @@ mod tests {
         assert_eq!(monitor.poll(at(0)), Some(START));
         // The lease of a new session does not cover the orphans.
         monitor.on_renewal(at(3000));
-        assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
+        assert_eq!(next_action(&mut monitor, 0, 5000), Some((1000, demotion())));
         monitor.on_exit(at(1000), Ending::Failed);
         assert_eq!(monitor.poll(at(1000)), Some(Action::CleanUp));
         assert_eq!(
-            next_action(&mut monitor, 5000),
+            next_action(&mut monitor, 1000, 5000),
             Some((
                 1100,
                 Action::Start {
@@ -593,9 +664,9 @@ mod tests {
         let mut monitor = holder();
         monitor.on_exit(at(0), Ending::Interrupted);
         assert_eq!(monitor.poll(at(0)), Some(START));
-        assert_eq!(next_action(&mut monitor, 5000), Some((1000, demotion())));
+        assert_eq!(next_action(&mut monitor, 0, 5000), Some((1000, demotion())));
         assert_eq!(
-            next_action(&mut monitor, 11_000).unwrap().1,
+            next_action(&mut monitor, 1000, 11_000).unwrap().1,
             Action::Kill(HungThreads::Main)
         );
         monitor.on_exit(at(11_000), Ending::Interrupted);
@@ -609,9 +680,9 @@ mod tests {
         let mut delays = Vec::new();
         for run_time in [0, 0, 0, 0, 0, 0, 0, 0, 0, 10_000] {
             now += run_time;
-            monitor.last_poll = at(now);
+            monitor.poll_due = at(now);
             monitor.on_exit(at(now), Ending::Interrupted);
-            let started = u64::try_from(next_action(&mut monitor, 99_000).unwrap().0).unwrap();
+            let started = u64::try_from(next_action(&mut monitor, now, 99_000).unwrap().0).unwrap();
             delays.push(started - now);
             now = started;
         }
@@ -625,7 +696,10 @@ mod tests {
 
         assert_eq!(monitor.poll(at(60_000)), None);
         monitor.on_exit(at(60_001), Ending::Interrupted);
-        assert_eq!(next_action(&mut monitor, 99_000), Some((60_001, START)));
+        assert_eq!(
+            next_action(&mut monitor, 60_001, 99_000),
+            Some((60_001, START))
+        );
     }
 
     #[test]

@@ -7,10 +7,11 @@ use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
-use crate::host::privsep::{Connection, Listener, ReloadStep, Request, Startup};
+use crate::host::privsep::{
+    Connection, HeartbeatReader, Listener, ReloadStep, ReportReader, Request, Startup,
+};
 use futures_util::future::join_all;
 use hamesh_config::{Config, ConfigSnapshot};
-use hamesh_gate::lease_now;
 use hamesh_kernel::files::open_regular;
 use hamesh_kernel::process::{Job, Output};
 use hamesh_kernel::realtime::{self, LEASE_THREAD_PRIORITY};
@@ -76,11 +77,7 @@ impl Server {
 
         match connection.receive().await? {
             Request::Start => release_memory_after(connection.reply(Ok(self.startup()))).await,
-            Request::Reports => {
-                self.predecessor.end(state).await;
-                connection.reply(Ok(())).await?;
-                state.inbox.follow(connection.into_stream()).await
-            }
+            Request::Reports => self.serve_reports(connection).await,
             Request::Notifications => self.serve_notices(connection).await,
             Request::NextMail => tokio::select! {
                 Some(mail) = state.next_mail() => connection.reply(Ok(mail)).await,
@@ -164,13 +161,23 @@ impl Server {
         }
     }
 
-    /// Records and answers each heartbeat of the daemon's tokio runtime.
+    /// Passes the socket for the lease thread's reports, and then serves its wake-ups.
+    async fn serve_reports(&self, mut connection: Connection) -> io::Result<()> {
+        self.predecessor.end(&self.state).await;
+
+        let inbox = &self.state.inbox;
+        let (reader, daemon_end) = ReportReader::new()?;
+        inbox.attach_reports(reader);
+        connection.reply_with_descriptor(Ok(daemon_end)).await?;
+
+        inbox.forward_wakeups(connection.into_stream()).await
+    }
+
+    /// Passes the pipe for the heartbeats of the daemon's tokio runtime.
     async fn serve_heartbeats(&self, mut connection: Connection) -> io::Result<()> {
-        loop {
-            connection.receive::<()>().await?;
-            lock(&self.state.monitor).on_runtime_heartbeat(lease_now());
-            connection.reply(Ok(())).await?;
-        }
+        let (reader, daemon_end) = HeartbeatReader::new()?;
+        self.state.inbox.attach_heartbeats(reader);
+        connection.reply_with_descriptor(Ok(daemon_end)).await
     }
 
     /// Replies with a configuration file that has changed since it was loaded, if there is one.
@@ -432,6 +439,7 @@ mod tests {
     use super::*;
     use crate::process::supervisor::monitor::Monitor;
     use hamesh_config::ScriptCommand;
+    use hamesh_gate::lease_now;
     use hamesh_kernel::process::Completion;
     use hamesh_testing::TIMEOUT;
     use serde::de::DeserializeOwned;

@@ -11,7 +11,7 @@ use crate::host::privsep::Report;
 use hamesh_config::{
     Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig, ScriptCommand,
 };
-use hamesh_gate::{OwnerSocket, lease_now};
+use hamesh_gate::OwnerSocket;
 use hamesh_kernel::memory;
 use hamesh_kernel::thread::lock;
 use hamesh_model::event::{Event, LeaseEvent};
@@ -166,15 +166,18 @@ impl State {
         }
     }
 
-    /// Passes the lease thread's pending reports to the monitor and the notification thread.
+    /// Passes the daemon's pending reports to the monitor and the notification thread.
     pub fn process_reports(&self) {
         let reports = self.inbox.take();
-        let now = lease_now();
+        let runtime_heartbeat = self.inbox.take_runtime_heartbeat();
 
         let mut monitor = lock(&self.monitor);
+        if let Some(sent) = runtime_heartbeat {
+            monitor.on_runtime_heartbeat(sent);
+        }
         for report in reports {
             match report {
-                Report::Heartbeat => monitor.on_lease_heartbeat(now),
+                Report::Heartbeat(sent) => monitor.on_lease_heartbeat(sent),
                 Report::Lease(LeaseEvent::Renewed(lease_end)) => monitor.on_renewal(lease_end),
                 // The inbox has already passed these to the lease tracker.
                 Report::Lease(_) => {}

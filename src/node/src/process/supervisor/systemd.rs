@@ -6,14 +6,18 @@ use rustix::net::SendFlags;
 use sd_notify::NotifyState;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
 use std::{env, io};
+use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, timeout};
 
-/// How often the watchdog is fed within its timeout.
+/// The watchdog is fed at least this often within its timeout.
 ///
 /// A restart in place interrupts the feeding, so most of the timeout must remain at any moment.
-const FEEDS_PER_WATCHDOG_TIMEOUT: u32 = 10;
+const MIN_FEEDS_PER_TIMEOUT: u32 = 6;
+/// It is fed up to this often if the supervisor is awake anyway.
+const MAX_FEEDS_PER_TIMEOUT: u32 = 12;
 
 /// Reports that the unit has started, and clears the message of an earlier failure.
 pub fn report_ready() -> io::Result<()> {
@@ -68,17 +72,39 @@ fn connect() -> io::Result<Option<UnixDatagram>> {
 }
 
 /// Feeds the unit's watchdog, if it has one, while the supervisor's main thread makes progress.
-pub async fn feed_watchdog() {
-    let Some(timeout) = sd_notify::watchdog_enabled() else {
+///
+/// `awake` signals the moments at which feeding costs no wake-up.
+pub async fn feed_watchdog(awake: Arc<Notify>) {
+    let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
 
     loop {
-        let result = spawn_blocking(|| sd_notify::notify(&[NotifyState::Watchdog])).await;
-        if let Ok(Err(error)) = result {
+        if let Err(error) = send_feed().await {
             tracing::error!(%error, "cannot feed the watchdog of systemd");
         }
 
-        sleep(timeout / FEEDS_PER_WATCHDOG_TIMEOUT).await;
+        let earliest = Instant::now() + watchdog_timeout / MAX_FEEDS_PER_TIMEOUT;
+        let opportunity = async {
+            while Instant::now() < earliest {
+                awake.notified().await;
+            }
+        };
+        timeout(watchdog_timeout / MIN_FEEDS_PER_TIMEOUT, opportunity)
+            .await
+            .ok();
     }
+}
+
+/// Feeds the watchdog once. Uses another thread only if systemd's queue is full.
+async fn send_feed() -> io::Result<()> {
+    const MESSAGE: &[u8] = b"WATCHDOG=1\n";
+
+    let Some(socket) = connect()? else {
+        return Ok(());
+    };
+    if rustix::net::send(&socket, MESSAGE, SendFlags::DONTWAIT).is_err() {
+        spawn_blocking(move || socket.send(MESSAGE)).await??;
+    }
+    Ok(())
 }

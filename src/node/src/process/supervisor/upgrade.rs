@@ -144,6 +144,7 @@ impl Predecessor {
         let config = state.config();
         if let Ok(Some(record)) = RecordFile::in_directory(&config.admin.runtime_dir()).read() {
             lock(&state.monitor).adopt(master_events(&config, &record), lease_now() + record.ttl);
+            state.inbox.wake_main_loop();
         }
 
         spawn_blocking(move || waitid(WaitId::Pid(daemon), WaitIdOptions::EXITED))
