@@ -20,15 +20,15 @@ use std::path::PathBuf;
 pub enum Request {
     /// Returns the [`Startup`] parameters of the daemon.
     Start,
-    /// Opens the stream of the lease thread's [`Report`](super::Report)s. During a restart in
-    /// place, the supervisor first ends the previous daemon.
+    /// Passes a socket for the lease thread's [`Report`](super::Report)s. Each byte that follows on
+    /// the connection wakes the supervisor. During a restart in place, the supervisor first ends
+    /// the previous daemon.
     Reports,
     /// Starts notifications and initializes the tracked files. The connection then carries notices.
     Notifications,
     /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
     NextMail,
-    /// Opens the stream of heartbeats, and has no reply itself. Each `()` that follows shows that
-    /// Raft and the mesh are making progress, and is answered.
+    /// Passes a pipe for the heartbeats which show that Raft and the mesh are making progress.
     Heartbeats,
     /// The node participates in the cluster, or has stopped waiting for a quorum.
     Ready,
@@ -62,6 +62,9 @@ pub enum Request {
     OpenFile(PathBuf),
     /// Passes a descriptor for `node.watchdog`, which starts its timer.
     OpenWatchdog,
+    /// Passes the gate's [`OwnerSocket`](hamesh_gate::OwnerSocket). Fails with `ENOENT` if the
+    /// supervisor has none.
+    GateSocket,
     /// Passes a listener for `admin.socket`. The socket is removed when the connection is closed.
     BindAdminSocket,
     /// Gives one of the daemon's threads real-time scheduling.

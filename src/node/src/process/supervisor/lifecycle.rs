@@ -3,8 +3,9 @@
 use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
 use super::state::{LoadedConfig, State};
+use super::timer::Timer;
 use super::upgrade::{self, Predecessor};
-use super::{files, systemd};
+use super::{files, gate_socket, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
 use crate::host::lvs::IpvsMode;
 use crate::host::notify::{FinishReason, open_fifos};
@@ -34,7 +35,6 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::sleep;
 
 /// Runs the daemon until it is stopped or fails permanently, and returns its exit code.
 pub fn run(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode, DaemonError> {
@@ -56,27 +56,31 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     files::warn_of_exposed_config(node_file, &loaded.config);
 
     let signals = Signals::install()?;
+    let gate_socket = gate_socket::establish(loaded.config.node.role);
     let monitor = Monitor::new(lease_now(), is_restarted_in_place());
-    let state = Arc::new(State::new(node_file, loaded, monitor));
+    let state = Arc::new(State::new(node_file, loaded, monitor, gate_socket));
 
     // The daemon is killed when the thread that started it exits, so this must be the main thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(async {
-        tokio::spawn(systemd::feed_watchdog());
+        let awake = Arc::new(Notify::new());
+        tokio::spawn(systemd::feed_watchdog(awake.clone()));
         let predecessor = Arc::new(Predecessor::find());
         let supervisor = Supervisor {
             state,
             ipvs,
             signals,
+            timer: Timer::new().context("cannot create a timer")?,
+            awake,
             predecessor,
             daemon: None,
             last_exit: None,
         };
-        supervisor.run().await
+        Ok(supervisor.run().await)
     });
 
     runtime.shutdown_background();
-    Ok(code)
+    code
 }
 
 /// The state of the main loop.
@@ -84,6 +88,9 @@ struct Supervisor {
     state: Arc<State>,
     ipvs: IpvsMode,
     signals: Signals,
+    timer: Timer,
+    /// Lets the task that feeds the watchdog share the wake-ups of the main loop.
+    awake: Arc<Notify>,
     predecessor: Arc<Predecessor>,
     /// `None` between the exit of one daemon and the start of the next.
     daemon: Option<Daemon>,
@@ -143,6 +150,8 @@ impl Supervisor {
     /// Handles one signal or event, or returns when the monitor is due.
     async fn wait(&mut self, now: LeaseInstant) {
         let timeout = lock(&self.state.monitor).timeout(now);
+        self.awake.notify_one();
+
         let has_daemon = self.daemon.is_some();
         let Signals { exit, hangup, dump } = &mut self.signals;
 
@@ -160,7 +169,7 @@ impl Supervisor {
                 DaemonEvent::RestartRequested => self.restart_in_place(),
             },
             () = self.state.inbox.wait() => {}
-            () = sleep(timeout) => {}
+            () = self.timer.sleep(timeout) => {}
         }
     }
 
@@ -182,7 +191,8 @@ impl Supervisor {
 
     /// Removes the addresses, routes and rules that a daemon has left in the kernel.
     async fn clean_up(&self) {
-        match failover::remove_claims(&self.state.config()).await {
+        let owner = self.state.gate_socket.as_ref();
+        match failover::remove_claims(&self.state.config(), owner).await {
             Ok(()) => {
                 tracing::warn!("removed the addresses, routes and rules of the previous daemon");
             }
@@ -317,7 +327,7 @@ impl Supervisor {
             if has_stop_signal || lock(&self.state.monitor).is_stop_requested() {
                 nix::sys::signal::raise(nix::sys::signal::SIGTERM).ok();
             }
-            upgrade::exec(daemon_id)
+            upgrade::exec(daemon_id, self.state.gate_socket.as_ref())
         });
 
         tracing::error!(
