@@ -460,7 +460,7 @@ fn check_destination(tagging: Tagging) -> Vec<Rule> {
         let is_vip = destination.is(Table::Inet, Scope::Guarded);
         match tagging {
             Tagging::Off => {
-                rules.extend([accept_for_localnode(family), rule![is_vip, goto(LEASE)]])
+                rules.extend([accept_for_localnode(family), rule![is_vip, goto(LEASE)]]);
             }
             Tagging::On => rules.push(rule![is_vip, goto(destination.chain_name())]),
         }

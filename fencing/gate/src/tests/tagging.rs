@@ -5,6 +5,8 @@ use super::*;
 
 const DIRECT_HOOKS: [&str; 3] = ["output", "postrouting", "prerouting"];
 
+type Change<'a> = &'a dyn Fn(&mut Gate) -> Result<(), GateError>;
+
 fn hooks(gate: &mut Gate) -> Vec<String> {
     let mut names = dump::base_chains(&mut gate.socket, Table::Inet).unwrap();
     names.sort();
@@ -37,7 +39,7 @@ fn tagging_hooks_exist_only_while_a_vip_is_idle() {
             addresses: Vec::new(),
             ..group(WEB, VIP)
         };
-        let changes: [&dyn Fn(&mut Gate) -> Result<(), GateError>; 4] = [
+        let changes: [Change<'_>; 4] = [
             &|gate| gate.release(&web()),
             &|gate| gate.amend(&web(), std::slice::from_ref(&shrunk)),
             &Gate::close,

@@ -3,6 +3,7 @@
 use super::*;
 use crate::holder::{self, Holder, Identity, LeaseTiming};
 use crate::message::Ack;
+use crate::pace::RENEWALS_PER_LEASE;
 use crate::record::LeaseRecord;
 use hamesh_state::state::Candidate;
 

@@ -341,7 +341,7 @@ impl Executor {
         &mut self,
         mut now: LeaseInstant,
         end: LeaseInstant,
-        leases: &LeaseService,
+        leases: &mut LeaseService,
         reports: &mut ReportWriter,
     ) {
         let mut unix_time = wall_now();
