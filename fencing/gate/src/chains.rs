@@ -9,8 +9,11 @@
 //! prerouting:  ip daddr @vip4 goto lease    # passes while the lease is valid, and drops otherwise
 //! ```
 //!
+//! Another firewall may translate a destination to a VIP after `prerouting` has checked it. A host
+//! that has one therefore checks the destination again in `input`.
+//!
 //! An *idle* VIP is configured but not held. This host must not serve it, but must pass the traffic
-//! of its holder, which takes tags and five more hooks. They exist only while a VIP is idle; see
+//! of its holder, which takes tags and up to five more hooks. They exist only while a VIP is idle; see
 //! [`Tagging`].
 //!
 //! The lookups use sets, not verdict maps. The kernel validates every element of a verdict map
@@ -243,7 +246,7 @@ impl Field {
         match table {
             Table::Arp => &[OutputDevice, ArpSender, ArpTarget],
             Table::Inet => &[InputDevice, OutputDevice, Source(V4), Source(V6)],
-            Table::Netdev => &[OutputDevice, ArpSender, Source(V4), Source(V6)],
+            Table::Netdev => &[InputDevice, OutputDevice, ArpSender, Source(V4), Source(V6)],
         }
     }
 
@@ -367,9 +370,9 @@ fn is_family(table: Table, family: Family) -> Rule {
 }
 
 /// Accepts a packet that another director's IPVS has forwarded to this host as a real server.
-fn accept_for_localnode(family: Family) -> Rule {
+fn accept_for_localnode(table: Table, family: Family) -> Rule {
     rule![
-        Field::Destination(family).load(Table::Inet),
+        Field::Destination(family).load(table),
         is_in(Set::Localnode(family).name()),
         ethernet_source(),
         is_in(Set::DirectorMacs.name()),
@@ -460,7 +463,10 @@ fn check_destination(tagging: Tagging) -> Vec<Rule> {
         let is_vip = destination.is(Table::Inet, Scope::Guarded);
         match tagging {
             Tagging::Off => {
-                rules.extend([accept_for_localnode(family), rule![is_vip, goto(LEASE)]]);
+                rules.extend([
+                    accept_for_localnode(Table::Inet, family),
+                    rule![is_vip, goto(LEASE)],
+                ]);
             }
             Tagging::On => rules.push(rule![is_vip, goto(destination.chain_name())]),
         }
@@ -484,9 +490,10 @@ fn input_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
 
     for family in Family::ALL {
         let destination = Field::Destination(family);
-        let may_be_refused = match tagging {
-            Tagging::Off => rule![destination.load(table), is_in(Set::NoAccept(family).name())],
-            Tagging::On => Rule::new(),
+        let may_be_refused = if tagging == Tagging::On || usage.has_firewall {
+            Rule::new()
+        } else {
+            rule![destination.load(table), is_in(Set::NoAccept(family).name())]
         };
         rules.push(rule![
             may_be_refused,
@@ -617,6 +624,11 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     base(EGRESS, NETDEV_EGRESS, LAST, rules)
 }
 
+/// A chain without rules on the egress hook, with which the kernel's features are tested.
+pub(super) fn probe_chain() -> Chain {
+    base("probe", NETDEV_EGRESS, LAST, Vec::new())
+}
+
 /// The chain [`FLOW_INGRESS`], which runs before the flowtables of its devices.
 ///
 /// A flowtable translates and forwards a packet without the hooks of the `inet` table. This chain
@@ -629,6 +641,11 @@ pub(super) fn flow_ingress_chain() -> Chain {
 
     let mut rules = Vec::new();
     for family in Family::ALL {
+        rules.push(rule![
+            is_family(table, family),
+            Field::InputDevice.fence(table)
+        ]);
+
         let source = Field::Source(family);
         rules.push(rule![
             source.load(table),
@@ -650,6 +667,7 @@ pub(super) fn flow_ingress_chain() -> Chain {
 /// The chain [`FLOW_EGRESS`], which sees the packets that a flowtable has translated.
 pub(super) fn flow_egress_chain() -> Chain {
     let mut rules = vec![
+        Field::OutputDevice.fence(Table::Netdev),
         verify_destination(),
         rule![is_tagged_exactly(FLOW_TAG), goto(VERIFY_FLOW)],
     ];
@@ -735,12 +753,11 @@ fn toggle_tag_kind() -> Rule {
 fn destination_chain(table: Table, family: Family) -> Chain {
     let destination = Field::Destination(family);
 
-    let mut rules = Vec::new();
-    if table == Table::Inet {
-        rules.push(accept_for_localnode(family));
-    }
-    rules.push(rule![destination.is(table, Scope::Held), goto(LEASE)]);
-    rules.push(destination.tag(table, family));
+    let rules = vec![
+        accept_for_localnode(table, family),
+        rule![destination.is(table, Scope::Held), goto(LEASE)],
+        destination.tag(table, family),
+    ];
 
     regular(destination.chain_name(), rules)
 }
@@ -769,13 +786,14 @@ fn verify_destination_chain(table: Table) -> Chain {
     regular(VERIFY_DESTINATION, rules)
 }
 
-/// The chain that keeps local sockets and IPVS from receiving the packets of a VIP that is idle or
-/// has `accept = false`.
+/// The chain that keeps local sockets and IPVS from receiving the packets of a VIP without the lease,
+/// or with `accept = false`.
 fn delivery_chain(family: Family) -> Chain {
     let destination = Field::Destination(family);
     let mut rules = vec![
-        accept_for_localnode(family),
+        accept_for_localnode(Table::Inet, family),
         destination.drop_unless_held(Table::Inet),
+        jump(LEASE),
     ];
 
     // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).

@@ -16,8 +16,8 @@ pub(super) struct Devices {
     pub(super) egress: Vec<String>,
     /// The devices on which packets enter a flowtable.
     pub(super) flow_ingress: Vec<String>,
-    /// The devices on which a flowtable's packets are expected to leave: its own, and those of the
-    /// VIPs.
+    /// The devices on which a flowtable's packets are expected to leave: its own, and those of
+    /// `egress`.
     pub(super) flow_egress: Vec<String>,
     /// The interface indexes of `flow_ingress`. They reveal a device that was created again, which
     /// loses its chains before Linux 6.16.

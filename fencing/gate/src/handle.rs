@@ -11,6 +11,7 @@ use super::config::GateConfig;
 use super::devices::Devices;
 use super::dump::{self, TableInfo};
 use super::error::GateError;
+use super::firewall::FirewallDetector;
 use super::lock::Lock;
 use super::netlink::{CommitError, NftSocket, Rejection, Request};
 use super::owner::OwnerSocket;
@@ -77,6 +78,7 @@ pub struct Gate {
     needs_idle_check: bool,
     /// The devices that the chains in the kernel were attached to.
     devices: Devices,
+    firewall: FirewallDetector,
     /// The deadline that the gate was last armed for.
     deadline: Option<LeaseInstant>,
     /// The last generation of the ruleset at which the gate was known to be intact.
@@ -433,13 +435,16 @@ impl Gate {
 
 /// Adapting the rules to the held groups and to the host.
 impl Gate {
-    /// Fences the flowtables that other programs have added, and removes the tagging hooks once no
-    /// address is idle.
+    /// Covers the firewall rules and flowtables that other programs have added, and removes the
+    /// tagging hooks once no address is idle.
     ///
     /// Call this after each [`Gate::arm`]. Most of the lease remains then, and a failover does not
     /// wait for the change.
     pub fn adapt(&mut self) -> Result<(), GateError> {
-        if self.find_devices()? != self.devices {
+        self.follow_firewall()?;
+
+        // A flowtable needs a table.
+        if self.usage.has_firewall && self.find_devices()? != self.devices {
             self.attach_devices(&self.config.clone())?;
         }
 
@@ -448,6 +453,33 @@ impl Gate {
             self.stop_tagging()?;
         }
 
+        Ok(())
+    }
+
+    /// Adds the rules for a host with another firewall, if one has appeared. They stay even if it
+    /// goes, because it may only be reloading.
+    fn follow_firewall(&mut self) -> Result<(), GateError> {
+        if self.usage.has_firewall {
+            return Ok(());
+        }
+
+        let has_firewall = self.firewall.has_firewall(&mut self.socket);
+        if !has_firewall.map_err(read_error)? {
+            return Ok(());
+        }
+
+        let mut usage = self.usage.clone();
+        usage.has_firewall = true;
+        let chains = chains::inet_base_chains(&usage, self.tagging);
+        self.commit_change(&requests::replace_chains(
+            Table::Inet,
+            &chains,
+            &[],
+            Vec::new(),
+        ))?;
+
+        self.usage = usage;
+        self.update_template();
         Ok(())
     }
 
@@ -964,7 +996,8 @@ impl LockedRuleset {
         };
         self.take_ownership(id, KernelFeatures::all(persistent))?;
 
-        // Without a configuration, the chains keep the rules for all sets.
+        // Without a configuration, the chains get the rules for all sets except the mesh's, which
+        // only a daemon needs.
         let chains = chains::inet_base_chains(&Usage::default(), Tagging::On);
         let mut requests = close_requests();
         requests.extend(requests::replace_chains(
@@ -1001,7 +1034,13 @@ impl LockedRuleset {
     ) -> Result<Gate, GateError> {
         let mut elements = options.clone();
         elements.extend(sets::group_elements(groups, &held, config));
-        let usage = Usage::new(config, &elements);
+
+        let mut firewall = FirewallDetector::default();
+        let mut usage = Usage::new(config, &elements);
+        usage.has_firewall = firewall
+            .has_firewall(&mut self.socket)
+            .map_err(read_error)?;
+
         let wall_clock = WallClock::watch()?;
 
         let committed = self.commit_with_fallback(features, config, |features, devices| {
@@ -1028,6 +1067,7 @@ impl LockedRuleset {
             tagging: Tagging::On,
             needs_idle_check: true,
             devices: committed.devices,
+            firewall,
         })
     }
 
@@ -1041,7 +1081,8 @@ impl LockedRuleset {
         loop {
             let generation = self.socket.generation().map_err(read_error)?;
             let devices = Devices::find(&mut self.socket, config, features).map_err(read_error)?;
-            let requests = build(features, &devices);
+            let mut requests = build(features, &devices);
+            requests.extend(requests::probe_device_features(features));
 
             let Err(error) = self.socket.try_commit(&requests) else {
                 return Ok(CommittedTables {

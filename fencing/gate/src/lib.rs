@@ -40,6 +40,7 @@ mod devices;
 mod dump;
 mod error;
 mod expression;
+mod firewall;
 mod flowtable;
 mod handle;
 mod lock;

@@ -93,6 +93,7 @@ impl Set {
 
         if table != Table::Arp {
             sets.extend(Family::ALL.map(Self::Localnode));
+            sets.push(Self::DirectorMacs);
             sets.extend(Family::ALL.map(Self::TagMap));
             sets.extend(Family::ALL.map(Self::Tags));
         }
@@ -102,7 +103,7 @@ impl Set {
             sets.extend(kinds.into_iter().flat_map(|set| Family::ALL.map(set)));
             sets.extend(Family::ALL.map(Self::Services));
             sets.extend(Family::ALL.map(Self::WildcardServices));
-            sets.extend([Self::DirectorMacs, Self::ServiceMarks, Self::MeshUntracked]);
+            sets.extend([Self::ServiceMarks, Self::MeshUntracked]);
         }
 
         sets

@@ -157,13 +157,18 @@ fn vip_answers_only_while_held_and_armed() {
     assert_eq!((lan.echoes(VIP6), lan.echoes(OTHER6)), (true, false));
     gate.release(&[group6(WEB, VIP6)]).unwrap();
     assert_eq!((lan.nd_replies(VIP6), lan.echoes(VIP6)), (0, false));
-    gate.hold(&[group6(WEB, VIP6)]).unwrap();
-    sleep_until(arm_briefly(&mut gate, || lan.nd_replies(VIP6) == 3));
-    assert_eq!(
-        (lan.nd_replies(VIP6), lan.echoes(VIP6)),
-        (0, false),
-        "the lease has expired"
-    );
+
+    // The second round has no idle VIP, and so no tagging.
+    for held in [vec![group6(WEB, VIP6)], groups6()] {
+        gate.hold(&held).unwrap();
+        gate.adapt().unwrap();
+        sleep_until(arm_briefly(&mut gate, || lan.nd_replies(VIP6) == 3));
+        assert_eq!(
+            (lan.nd_replies(VIP6), lan.echoes(VIP6)),
+            (0, false),
+            "the lease has expired"
+        );
+    }
 }
 
 #[test]

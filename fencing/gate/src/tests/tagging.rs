@@ -18,7 +18,10 @@ fn hold_all(gate: &mut Gate) {
     gate.hold(&groups()).unwrap();
     gate.arm(lease_now() + LONG_LEASE).unwrap();
     gate.adapt().unwrap();
-    assert_eq!(hooks(gate), DIRECT_HOOKS);
+
+    let mut names = hooks(gate);
+    names.retain(|name| name != "input");
+    assert_eq!(names, DIRECT_HOOKS);
 }
 
 #[test]
@@ -57,6 +60,13 @@ fn tagging_hooks_exist_only_while_a_vip_is_idle() {
 
         nft(&lan.director, "add table ip theirs");
         assert!(gate.is_intact().unwrap());
+        gate.adapt().unwrap();
+        assert_eq!(
+            hooks(&mut gate),
+            ["input", "output", "postrouting", "prerouting"]
+        );
+
+        nft(&Lan::new().director, &nft(&lan.director, "list ruleset"));
     }
 }
 
@@ -103,12 +113,39 @@ fn expiry_without_tagging_fences_each_direction() {
     assert!(eventually(|| paths() == [true; 4]), "{:?}", paths());
 
     sleep_until(arm_briefly(&mut gate, || true));
-    assert_eq!(hooks(&mut gate), DIRECT_HOOKS);
     assert_eq!(paths(), [false; 4]);
 
     let adverts = ipv4::adverts_that_pass(&lan);
     gate.close().unwrap();
     assert_eq!(adverts, ipv4::adverts_that_pass(&lan));
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn translation_to_a_held_vip_is_fenced_in_both_tiers() {
+    for held in [web(), groups()] {
+        let lan = Lan::new();
+        let mut gate = installed(&lan);
+        gate.hold(&held).unwrap();
+        gate.arm(lease_now() + LONG_LEASE).unwrap();
+        gate.adapt().unwrap();
+
+        let rule = format!("ip daddr {DIRECTOR} dnat to {VIP}");
+        let chain = format!("type nat hook prerouting priority -100; {rule}");
+        nft(
+            &lan.director,
+            &format!("table ip own {{ chain c {{ {chain}; }}; }}"),
+        );
+        gate.adapt().unwrap();
+
+        let client = bind(&lan.client, CLIENT, ECHO);
+        let server = bind(&lan.director, VIP, ECHO);
+        let is_served = || transfer(&client, (DIRECTOR, ECHO), &server).is_some();
+        assert!(eventually(is_served));
+
+        sleep_until(arm_briefly(&mut gate, || true));
+        assert!(!is_served());
+    }
 }
 
 #[test]
@@ -129,26 +166,36 @@ fn options_add_their_rules_without_tagging() {
     assert_eq!((lan.echoes(VIP), lan.echoes(OTHER_VIP)), (true, false));
 }
 
-/// The flowtable chains need no flowtable, which only the kernel of the VM tests has.
+/// The flowtable chains need no flowtable, which only the kernel of the VM tests has. The `inet`
+/// table is deleted instead, so that packets bypass it as they would in one.
 #[test]
 #[ignore = "needs network namespaces"]
-fn flowtable_chains_pass_held_vips_and_can_be_saved() {
+fn flowtable_chains_fence_without_the_inet_table_and_can_be_saved() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     let mut devices = Devices::default();
-    devices.flow_ingress = config().vrrp_interfaces;
-    devices.flow_egress = config().vrrp_interfaces;
+    devices.flow_ingress = vec!["eth0".to_owned(), "eth1".to_owned()];
+    devices.flow_egress = devices.flow_ingress.clone();
     gate.commit(&requests::create_device_chains(gate.features, &devices))
         .unwrap();
-
     gate.hold(&web()).unwrap();
     gate.arm(lease_now() + LONG_LEASE).unwrap();
-    assert_eq!(
-        [VIP, OTHER_VIP, DIRECTOR].map(|address| lan.echoes(address)),
-        [true, false, true]
-    );
-
     nft(&Lan::new().director, &nft(&lan.director, "list ruleset"));
+
+    let client = bind(&lan.client, CLIENT, ECHO);
+    let vip = bind(&lan.director, VIP, ECHO);
+    let paths = || {
+        [
+            transfer(&client, (VIP, ECHO), &vip),
+            transfer(&vip, (CLIENT, ECHO), &client),
+        ]
+        .map(|source| source.is_some())
+    };
+    gate.commit(&[requests::delete_table(Table::Inet)]).unwrap();
+    assert!(eventually(|| paths() == [true; 2]));
+
+    gate.commit(&requests::disarm(Table::Netdev)).unwrap();
+    assert_eq!(paths(), [false; 2]);
 }
 
 #[test]
