@@ -13,7 +13,7 @@ mod transfers;
 
 use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
-use crate::pace::{Pace, stale_limit};
+use crate::pace::{Pace, deferral_time, silence_limit, stale_limit};
 use crate::placement::{LanFailover, LanReachability};
 use candidates::{Candidates, Challenger};
 use hamesh_state::batch::split_into_batches;
@@ -98,6 +98,8 @@ pub struct Grantor {
     membership: Membership,
     /// When the set of voters may last have changed.
     voters_since: LeaseInstant,
+    /// When this node last had no quorum of reachable nodes, which includes not being the leader.
+    quorum_since: LeaseInstant,
     /// The sessions that could act on a grant at once, as of the last event.
     responsive: BTreeSet<SessionId>,
     replication: Replication,
@@ -332,6 +334,7 @@ impl Grantor {
             state: Arc::new(State::default()),
             membership: Membership::default(),
             voters_since: started_at,
+            quorum_since: started_at,
             responsive: BTreeSet::new(),
             replication: Replication::default(),
             lan_reports: BTreeMap::new(),
@@ -408,6 +411,9 @@ impl Grantor {
                 Some(Scope::All)
             }
             Event::ReachableNodes(nodes) => {
+                if !self.membership.is_quorum(&self.replication.reachable) {
+                    self.quorum_since = now;
+                }
                 self.replication.reachable = nodes;
                 None
             }
@@ -717,6 +723,7 @@ impl Grantor {
         let sessions = self.state.sessions.iter().filter(|(sid, session)| {
             self.replication.is_replicating(now, session.node)
                 && self.time_until_stale(**sid, session).is_some()
+                && !self.is_deferring(now, **sid, session)
         });
         let responsive = sessions.map(|(sid, _)| *sid).collect();
 
@@ -727,10 +734,10 @@ impl Grantor {
     }
 
     /// The time until the session's last renewal reaches [`stale_limit`]. `None` if it already has,
-    /// or if the session has no quorum yet or defers to other directors.
+    /// or if the session has no quorum yet.
     fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
         let activity = self.local_activity.get(&sid)?;
-        if activity.acted_index == 0 || activity.is_deferring {
+        if activity.acted_index == 0 {
             return None;
         }
 
@@ -738,6 +745,18 @@ impl Grantor {
         stale_limit(session.ttl, self.pace(sid))
             .checked_sub(age)
             .filter(|remaining| !remaining.is_zero())
+    }
+
+    /// Whether a standby must leave the groups to their previous holders (rule "previous holder
+    /// first").
+    ///
+    /// If this leader has kept its quorum, the standby's lapse did not affect any holder.
+    fn is_deferring(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> bool {
+        let has_lapsed = self
+            .local_activity
+            .get(&sid)
+            .is_some_and(|local| local.is_deferring);
+        has_lapsed && now.since(self.quorum_since) < deferral_time(session.ttl)
     }
 
     /// The pace of the session's renewals. A new holder keeps that of a standby until it has applied
@@ -806,7 +825,7 @@ impl Grantor {
         }
 
         // Only a renewal reports that a session has acted. Without renewals, it may well have.
-        if lacks_quorum_for(stale_limit(session.ttl, self.pace(sid))) {
+        if lacks_quorum_for(silence_limit(session.ttl, self.pace(sid))) {
             Some(FenceCause::Idle)
         } else {
             Some(FenceCause::Lagging)
@@ -915,7 +934,7 @@ impl Grantor {
             }
 
             let is_stale = until_stale.is_none();
-            if is_stale || !self.has_acted(*sid) {
+            if is_stale || !self.has_acted(*sid) || self.is_deferring(now, *sid, session) {
                 timers.push(now + LAG_CHECK_INTERVAL);
             }
 

@@ -78,8 +78,8 @@ pub struct Renew {
     pub process: u64,
     /// The log index up to which the holder has acted on its grants. Zero until it has a quorum.
     pub acted_index: u64,
-    /// The lease of this standby has recently lapsed, perhaps with that of a holder. It must not
-    /// receive a group yet (rule "previous holder first").
+    /// The lease of this standby has recently lapsed, perhaps with that of a holder. After a loss of
+    /// the quorum, it must not receive a group yet (rule "previous holder first").
     pub is_deferring: bool,
 }
 

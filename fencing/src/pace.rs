@@ -1,7 +1,7 @@
-//! How often a session renews, and how long its silence is normal. All are fractions of its lease.
+//! How often a session renews, and how long its silence is normal.
 //!
 //! A *standby* is a session without a grant, whose gate has nothing to keep open. It renews only
-//! once per lease. These durations affect liveness, and no safety rule relies on them.
+//! every four renewal intervals. These durations affect liveness, and no safety rule relies on them.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ pub const RENEWALS_PER_LEASE: u32 = 5;
 pub(crate) enum Pace {
     /// Once per renewal interval.
     Full,
-    /// Once per lease, a renewal interval before its end.
+    /// One renewal interval before the end of the lease.
     Standby,
 }
 
 impl Pace {
     /// The time that this pace adds between two renewals of a lease of `ttl`.
     ///
-    /// Every limit on the session's silence grows by as much, so that it survives the same stall at
+    /// The session lasts as much longer without a renewal, so that it survives the same stall at
     /// either pace.
     pub(crate) fn extra_time(self, ttl: Duration) -> Duration {
         match self {
@@ -30,16 +30,27 @@ impl Pace {
     }
 }
 
-/// The age of its last renewal at which a holder counts as silent, so that Raft should wake.
+/// The age of its last renewal at which a session at `pace` has certainly missed the next one.
 ///
-/// The rest of the lease is enough to elect a leader, if the holder was the leader too.
-pub(crate) fn silence_limit(ttl: Duration) -> Duration {
-    renew_interval(ttl) * 3 / 2
+/// Raft wakes when a holder reaches this age. The rest of the lease is enough to elect a leader, if
+/// the holder was the leader too.
+pub(crate) fn silence_limit(ttl: Duration, pace: Pace) -> Duration {
+    renew_interval(ttl) * 3 / 2 + pace.extra_time(ttl)
 }
 
-/// The age of its last renewal at which a session at `pace` receives no more grants.
+/// The age of its last renewal at which a session at `pace` receives no more grants. A single lost
+/// renewal does not exceed it.
 pub(crate) fn stale_limit(ttl: Duration, pace: Pace) -> Duration {
-    renew_interval(ttl) * 2 + pace.extra_time(ttl)
+    (renew_interval(ttl) + pace.extra_time(ttl)) * 2
+}
+
+/// How long a director that has lost its lease waits for the previous holders, if its configured
+/// lease is `ttl`.
+///
+/// That delays the failover if only this director had lost its lease, and the holder crashes next.
+/// The limits keep that failover within one lease plus 0.5 s.
+pub(crate) fn deferral_time(ttl: Duration) -> Duration {
+    ttl.clamp(Duration::from_millis(400), Duration::from_secs(1))
 }
 
 fn renew_interval(ttl: Duration) -> Duration {

@@ -7,7 +7,7 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ack, Message, Renew, SessionActivity, SessionQuery, SessionReport};
-use crate::pace::silence_limit;
+use crate::pace::{Pace, silence_limit};
 use hamesh_state::command::{Command, GateId, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
@@ -282,7 +282,9 @@ impl Voter {
                 silence_limit: None,
             });
             tracked.fenced = session.fenced.map(|fence| fence.index);
-            tracked.silence_limit = grantees.contains(sid).then(|| silence_limit(session.ttl));
+
+            let limit = silence_limit(session.ttl, Pace::Full);
+            tracked.silence_limit = grantees.contains(sid).then_some(limit);
         }
 
         self.pending_ends.retain(|at, _| *at > index);

@@ -342,14 +342,15 @@ impl Election {
     /// The time from which the election timeout counts: the last round, the last vote, or the end
     /// of the leader's lease, whichever is latest.
     fn timer_start(&self, last_round: Instant) -> Instant {
-        let lease_end = self
-            .contacts()
-            .leader
-            .map(|leader| leader.lease_end(&self.timing));
-        lease_end
+        self.lease_end()
             .into_iter()
             .chain(self.store.voted_at())
             .fold(last_round, Ord::max)
+    }
+
+    /// When the lease of the last remote leader ends.
+    pub(crate) fn lease_end(&self) -> Option<Instant> {
+        Some(self.contacts().leader?.lease_end(&self.timing))
     }
 
     fn random_timeout(&self) -> Duration {

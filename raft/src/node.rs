@@ -454,6 +454,11 @@ impl Raft {
     }
 
     #[cfg(test)]
+    pub(crate) fn leader_lease_end(&self) -> Option<Instant> {
+        self.election.lease_end()
+    }
+
+    #[cfg(test)]
     pub(crate) fn openraft(&self) -> &OpenRaft {
         &self.inner
     }

@@ -365,7 +365,8 @@ async fn dispatch_request(
             vote_response(&raft.vote(request).await?)
         }
         Request::PreVote { candidate, last } => {
-            // The sender misses the leader. Its next attempt succeeds if that is really gone.
+            // The sender's election timer has expired. Its next attempt succeeds if the leader does
+            // not respond to this node either.
             election.wake();
             Response::Vote {
                 vote: election.store.vote().unwrap_or(candidate),

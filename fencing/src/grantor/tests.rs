@@ -273,13 +273,37 @@ fn standby_may_be_silent_for_longer_than_a_holder() {
 #[test]
 fn standby_between_two_renewals_is_responsive() {
     let mut fixture = Fixture::new();
-    for (sid, idle) in fixture.sids.clone().into_iter().zip([500, 900, 1000]) {
+    for (sid, idle) in fixture.sids.clone().into_iter().zip([500, 1500, 1600]) {
         fixture
             .local_activity
             .insert(sid, activity(idle, 99, false));
     }
     fixture.tick(2000, &[]);
     assert_eq!(fixture.grantor.responsive, [fixture.sids[1]].into());
+}
+
+#[test]
+fn lapsed_standby_is_skipped_only_after_a_loss_of_the_quorum() {
+    let mut fixture = Fixture::new();
+    let standby = fixture.sids[1];
+    fixture
+        .local_activity
+        .get_mut(&standby)
+        .unwrap()
+        .is_deferring = true;
+    let is_responsive = |fixture: &mut Fixture, millis| {
+        fixture.tick(millis, &[]);
+        fixture.grantor.responsive.contains(&standby)
+    };
+    assert!(is_responsive(&mut fixture, 2000));
+
+    for (millis, nodes) in [(2100, set(&[1])), (3000, set(&[1, 2, 3]))] {
+        fixture
+            .grantor
+            .handle(at(millis), Event::ReachableNodes(nodes));
+    }
+    assert!(!is_responsive(&mut fixture, 3999));
+    assert!(is_responsive(&mut fixture, 4000));
 }
 
 #[test]
@@ -570,7 +594,7 @@ fn release_names_a_responsive_candidate() {
         release(Some(second))
     );
     for (activity, reason) in [
-        (activity(1100, 99, false), "has missed its renewal"),
+        (activity(1600, 99, false), "has missed two renewals"),
         (activity(10, 0, false), "has no quorum yet"),
     ] {
         fixture.local_activity.insert(third, activity);
@@ -914,7 +938,7 @@ fn grant_to_another_candidate_resets_backoff() {
     }
     fixture
         .local_activity
-        .insert(third, activity(1100, 99, false));
+        .insert(third, activity(1600, 99, false));
     assert_eq!(fixture.tick(1710, &[]), grant(second));
     assert_eq!(fixture.tick(1720, &[]), []);
 }

@@ -4,22 +4,15 @@
 //! group. A director whose lease has expired therefore defers its candidacy for the groups that
 //! other directors held.
 //!
-//! A standby's session can outlast its lease, and then keeps its candidacies. Its renewals make
-//! the leader skip it instead.
+//! A standby's session can outlast its lease, and then keeps its candidacies. Its renewals report
+//! the lapse instead, and a leader that has just regained its quorum skips it.
 
 use crate::clock::LeaseInstant;
+use crate::pace::deferral_time;
 use hamesh_state::command::{GroupName, NodeId};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-/// The shortest deferral. A deferral otherwise lasts one lease.
-const MIN_DELAY: Duration = Duration::from_millis(400);
-/// The longest deferral.
-///
-/// A deferral delays the failover if only this director had lost its lease, and the holder crashes
-/// next. The limits keep that failover within one lease plus 0.5 s.
-const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// Decides which candidacies this director delays after its lease has expired, and for how long.
 #[derive(Clone, Debug, Default, Hash)]
@@ -83,12 +76,12 @@ impl Deferral {
         self.has_expired = false;
         // A group may have moved while this director was cut off.
         self.note_holders(node, state);
-        self.until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
+        self.until = Some(now + deferral_time(ttl));
     }
 
     /// Notes that a standby has renewed its lease after the end. `ttl` is the configured lease.
     pub(super) fn on_lapse_ended(&mut self, now: LeaseInstant, ttl: Duration) {
-        self.lapse_until = Some(now + ttl.clamp(MIN_DELAY, MAX_DELAY));
+        self.lapse_until = Some(now + deferral_time(ttl));
     }
 
     /// Whether the deferral that [`Self::on_lapse_ended`] has started is still running.

@@ -1,6 +1,7 @@
 //! A group whose leader is idle.
 
 use super::*;
+use std::time::Instant;
 use tokio::time::sleep;
 
 /// The leader becomes idle after 4 s. A busy machine does not delay a heartbeat by a whole lease.
@@ -39,6 +40,15 @@ async fn idle_leader_keeps_its_role_and_commits() {
     let (_network, members) = idle_cluster(dir.path()).await;
     let leader = &members[0];
     let leadership = leader.wait_until_leader().await;
+
+    // Only an idle leader has a lease that is longer than `election_max`.
+    let follower = &members[1].raft;
+    let wait = async {
+        while follower.leader_lease_end() <= Some(Instant::now() + IDLE_TIMING.election_max) {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TIMEOUT, wait).await.unwrap();
 
     sleep(IDLE_TIMING.election_max * 3).await;
     leader

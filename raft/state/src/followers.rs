@@ -149,8 +149,8 @@ impl Followers {
 
     /// The end of the last contact with `follower`.
     ///
-    /// A follower owes an idle leader nothing between two heartbeats. Its contact therefore lasts
-    /// until the next request is sent or due, and may end in the future.
+    /// An idle leader expects no response between two heartbeats. A contact therefore lasts until
+    /// the next request is sent or due, and may end in the future.
     fn contact_end(&self, follower: NodeId) -> Option<Instant> {
         let accepted = *self.accepted.get(&follower)?;
         if self.is_idle && !self.unconfirmed_since.contains_key(&follower) {

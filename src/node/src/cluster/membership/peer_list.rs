@@ -220,7 +220,7 @@ async fn save_lists(data_dir: PathBuf, mut lists: watch::Receiver<BTreeMap<NodeI
 }
 
 /// Wakes Raft when a connection changes, and makes it contact a peer as soon as that reconnects.
-pub async fn reset_backoff_on_reconnect(mesh: Mesh, raft: Raft) {
+pub async fn report_connections_to_raft(mesh: Mesh, raft: Raft) {
     let mut connectivity = mesh.connectivity();
     let mut previous = BTreeSet::new();
     while connectivity.changed().await.is_ok() {

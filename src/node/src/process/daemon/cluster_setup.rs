@@ -187,7 +187,7 @@ impl Cluster {
             self.relocations.clone(),
             last_known,
         ));
-        tokio::spawn(peer_list::reset_backoff_on_reconnect(
+        tokio::spawn(peer_list::report_connections_to_raft(
             self.handle.mesh.clone(),
             self.handle.raft.clone(),
         ));
