@@ -22,6 +22,7 @@ use crate::clock::wall_now;
 use crate::pki::authority::{KeyHash, node_name};
 use crate::pki::identity::{Identity, Peer};
 use crate::pki::tls::{self, TlsError};
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use hamesh_state::address::{DialAddress, MeshAddress};
 use hamesh_state::codec::{FormatLevel, LEVELS};
@@ -1065,7 +1066,11 @@ impl ConnectionManager {
                 return None;
             }
 
-            // A running process acknowledges the next keep-alive.
+            // A running process acknowledges this, and its successor resets the connection.
+            if check.previous_acks.is_none() {
+                elicit_response(connection);
+            }
+
             let acks = connection.stats().frame_rx.acks;
             if check.previous_acks.is_some_and(|before| before < acks) {
                 let original = self.network_address(dialer.alias);
@@ -1144,6 +1149,12 @@ fn configure_attempts(
     }
 
     Ok(attempts)
+}
+
+/// Sends a packet that the peer must acknowledge. quinn has no call for a ping, so this opens an
+/// empty stream, which the peer ignores. If none can be opened, the next keep-alive serves instead.
+fn elicit_response(connection: &Connection) {
+    drop(connection.open_uni().now_or_never());
 }
 
 fn connection_info(hello: &Hello) -> ConnectionInfo {
