@@ -972,7 +972,7 @@ impl Holder {
             actions,
         );
 
-        if let Some(token) = self.claims.take_completed(sid, &self.state) {
+        if let Some(token) = self.claims.take_claimed_token(sid, &self.state) {
             let voters = self.renewals.voters(&self.membership);
             actions.push(Action::SendClaimed(voters, token));
         }

@@ -898,7 +898,11 @@ impl Claims {
     }
 
     /// Returns the highest token whose last claim has finished since the previous call.
-    pub(super) fn take_completed(&mut self, sid: SessionId, state: &State) -> Option<FencingToken> {
+    pub(super) fn take_claimed_token(
+        &mut self,
+        sid: SessionId,
+        state: &State,
+    ) -> Option<FencingToken> {
         if self.unreported.is_empty() {
             return None;
         }

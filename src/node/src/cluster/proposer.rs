@@ -13,6 +13,8 @@ use hamesh_fencing::grantor::Grantor;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Applied, ProposeError};
+use hamesh_state::ClusterView;
+use hamesh_state::batch::fits_one_batch;
 use hamesh_state::codec::{LEVELS, WIRE};
 use hamesh_state::command::{
     Command, GroupName, Handover, Leadership, NodeId, Outcome, Release, Role, SessionId,
@@ -304,7 +306,7 @@ impl Proposer {
 
         let view = self.cluster.raft.view().borrow().clone();
         let state = view.state.clone();
-        if !self.is_authorised(&state, origin, &command) {
+        if !self.is_authorised(&view, origin, &command) {
             return Err(ProposalError::Unauthorised(state.node_name(origin)));
         }
         if self.evicts_connected_member(&state, &command) {
@@ -379,7 +381,8 @@ impl Proposer {
     /// Whether the member `origin` may propose `command`.
     ///
     /// In general, a member may change only its own registration, sessions and leases.
-    fn is_authorised(&self, state: &State, origin: NodeId, command: &Command) -> bool {
+    fn is_authorised(&self, view: &ClusterView, origin: NodeId, command: &Command) -> bool {
+        let state = &view.state;
         let owns = |sid: &SessionId| {
             state
                 .sessions
@@ -405,17 +408,24 @@ impl Proposer {
             | Command::WithdrawCandidacy { sid, .. }
             | Command::PrepareTransfer { sid, .. } => owns(sid),
             Command::Release(releases) => {
-                releases.iter().all(|Release { group, token, .. }| {
+                let may_release = |Release { group, token, .. }: &Release| {
                     let mut grants = state
                         .holder(group)
                         .into_iter()
                         .chain(state.successor(group));
-                    grants.all(|grant| grant.token != *token || owns(&grant.sid))
-                })
+                    // A later token could belong to another node by the time this is applied.
+                    *token <= state.token_at(view.applied)
+                        && grants.all(|grant| grant.token != *token || owns(&grant.sid))
+                };
+                // The leader ranks the candidates of each item under the lease thread's lock.
+                fits_one_batch(releases) && releases.iter().all(may_release)
             }
-            Command::Amend { group, since, .. } => state
-                .holder(group)
-                .is_none_or(|grant| grant.since != *since || owns(&grant.sid)),
+            Command::Amend { group, since, .. } => {
+                *since <= view.applied
+                    && state
+                        .holder(group)
+                        .is_none_or(|grant| grant.since != *since || owns(&grant.sid))
+            }
             // Operators can run these on any node.
             Command::Invite { .. }
             | Command::RevokeInvitation { .. }
