@@ -29,7 +29,7 @@ use chitchat::{
     VersionedValue, spawn_chitchat,
 };
 use hamesh_state::command::NodeId;
-use liveness::{Neighbours, find_reachable};
+use liveness::{Neighbours, Newcomers, find_reachable};
 use schedule::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -162,6 +162,7 @@ impl Gossip {
             connections,
             output,
             neighbours: Neighbours::new(round),
+            newcomers: Newcomers::new(round),
             schedule: Schedule::new(Instant::now(), round, fastrand::Rng::new()),
             versions: BTreeMap::new(),
             chitchat,
@@ -287,6 +288,7 @@ struct Driver {
     connections: watch::Receiver<Connections>,
     output: watch::Sender<BTreeMap<NodeId, NodeFacts>>,
     neighbours: Neighbours,
+    newcomers: Newcomers,
     schedule: Schedule,
     /// The latest version of each incarnation in chitchat, as of the last [`Self::synchronise`].
     versions: BTreeMap<ChitchatId, u64>,
@@ -304,7 +306,11 @@ impl Driver {
                 sleep(batch_pause).await;
             }
 
-            let deadlines = [self.schedule.deadline(), self.neighbours.deadline()];
+            let deadlines = [
+                self.schedule.deadline(),
+                self.neighbours.deadline(),
+                self.newcomers.deadline(),
+            ];
             tokio::select! {
                 () = self.shared.wake.notified() => {}
                 () = self.monitor.activity.notified() => {}
@@ -332,7 +338,13 @@ impl Driver {
 
         let connections = self.connections.borrow_and_update().clone();
         self.schedule.set_connections(now, &connections);
-        self.neighbours.update(now, &connections);
+
+        let refreshed = std::mem::take(&mut self.monitor.state().refreshed);
+        let previous = self.neighbours.incarnations();
+        let admitted = self
+            .newcomers
+            .admit(now, &connections, &previous, &refreshed);
+        self.neighbours.update(now, &admitted);
 
         let Pending {
             mut changes,

@@ -88,6 +88,53 @@ impl Neighbours {
     }
 }
 
+/// The peers that have just connected. They become neighbours only after an exchange, because
+/// their facts from before may be outdated, and would count again at once.
+#[derive(Debug)]
+pub(crate) struct Newcomers {
+    /// A peer becomes a neighbour after this long even if the exchange has failed.
+    timeout: Duration,
+    deadlines: BTreeMap<NodeId, Instant>,
+}
+
+impl Newcomers {
+    pub(crate) fn new(round: Duration) -> Self {
+        Self {
+            timeout: round * GRACE_ROUNDS,
+            deadlines: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the `connected` peers that are among the `neighbours`, or may now become one.
+    /// `refreshed` are the peers whose facts have arrived since the last call.
+    pub(crate) fn admit(
+        &mut self,
+        now: Instant,
+        connected: &Connections,
+        neighbours: &Connections,
+        refreshed: &BTreeSet<NodeId>,
+    ) -> Connections {
+        let previous = std::mem::take(&mut self.deadlines);
+
+        let mut admitted = Connections::new();
+        for (&node, &incarnation) in connected {
+            let deadline = previous.get(&node).copied().unwrap_or(now + self.timeout);
+            if neighbours.contains_key(&node) || refreshed.contains(&node) || now >= deadline {
+                admitted.insert(node, incarnation);
+            } else {
+                self.deadlines.insert(node, deadline);
+            }
+        }
+
+        admitted
+    }
+
+    /// The time at which [`Self::admit`] is due, even if nothing changes.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadlines.values().copied().min()
+    }
+}
+
 /// Returns the latest incarnation of each node that is reachable from `incarnation` of `local`.
 ///
 /// `neighbours_of` returns the list that an incarnation of a node has published, if it is known.
@@ -205,5 +252,28 @@ mod tests {
     fn later_incarnation_replaces_that_of_any_peer() {
         let found = reachable(&[&[(2, 1), (3, 1)], &[(1, 2), (3, 2)]]);
         assert_eq!(found, connections(&[(1, 1), (2, 1), (3, 2)]));
+    }
+
+    #[test]
+    fn newcomer_is_admitted_after_an_exchange_or_a_timeout() {
+        let round = Duration::from_millis(200);
+        let start = Instant::now();
+        let connected = Connections::from([(NodeId(1), 1), (NodeId(2), 1), (NodeId(3), 1)]);
+
+        let mut newcomers = Newcomers::new(round);
+        let mut neighbours = Connections::from([(NodeId(1), 1)]);
+        let steps = [
+            (0, None, 1),
+            (1, Some(NodeId(2)), 2),
+            (2, None, 2),
+            (3, None, 3),
+        ];
+        for (rounds, refreshed, count) in steps {
+            let refreshed = refreshed.into_iter().collect();
+            neighbours =
+                newcomers.admit(start + round * rounds, &connected, &neighbours, &refreshed);
+            assert_eq!(neighbours.len(), count);
+        }
+        assert_eq!(newcomers.deadline(), None);
     }
 }

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 use hamesh_state::command::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -49,6 +49,8 @@ pub(crate) struct SocketMonitor {
 pub(crate) struct SocketState {
     /// The result of the last exchange with each peer, until the driver takes it.
     pub(crate) progress: BTreeMap<NodeId, PeerProgress>,
+    /// The peers whose response to a digest chitchat has processed, until the driver takes them.
+    pub(crate) refreshed: BTreeSet<NodeId>,
     /// The incarnations that chitchat still stores, but that are not alive.
     pub(crate) dead: Vec<ChitchatId>,
 }
@@ -136,11 +138,14 @@ where
     let mut entries = original.as_slice();
     let count = usize::from(u16::deserialize(&mut entries)?) + dead.len();
 
+    let heartbeat = 0;
+    let last_collected_version = u64::MAX;
+    let latest_version = u64::MAX;
+
     let mut extended = u16::try_from(count)?.serialize_to_vec();
     for id in dead {
         id.serialize(&mut extended);
-        // The heartbeat, the version of the last expired deletion, and the latest version.
-        for field in [0, u64::MAX, u64::MAX] {
+        for field in [heartbeat, last_collected_version, latest_version] {
             field.serialize(&mut extended);
         }
     }
@@ -172,11 +177,15 @@ impl Socket for SocketAdapter {
                 self.record_progress(node, delta);
                 Some(node)
             }
-            // An empty acknowledgement has no effect, so an idle exchange takes only two messages.
-            ChitchatMessage::Ack { delta } => match self.record_progress(node, delta) {
-                PeerProgress::UpToDate => None,
-                PeerProgress::Behind => Some(node),
-            },
+            ChitchatMessage::Ack { delta } => {
+                self.monitor.state().refreshed.insert(node);
+
+                // An empty acknowledgement has no effect, so an idle exchange takes two messages.
+                match self.record_progress(node, delta) {
+                    PeerProgress::UpToDate => None,
+                    PeerProgress::Behind => Some(node),
+                }
+            }
             ChitchatMessage::BadCluster => Some(node),
         };
         if let Some(recipient) = recipient {
