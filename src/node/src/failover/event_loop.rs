@@ -54,7 +54,8 @@ pub(super) struct StatusOrder {
 pub(super) struct Commands {
     /// The commands that wake the thread.
     pub(super) urgent: mpsc::UnboundedReceiver<Command>,
-    /// The commands that wait until the thread is awake anyway.
+    /// The commands that wait until the thread is awake anyway: at most 250 ms on a MASTER, and
+    /// otherwise 1 s.
     pub(super) deferred: mpsc::UnboundedReceiver<Command>,
 }
 
@@ -341,9 +342,11 @@ impl EventLoop {
     /// Sends the ordered snapshot if it is due, and the caller is still waiting.
     fn answer_status_order(&mut self) {
         let is_due = |order: &mut StatusOrder| lease_now().reached(order.due);
-        if let Some(StatusOrder { reply, .. }) = self.status_order.take_if(is_due)
-            && !reply.is_closed()
-        {
+        let Some(StatusOrder { reply, .. }) = self.status_order.take_if(is_due) else {
+            return;
+        };
+
+        if !reply.is_closed() {
             reply.send(self.status()).ok();
         }
     }

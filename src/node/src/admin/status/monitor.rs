@@ -23,10 +23,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The usual time between two samples. A fault that changes a candidacy triggers one at once.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Until this long after the previous sample, the next waits for the lease thread to be awake.
-const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(1250);
+/// From this long after a sample, the next is taken when the lease thread is awake anyway. A fault
+/// that changes a candidacy triggers one at once.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(750);
+/// After this long, the next sample wakes the lease thread.
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two samples.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a problem must last to become an event. Brief ones are normal during an election.
@@ -40,7 +41,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 /// A pause is recorded only if it lasts for one part in this many of the lease's TTL.
 const PAUSE_TTL_DIVISOR: u32 = 2;
 
-/// Samples the node every second and after each relevant change, until the task is aborted.
+/// Samples the node at least every second and after each relevant change, until the task is aborted.
 ///
 /// `follows_crash` is true if the previous process ended without a clean stop.
 pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {

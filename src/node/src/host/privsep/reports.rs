@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// The longest time between two [`Report::Heartbeat`]s while any subject is MASTER.
 pub const MASTER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// The same at other times. A standby's renewals wake the thread more often than this.
+/// The same at other times. With the default lease, a standby's renewals are more frequent.
 const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The thread sends a heartbeat whenever it is awake, unless the last one is more recent than this.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(40);

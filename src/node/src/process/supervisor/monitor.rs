@@ -5,8 +5,8 @@
 //! resume the lease. If the lease ends first, the supervisor *demotes* the orphans. It removes
 //! their addresses, and notifies BACKUP.
 //!
-//! Heartbeats and renewals do not wake the supervisor. It reads them before each poll, and polls
-//! only when the daemon would be close to hung without them.
+//! Heartbeats and renewals do not wake the supervisor. It reads them before each poll. It polls
+//! every second, and whenever the daemon would be close to hung without them.
 //!
 //! The [`Monitor`] performs no I/O and reads no clock.
 
