@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A reusable timer on `CLOCK_MONOTONIC`. It belongs to the tokio runtime of its first sleep.
+/// A reusable timer on `CLOCK_BOOTTIME`, which counts the time in suspend. It belongs to the tokio
+/// runtime of its first sleep.
 #[derive(Debug, Default)]
 pub struct Timer {
     /// `None` until a sleep has created it.
@@ -57,7 +58,7 @@ impl Timer {
 
 fn create_descriptor() -> io::Result<AsyncFd<OwnedFd>> {
     let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
-    register_descriptor(timerfd_create(TimerfdClockId::Monotonic, flags)?)
+    register_descriptor(timerfd_create(TimerfdClockId::Boottime, flags)?)
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
 use super::state::{LoadedConfig, State};
-use super::timer::Timer;
 use super::upgrade::{self, Predecessor};
 use super::{files, gate_socket, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
@@ -23,6 +22,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::GateError;
 use hamesh_gate::lease_now;
 use hamesh_kernel::thread::lock;
+use hamesh_kernel::timer::Timer;
 use hamesh_kernel::{memory, netns};
 use hamesh_model::event::Event;
 use rustix::process::{Pid, Signal, kill_process};
@@ -70,7 +70,7 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
             state,
             ipvs,
             signals,
-            timer: Timer::new().context("cannot create a timer")?,
+            timer: Timer::default(),
             awake,
             predecessor,
             daemon: None,

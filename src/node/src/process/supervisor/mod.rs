@@ -17,7 +17,6 @@ mod policy;
 mod requests;
 mod state;
 mod systemd;
-mod timer;
 mod upgrade;
 
 pub use lifecycle::run;
