@@ -9,11 +9,10 @@ use hamesh_state::command::Family;
 use hamesh_vrrp::neighbour::{NeighbourMessage, Tag};
 use hamesh_vrrp::{arp, ndp};
 use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::{LinkAddr, bind};
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use nix::sys::socket::LinkAddr;
+use socket2::{Domain, SockFilter, Socket, Type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -52,17 +51,13 @@ impl NeighbourSocket {
             Family::V4 => arp::ETHERTYPE,
             Family::V6 => ndp::ETHERTYPE,
         };
-        let protocol = Protocol::from(i32::from(ethertype.to_be()));
-        let socket = Socket::new(
-            Domain::PACKET,
-            Type::RAW.nonblocking().cloexec(),
-            Some(protocol),
-        )?;
-        socket.attach_filter(&filter(family, frames))?;
-
-        // The address has protocol 0, so binding to it keeps the socket's protocol.
         let address = link_address(interface)?.ok_or(io::ErrorKind::NotFound)?;
-        bind(socket.as_raw_fd(), &address)?;
+
+        // The socket gets its protocol only when it is bound. Binding one that already has a
+        // protocol waits for an RCU grace period, which would delay the resumption of a lease.
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None)?;
+        socket.attach_filter(&filter(family, frames))?;
+        sys::bind_packet_socket(&socket, &address, ethertype)?;
 
         Ok(Self { socket, family })
     }

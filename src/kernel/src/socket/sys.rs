@@ -1,10 +1,11 @@
-//! Safe wrappers for `AsyncFd` registration and sendmmsg(2).
+//! Safe wrappers for `AsyncFd` registration, bind(2) of a packet socket, and sendmmsg(2).
 #![allow(
     unsafe_code,
     reason = "tokio 1.54 deprecates the safe AsyncFd constructor; \
-              nix 0.31 does not return the count from sendmmsg"
+              nix 0.31 cannot set the protocol of a link address, nor return the count from sendmmsg"
 )]
 
+use nix::sys::socket::LinkAddr;
 use socket2::{SockAddr, Socket};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -28,6 +29,23 @@ pub(super) async fn readable(socket: &Socket) -> io::Result<()> {
 pub fn register_descriptor(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an `OwnedFd` always returns the same descriptor, and keeps it open until dropped.
     Ok(unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE)? })
+}
+
+/// Binds a packet socket to the interface of `link`, for the frames of `ethertype`.
+pub(super) fn bind_packet_socket(socket: &Socket, link: &LinkAddr, ethertype: u16) -> io::Result<()> {
+    let address = libc::sockaddr_ll {
+        sll_protocol: ethertype.to_be(),
+        ..*link.as_ref()
+    };
+    let length = libc::socklen_t::try_from(size_of_val(&address)).map_err(io::Error::other)?;
+
+    // SAFETY: `address` is initialised, has `length` bytes, and outlives the call.
+    let result = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
+    if result != 0 {
+        return Err(io::Error::last_os_error());
+    }
+
+    Ok(())
 }
 
 /// Sends `packets` in one system call, all with the same control messages, and returns the number
