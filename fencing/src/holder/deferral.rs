@@ -104,18 +104,25 @@ impl Deferral {
         }
     }
 
-    /// Whether another director has opened a session since `node` lost its groups, and therefore
-    /// defers to `node`. Returns true only once per loss.
+    /// Whether the quorum has returned since `node` lost its groups, so that other directors defer
+    /// to `node`. Returns true only once per loss.
     pub(super) fn take_waiting_peer(&mut self, node: NodeId, state: &State) -> bool {
         let Some(lost_index) = self.lost_index else {
             return false;
         };
 
         // A session's id is the log index at which it was opened.
-        let is_waiting = state
+        let has_new_peer = state
             .sessions
             .iter()
             .any(|(sid, session)| sid.0 > lost_index && session.node != node);
+        // A standby may have kept its session, so the Fence of this node's can be the only sign.
+        let is_fenced = state
+            .sessions
+            .values()
+            .all(|session| session.node != node || session.is_fenced());
+
+        let is_waiting = has_new_peer || is_fenced;
         if is_waiting {
             self.lost_index = None;
         }

@@ -93,6 +93,6 @@ pub enum Fault {
 pub enum FenceCause {
     /// The renewals of the session stopped reaching a quorum.
     Idle,
-    /// The session kept renewing, but did not act on a grant or a transfer in time.
+    /// The session did not act on a grant or a transfer in time, although it had missed no renewal.
     Lagging,
 }

@@ -132,8 +132,15 @@ pub fn when_settled(
         .instances
         .iter()
         .filter(|(_, instance)| !instance.uses_vrrp());
-    let successors = routed.filter_map(|(name, _)| cluster.successor(config.group_of(name)));
-    let incoming = successors.filter(|grant| Some(grant.sid) == director.holder().live_session());
+    let grants = routed.flat_map(|(name, _)| {
+        // It may become the holder while it still waits for a renewal.
+        let group = config.group_of(name);
+        cluster
+            .successor(group)
+            .into_iter()
+            .chain(cluster.holder(group))
+    });
+    let incoming = grants.filter(|grant| Some(grant.sid) == director.holder().live_session());
     let expected = held()
         .chain(incoming.map(|grant| &grant.definition))
         .collect::<Vec<_>>();

@@ -32,7 +32,11 @@ pub fn register_descriptor(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> 
 }
 
 /// Binds a packet socket to the interface of `link`, for the frames of `ethertype`.
-pub(super) fn bind_packet_socket(socket: &Socket, link: &LinkAddr, ethertype: u16) -> io::Result<()> {
+pub(super) fn bind_packet_socket(
+    socket: &Socket,
+    link: &LinkAddr,
+    ethertype: u16,
+) -> io::Result<()> {
     let address = libc::sockaddr_ll {
         sll_protocol: ethertype.to_be(),
         ..*link.as_ref()

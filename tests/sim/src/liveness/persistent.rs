@@ -8,6 +8,7 @@ use crate::persistent_fault::PersistentFault::{self, *};
 use crate::persistent_fault::{HANDOVER_REASONS, LOG_FAULTS, NODE_FAULTS};
 use crate::world::World;
 use hamesh_fencing::placement::LanReachability;
+use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{Command, GroupName, NodeId};
 use hamesh_vrrp::LegacyPeers;
 use std::time::Duration;
@@ -51,14 +52,18 @@ pub fn run(world: &mut World) {
     } else {
         world.checks.releases.clear();
         check_fault_pair(world, &target);
-        check_causes(world);
+        check_causes(world, target.holder);
     }
 }
 
 /// Each release since the first fault has a cause that matches the injected faults.
-fn check_causes(World { env, checks, .. }: &mut World) {
+fn check_causes(World { env, checks, .. }: &mut World, first_holder: NodeId) {
     for release in &checks.releases {
-        if !env.persistent_faults.explain(release.holder, release.cause) {
+        // A standby can be fenced for lagging before its next renewal is due.
+        let is_lost_standby = release.holder != first_holder
+            && release.cause == ReleaseCause::Fenced(FenceCause::Lagging)
+            && env.persistent_faults.has(release.holder, &NODE_FAULTS);
+        if !is_lost_standby && !env.persistent_faults.explain(release.holder, release.cause) {
             let faults = &env.persistent_faults;
             return env.fail(format!("true causes: {release:?} after {faults:?}"));
         }
@@ -157,6 +162,11 @@ fn check_new_standby(
     world.change_links(*standby, |kernel| kernel.set_up(interface, true));
     let gap = world.env.millis(0..300);
     advance(world, gap, target);
+
+    // In a pair, the vote may have followed another group to the holder meanwhile.
+    if !has_quorum_without(world, *holder) {
+        return;
+    }
     inject(world, Killed, *holder, target);
     let (ttl, elections) = (
         longest_ttl(world) + extra_close_delay(world),
