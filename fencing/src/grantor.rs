@@ -752,10 +752,11 @@ impl Grantor {
     ///
     /// If this leader has kept its quorum, the standby's lapse did not affect any holder.
     fn is_deferring(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> bool {
+        // The first renewal after the outage may not have arrived yet.
         let has_lapsed = self
             .local_activity
             .get(&sid)
-            .is_some_and(|local| local.is_deferring);
+            .is_some_and(|local| local.is_deferring || local.renewal_age >= Some(session.ttl));
         has_lapsed && now.since(self.quorum_since) < deferral_time(session.ttl)
     }
 
