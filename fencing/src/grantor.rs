@@ -932,6 +932,11 @@ impl Grantor {
                     .idle_limit(*sid, session)
                     .saturating_sub(local.idle_time);
                 timers.push(now + until_idle);
+
+                // A lapse of the lease can start a deferral.
+                if let Some(age) = local.renewal_age {
+                    timers.push(now + session.ttl.saturating_sub(age));
+                }
             }
 
             let is_stale = until_stale.is_none();
