@@ -238,8 +238,8 @@ fn chitchat_config(
             sampling_window_size: 1,
             initial_interval: period,
             max_interval: period * MAX_SAMPLE_PERIODS,
-            // For half of a grace period, chitchat neither requests nor relays a node's changes. If
-            // the node returned then, that would last until the timer fires.
+            // In the second half of a grace period, chitchat neither requests nor relays a dead
+            // node's changes. A node that returns then would be ignored until the next interval.
             dead_node_grace_period: Duration::ZERO,
         },
         marked_for_deletion_grace_period: TOMBSTONE_LIFETIME,

@@ -88,8 +88,8 @@ impl Neighbours {
     }
 }
 
-/// The peers that have just connected. They become neighbours only after an exchange, because
-/// their facts from before may be outdated, and would count again at once.
+/// The peers that have just connected. A peer becomes a neighbour only after an exchange.
+/// Otherwise its outdated facts would be used until then.
 #[derive(Debug)]
 pub(crate) struct Newcomers {
     /// A peer becomes a neighbour after this long even if the exchange has failed.

@@ -136,7 +136,7 @@ impl Schedule {
         self.next_retry = now + self.round;
         if self.has_change {
             self.has_change = false;
-            // After a quiet period, a second change does not have to wait either.
+            // After a quiet period this is `now`, so a second change is also sent at once.
             self.next_spread = now.max(self.next_spread + self.round);
         }
 

@@ -409,7 +409,7 @@ fn arp_base_chains() -> [Chain; 2] {
     ]
 }
 
-/// The base chains of the `inet` table that have rules, in the order of their hooks.
+/// The base chains of the `inet` table that have rules.
 ///
 /// The chains for [`Tagging::On`] include all those for [`Tagging::Off`].
 pub(super) fn inet_base_chains(usage: &Usage, tagging: Tagging) -> Vec<Chain> {

@@ -72,11 +72,15 @@ impl Devices {
 
 /// Omits the names that a wildcard among `names` covers, because the kernel rejects them.
 fn without_overlaps(names: &BTreeSet<String>) -> Vec<String> {
+    let prefixes: Vec<&str> = names
+        .iter()
+        .filter_map(|name| name.strip_suffix('*'))
+        .collect();
     let is_covered = |name: &String| {
-        let others = names.iter().filter(|other| *other != name);
-        others
-            .filter_map(|other| other.strip_suffix('*'))
-            .any(|prefix| name.starts_with(prefix))
+        let own_prefix = name.strip_suffix('*');
+        prefixes
+            .iter()
+            .any(|&prefix| own_prefix != Some(prefix) && name.starts_with(prefix))
     };
 
     names

@@ -49,7 +49,10 @@ fn has_other_table(socket: &mut NftSocket) -> io::Result<bool> {
         attributes: Vec::new(),
     });
     let own_name = TableAttribute::Name(TABLE_NAME.into());
-    let is_other = |reply: &NfTablesMessage| matches!(reply, NfTablesMessage::NewTable(table) if !table.attributes.contains(&own_name));
+    let is_other = |reply: &NfTablesMessage| match reply {
+        NfTablesMessage::NewTable(table) => !table.attributes.contains(&own_name),
+        _ => false,
+    };
 
     let tables = socket.dump(NetfilterProtoFamily::Unspec, &query)?;
     Ok(tables.iter().any(is_other))

@@ -413,13 +413,7 @@ impl Gate {
             return self.commit_change(&requests);
         }
 
-        let chains = chains::inet_base_chains(&self.usage, Tagging::On);
-        requests.extend(requests::replace_chains(
-            Table::Inet,
-            &chains,
-            &[],
-            Vec::new(),
-        ));
+        requests.extend(requests::rewrite_hooks(&self.usage, Tagging::On, &[]));
         self.commit_change(&requests)?;
 
         self.tagging = Tagging::On;
@@ -470,13 +464,7 @@ impl Gate {
 
         let mut usage = self.usage.clone();
         usage.has_firewall = true;
-        let chains = chains::inet_base_chains(&usage, self.tagging);
-        self.commit_change(&requests::replace_chains(
-            Table::Inet,
-            &chains,
-            &[],
-            Vec::new(),
-        ))?;
+        self.commit_change(&requests::rewrite_hooks(&usage, self.tagging, &[]))?;
 
         self.usage = usage;
         self.update_template();
@@ -485,8 +473,7 @@ impl Gate {
 
     fn stop_tagging(&mut self) -> Result<(), GateError> {
         let old_hooks = dump::base_chains(&mut self.socket, Table::Inet).map_err(read_error)?;
-        let chains = chains::inet_base_chains(&self.usage, Tagging::Off);
-        let requests = requests::replace_chains(Table::Inet, &chains, &old_hooks, Vec::new());
+        let requests = requests::rewrite_hooks(&self.usage, Tagging::Off, &old_hooks);
 
         let result = self.commit_change(&requests);
         if !matches!(result, Err(GateError::Rejected { .. })) {
@@ -998,14 +985,8 @@ impl LockedRuleset {
 
         // Without a configuration, the chains get the rules for all sets except the mesh's, which
         // only a daemon needs.
-        let chains = chains::inet_base_chains(&Usage::default(), Tagging::On);
         let mut requests = close_requests();
-        requests.extend(requests::replace_chains(
-            Table::Inet,
-            &chains,
-            &[],
-            Vec::new(),
-        ));
+        requests.extend(requests::rewrite_hooks(&Usage::default(), Tagging::On, &[]));
         self.socket.commit(&requests)
     }
 

@@ -109,6 +109,13 @@ pub(super) fn replace_chains(
     requests
 }
 
+/// Rewrites the base chains of the `inet` table, and deletes those `old_hooks` that are no longer
+/// needed.
+pub(super) fn rewrite_hooks(usage: &Usage, tagging: Tagging, old_hooks: &[String]) -> Vec<Request> {
+    let chains = chains::inet_base_chains(usage, tagging);
+    replace_chains(Table::Inet, &chains, old_hooks, Vec::new())
+}
+
 /// The base chains of the `netdev` table that have a device, each with its devices.
 fn device_chains(
     features: KernelFeatures,

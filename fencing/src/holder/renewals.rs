@@ -117,11 +117,10 @@ impl Renewals {
 
     fn session_end(&self) -> Option<LeaseInstant> {
         let end = self.deadline.or(self.first_quorum_deadline)?;
-        Some(
-            end + self
-                .slowdown
-                .map_or(Duration::ZERO, |slowdown| slowdown.grace),
-        )
+        let grace = self
+            .slowdown
+            .map_or(Duration::ZERO, |slowdown| slowdown.grace);
+        Some(end + grace)
     }
 
     /// Postpones the next renewal to [`Pace::Standby`], unless one awaits its quorum. The session

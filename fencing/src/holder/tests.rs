@@ -145,15 +145,22 @@ impl Fixture {
         (fixture, sid, token)
     }
 
-    /// As [`Self::holding`], but the claim has not completed.
-    fn claiming() -> (Self, SessionId, FencingToken) {
+    /// A session whose candidacy for `web` is committed, but not yet delivered to the holder.
+    fn campaigning() -> (Self, SessionId) {
         let mut fixture = Self::new();
         let open = fixture.deliver_state(at(0));
         fixture.commit(&open);
         let sid = SessionId(fixture.index);
+
         fixture.handle(at(0), Event::Campaign(web(), candidate()));
         let candidacy = fixture.deliver_state(at(0));
         fixture.commit(&candidacy);
+        (fixture, sid)
+    }
+
+    /// As [`Self::holding`], but the claim has not completed.
+    fn claiming() -> (Self, SessionId, FencingToken) {
+        let (mut fixture, sid) = Self::campaigning();
         let index = fixture.append(&Command::Grant {
             grants: vec![(web(), sid)],
         });

@@ -32,15 +32,6 @@ async fn cluster_on_faulty_disks(
     (network, members, disks)
 }
 
-async fn wait_until(condition: impl Fn() -> bool) {
-    let poll = async {
-        while !condition() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, poll).await.unwrap();
-}
-
 /// Commits a command on whichever of `members` leads, and returns the position of that member.
 async fn commit_on_leader(members: &[TestNode]) -> usize {
     let propose = async {

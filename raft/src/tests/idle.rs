@@ -26,12 +26,7 @@ async fn idle_cluster(dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
 }
 
 async fn wait_until_idle(leader: &TestNode, is_idle: bool) {
-    let wait = async {
-        while leader.raft.is_idle() != is_idle {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, wait).await.unwrap();
+    wait_until(|| leader.raft.is_idle() == is_idle).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,12 +38,8 @@ async fn idle_leader_keeps_its_role_and_commits() {
 
     // Only an idle leader has a lease that is longer than `election_max`.
     let follower = &members[1].raft;
-    let wait = async {
-        while follower.leader_lease_end() <= Some(Instant::now() + IDLE_TIMING.election_max) {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, wait).await.unwrap();
+    wait_until(|| follower.leader_lease_end() > Some(Instant::now() + IDLE_TIMING.election_max))
+        .await;
 
     sleep(IDLE_TIMING.election_max * 3).await;
     leader

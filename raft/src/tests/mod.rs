@@ -306,6 +306,15 @@ async fn cluster(n: u64, dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
     (network, members)
 }
 
+async fn wait_until(condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TIMEOUT, poll).await.unwrap();
+}
+
 /// Makes voters of the empty nodes 1 to n, with node 1 as the leader.
 async fn form_cluster(members: &[TestNode]) {
     let n = members.len() as u64;

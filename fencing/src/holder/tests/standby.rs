@@ -4,14 +4,7 @@ use super::*;
 
 /// A candidate for `web`, whose last renewal was sent at `at(5)`.
 fn standby() -> (Fixture, SessionId) {
-    let mut fixture = Fixture::new();
-    let open = fixture.deliver_state(at(0));
-    fixture.commit(&open);
-    let sid = SessionId(fixture.index);
-
-    fixture.handle(at(0), Event::Campaign(web(), candidate()));
-    let candidacy = fixture.deliver_state(at(0));
-    fixture.commit(&candidacy);
+    let (mut fixture, sid) = Fixture::campaigning();
     fixture.deliver_state(at(0));
 
     // The first quorum causes a second renewal at once.

@@ -1066,7 +1066,8 @@ impl ConnectionManager {
                 return None;
             }
 
-            // A running process acknowledges this, and its successor resets the connection.
+            // If the previous process still runs, it acknowledges the packet. If it has restarted,
+            // the new process resets the connection.
             if check.previous_acks.is_none() {
                 elicit_response(connection);
             }

@@ -44,7 +44,7 @@ pub(super) enum Command {
     Stop(oneshot::Sender<Option<Gate>>),
 }
 
-/// A request for a snapshot at the first wake-up from `due` on. It causes no wake-up itself.
+/// A status request that is answered when the thread next runs at or after `due`. It sets no timer.
 pub(super) struct StatusOrder {
     pub(super) due: LeaseInstant,
     pub(super) reply: oneshot::Sender<FailoverStatus>,
@@ -339,7 +339,7 @@ impl EventLoop {
         }
     }
 
-    /// Sends the ordered snapshot if it is due, and the caller is still waiting.
+    /// Replies to the pending [`StatusOrder`] if it is due and its caller is still waiting.
     fn answer_status_order(&mut self) {
         let is_due = |order: &mut StatusOrder| lease_now().reached(order.due);
         let Some(StatusOrder { reply, .. }) = self.status_order.take_if(is_due) else {

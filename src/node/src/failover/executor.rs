@@ -9,7 +9,7 @@ use super::cpu_budget::CpuBudget;
 use super::error::FailoverError;
 use super::fault_injection::kill_point;
 use super::gate_driver::{GateDriver, GateStatus};
-use super::lease_service::{LeaseInputs, LeaseService};
+use super::lease_service::{LeaseInputs, LeaseService, is_due};
 use super::netlink::{Netlink, Request, Response};
 use super::off_lan_file;
 use super::recovery::{self, AddressListFile, OpenLink, PreparedHost};
@@ -556,10 +556,6 @@ fn lease_timing(config: &Config) -> LeaseTiming {
         promise: promise_duration(ttl, MAX_CLOSE_DELAY),
         renew_interval: config.lease.renew,
     }
-}
-
-fn is_due(now: LeaseInstant, deadline: Option<LeaseInstant>) -> bool {
-    deadline.is_some_and(|deadline| now.reached(deadline))
 }
 
 /// Passes a received packet to the director. The tie-breaker also gets ARP and NDP packets.

@@ -327,7 +327,8 @@ impl Failover {
         is_current.then_some(status)
     }
 
-    /// Returns a snapshot from the lease thread's first wake-up after `delay`, without waking it.
+    /// Waits for `delay`, then until the lease thread wakes for another reason, and returns its
+    /// status. Unlike [`Self::status`], this causes no wake-up.
     ///
     /// Returns `None` if the thread has exited, or if a later call has replaced this one.
     pub async fn status_after(&self, delay: Duration) -> Option<Arc<FailoverStatus>> {

@@ -198,12 +198,10 @@ impl LeaseService {
 
     /// Ticks the grantor and the voter, if their deadlines have been reached.
     pub(super) fn poll_timer(&mut self, now: LeaseInstant) {
-        let is_due = |deadline: Option<LeaseInstant>| deadline.is_some_and(|due| now.reached(due));
-
-        if is_due(self.silence_deadline.get()) {
+        if is_due(now, self.silence_deadline.get()) {
             self.watch_for_silence();
         }
-        if is_due(self.grantor_deadline.get()) {
+        if is_due(now, self.grantor_deadline.get()) {
             let activities = lock(&self.inputs.voter).activities(lease_now());
             self.run_grantor(grantor::Event::Tick(activities));
         }
@@ -228,6 +226,10 @@ impl LeaseService {
     ) -> BTreeMap<(GroupName, NodeId), grantor::Losses> {
         lock(&self.inputs.grantor).all_losses(now)
     }
+}
+
+pub(super) fn is_due(now: LeaseInstant, deadline: Option<LeaseInstant>) -> bool {
+    deadline.is_some_and(|deadline| now.reached(deadline))
 }
 
 /// Logs a message that was too long to send. Other failures are ignored, because the protocol

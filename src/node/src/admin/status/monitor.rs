@@ -23,10 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// From this long after a sample, the next is taken when the lease thread is awake anyway. A fault
-/// that changes a candidacy triggers one at once.
+/// The usual time between two samples. A sample that is due waits until the lease thread wakes for
+/// another reason. A fault that changes a candidacy triggers a sample at once.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(750);
-/// After this long, the next sample wakes the lease thread.
+/// The longest time between two samples. The monitor then wakes the lease thread.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two samples.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);

@@ -64,7 +64,8 @@ fn take_standard_input() -> io::Result<OwnedFd> {
     Ok(descriptor)
 }
 
-/// A kernel that cannot name a socket's namespace has no owned tables, so a new socket is as good.
+/// Returns `false` if the kernel cannot report a socket's namespace. Such a kernel has no owned
+/// tables either, so replacing the socket loses nothing.
 fn is_in_current_namespace(socket: &OwnerSocket) -> bool {
     inherit::is_in_current_namespace(socket.as_fd()).unwrap_or(false)
 }

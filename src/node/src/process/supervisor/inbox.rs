@@ -4,7 +4,7 @@
 //! act, so either can call [`Inbox::read`]. Each report is then queued for the main loop, and lease
 //! events are also sent to the notification thread.
 //!
-//! Only urgent reports wake the main loop. The others wait in the kernel until one of them reads.
+//! Only urgent reports wake the main loop. The others stay in the socket until the next read.
 
 use crate::host::privsep::{HeartbeatReader, Report, ReportReader};
 use hamesh_fencing::clock::LeaseInstant;

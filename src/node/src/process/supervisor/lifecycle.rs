@@ -76,11 +76,11 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
             daemon: None,
             last_exit: None,
         };
-        Ok(supervisor.run().await)
+        supervisor.run().await
     });
 
     runtime.shutdown_background();
-    code
+    Ok(code)
 }
 
 /// The state of the main loop.

@@ -124,7 +124,8 @@ enum Phase {
 #[derive(Debug)]
 pub struct Monitor {
     phase: Phase,
-    /// The latest time of the next poll, unless the supervisor is paused.
+    /// The deadline of the next poll. Missing it by more than [`MAX_POLL_DELAY`] counts as a pause
+    /// of the supervisor.
     poll_due: LeaseInstant,
     /// The delay between the next exit of the daemon and the following start.
     restart_delay: Duration,
@@ -301,7 +302,7 @@ impl Monitor {
         if now.since(self.poll_due) > MAX_POLL_DELAY {
             self.reset_timeouts(now);
         }
-        // This allows for an action. `timeout` replaces it.
+        // The caller needs time to perform an action. If there is none, `timeout` sets the deadline.
         self.poll_due = now + HANG_CHECK_LEAD;
 
         let has_daemon = matches!(self.phase, Phase::Running { .. } | Phase::Killed { .. });
