@@ -4,21 +4,17 @@
 //! receives a command but is not the leader forwards it. The leader checks in
 //! [`Proposer::propose_as_leader`] that the sender may issue the command, and then commits it.
 
+use super::authorisation::is_authorised;
 use super::formats::{check_raise, supported_levels};
 use super::handle::ClusterHandle;
 use super::rpc::{self, Forward, ProposalReply, Propose, RpcError};
-use hamesh_config::MAX_LEASE_TTL;
 use hamesh_director::membership::planner::is_demoted;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Applied, ProposeError};
-use hamesh_state::ClusterView;
-use hamesh_state::batch::fits_one_batch;
 use hamesh_state::codec::{LEVELS, WIRE};
-use hamesh_state::command::{
-    Command, GroupName, Handover, Leadership, NodeId, Outcome, Release, Role, SessionId,
-};
+use hamesh_state::command::{Command, GroupName, Handover, Leadership, NodeId, Outcome, SessionId};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -41,9 +37,6 @@ const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time limit for a command of the grantor. It can be long enough for a slow disk, because a
 /// lost leadership fails the proposal immediately.
 const GRANTOR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A session's promise must be shorter than this, because the VIPs of a failed node are unreachable
-/// until it ends. A valid promise is only slightly longer than its lease.
-const PROMISE_LIMIT: Duration = MAX_LEASE_TTL.saturating_mul(2);
 
 /// A command from the lease thread.
 #[derive(serde::Serialize)]
@@ -306,7 +299,7 @@ impl Proposer {
 
         let view = self.cluster.raft.view().borrow().clone();
         let state = view.state.clone();
-        if !self.is_authorised(&view, origin, &command) {
+        if !is_authorised(&view, self.cluster.node, origin, &command) {
             return Err(ProposalError::Unauthorised(state.node_name(origin)));
         }
         if self.evicts_connected_member(&state, &command) {
@@ -376,75 +369,6 @@ impl Proposer {
         }
 
         None
-    }
-
-    /// Whether the member `origin` may propose `command`.
-    ///
-    /// In general, a member may change only its own registration, sessions and leases.
-    fn is_authorised(&self, view: &ClusterView, origin: NodeId, command: &Command) -> bool {
-        let state = &view.state;
-        let owns = |sid: &SessionId| {
-            state
-                .sessions
-                .get(sid)
-                .is_none_or(|session| session.node == origin)
-        };
-        let is_director = state
-            .members
-            .get(&origin)
-            .is_some_and(|member| member.role == Role::Director);
-
-        match command {
-            Command::Register { node, .. }
-            | Command::Rejoin { node, .. }
-            | Command::AnnounceStop { node, .. }
-            | Command::ReplaceKey { node, .. } => *node == origin,
-            Command::OpenSession { node, promise, .. } => {
-                *node == origin && *promise < PROMISE_LIMIT
-            }
-            Command::CloseSession { sid, .. }
-            | Command::ShortenLease { sid, .. }
-            | Command::DeclareCandidacy { sid, .. }
-            | Command::WithdrawCandidacy { sid, .. }
-            | Command::PrepareTransfer { sid, .. } => owns(sid),
-            Command::Release(releases) => {
-                let may_release = |Release { group, token, .. }: &Release| {
-                    let mut grants = state
-                        .holder(group)
-                        .into_iter()
-                        .chain(state.successor(group));
-                    // A later token could belong to another node by the time this is applied.
-                    *token <= state.token_at(view.applied)
-                        && grants.all(|grant| grant.token != *token || owns(&grant.sid))
-                };
-                // The leader ranks the candidates of each item under the lease thread's lock.
-                fits_one_batch(releases) && releases.iter().all(may_release)
-            }
-            Command::Amend { group, since, .. } => {
-                *since <= view.applied
-                    && state
-                        .holder(group)
-                        .is_none_or(|grant| grant.since != *since || owns(&grant.sid))
-            }
-            // Operators can run these on any node.
-            Command::Invite { .. }
-            | Command::RevokeInvitation { .. }
-            | Command::Join { .. }
-            | Command::Pin { .. }
-            | Command::Drain { .. }
-            | Command::Remove { .. }
-            | Command::RaiseFormatLevel(_)
-            | Command::OverrideRealServer { .. } => true,
-            // Any member can encounter another log of the cluster, and a later epoch
-            // revokes no lease.
-            Command::AdvanceEpoch { .. } => true,
-            Command::StartTrial(_) | Command::SetTieBreaker { .. } => is_director,
-            // The leader ends a trial, even if it is a witness.
-            Command::EndTrial { .. } => origin == self.cluster.node || is_director,
-            Command::Bootstrap { .. } => origin == self.cluster.node,
-            // Reserved for the leader's grantor.
-            Command::Fence { .. } | Command::Expire { .. } | Command::Grant { .. } => false,
-        }
     }
 
     /// Whether `command` would change the address of a member that is still running
