@@ -216,6 +216,9 @@ impl Addresses {
     }
 
     /// Removes those `vips` that the kernel lists with hamesh's mark.
+    ///
+    /// A previous hamesh process has left them, so its other VIPs on `interface` are adopted.
+    /// Otherwise each of a thousand removals would list all addresses again.
     async fn remove_marked(&self, interface: &Interface, vips: &[Vip]) -> Result<(), KernelError> {
         if vips.is_empty() {
             return Ok(());
@@ -227,12 +230,14 @@ impl Addresses {
         };
 
         let wanted: BTreeSet<_> = vips.iter().map(Vip::identity).collect();
-        let own: Vec<_> = assigned
+        let (removed, others): (Vec<_>, Vec<_>) = assigned
             .iter()
-            .filter(|found| found.origin.is_own_vip() && wanted.contains(&found.vip.identity()))
+            .filter(|found| found.origin.is_own_vip())
             .map(|found| found.vip)
-            .collect();
-        self.delete(interface, &own).await.map(drop)
+            .partition(|vip| wanted.contains(&vip.identity()));
+
+        self.adopt(interface, others);
+        self.delete(interface, &removed).await.map(drop)
     }
 
     /// Deletes `vips` whoever has added them, and returns those that the kernel did not find.
