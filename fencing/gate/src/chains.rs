@@ -970,10 +970,10 @@ fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
     let guarded = set(Scope::Guarded).name();
     let held = set(Scope::Held).name();
 
+    // A MASTER's own packets need only the first lookup.
     vec![
-        rule![key.clone(), is_not_in(guarded), leave_chain()],
-        rule![key.clone(), is_not_in(held), drop_packet()],
-        rule![key.clone(), is_in(held), jump(LEASE)],
+        rule![key.clone(), is_in(held), goto(LEASE)],
+        rule![key.clone(), is_in(guarded), drop_packet()],
     ]
 }
 
