@@ -49,9 +49,11 @@ fn has_other_table(socket: &mut NftSocket) -> io::Result<bool> {
         attributes: Vec::new(),
     });
     let own_name = TableAttribute::Name(TABLE_NAME.into());
-    let is_other = |reply: &NfTablesMessage| match reply {
-        NfTablesMessage::NewTable(table) => !table.attributes.contains(&own_name),
-        _ => false,
+    let is_other = |reply: &NfTablesMessage| {
+        let NfTablesMessage::NewTable(table) = reply else {
+            return false;
+        };
+        !table.attributes.contains(&own_name)
     };
 
     let tables = socket.dump(NetfilterProtoFamily::Unspec, &query)?;
