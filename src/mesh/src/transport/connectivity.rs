@@ -15,7 +15,7 @@ pub struct ConnectionTiming {
     pub connect_timeout: Duration,
     /// The delay after the first failed attempt.
     pub backoff_min: Duration,
-    /// The delay doubles up to this value.
+    /// The delay doubles up to this value, or further while the attempts are refused.
     pub backoff_max: Duration,
     /// A connection is lost after this long without a packet. An idle connection can already be
     /// silent for `keepalive`, so it only survives a stall of the peer that is shorter than

@@ -58,6 +58,11 @@ impl ConnectError {
     fn is_peer_refusal(&self) -> bool {
         matches!(self, Self::Handshake(HandshakeError::RefusedByPeer(_)))
     }
+
+    /// Whether either side has refused the other.
+    fn is_refusal(&self) -> bool {
+        self.is_peer_refusal() || matches!(self, Self::Handshake(HandshakeError::Refused(_)))
+    }
 }
 
 /// The application protocol of an endpoint.
@@ -169,12 +174,27 @@ impl Backoff {
         config
     }
 
-    /// Returns the delay before the next attempt, and doubles it for the following one.
+    /// Returns the delay after a timeout or a lost connection, and doubles the following one.
     fn next_delay(&mut self) -> Duration {
+        self.next_delay_up_to(self.timing.backoff_max)
+    }
+
+    /// Returns the delay after a refusal, which may grow further than other delays.
+    ///
+    /// A refusal costs both nodes a TLS handshake, and a new node is refused by or refuses every
+    /// member until its join is replicated. Frequent attempts would take the CPU from that
+    /// replication. They gain nothing, because a node dials each new member at once, which ends
+    /// that member's delay.
+    fn next_delay_after_refusal(&mut self) -> Duration {
+        self.next_delay_up_to(REFUSAL_BACKOFF_MAX.max(self.timing.backoff_max))
+    }
+
+    fn next_delay_up_to(&mut self, limit: Duration) -> Duration {
+        let delay = self.delay.min(limit);
+        self.delay = delay * 2;
+
         // A random 50 to 100 % of the delay keeps two nodes from retrying in lockstep.
-        let jittered = self.delay.mul_f64(0.5 + fastrand::f64() / 2.0);
-        self.delay = (self.delay * 2).min(self.timing.backoff_max);
-        jittered
+        delay.mul_f64(0.5 + fastrand::f64() / 2.0)
     }
 }
 
@@ -225,6 +245,8 @@ const RESERVED_HANDSHAKES: usize = MAX_HANDSHAKES / 2;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The connect timeout doubles up to this multiple of its initial value.
 const MAX_TIMEOUT_FACTOR: u32 = 8;
+/// The delay between refused attempts doubles up to this value.
+const REFUSAL_BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// How long to try a member's registered address before accepting that the member has moved.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -548,8 +570,9 @@ impl ConnectionManager {
                 }
             };
 
-            let is_refused = matches!(&result, Ok(Err(error)) if error.is_peer_refusal());
-            if !is_refused {
+            let is_refused = matches!(&result, Ok(Err(error)) if error.is_refusal());
+            let is_refused_by_peer = matches!(&result, Ok(Err(error)) if error.is_peer_refusal());
+            if !is_refused_by_peer {
                 self.set_refused_by(node, None);
             }
 
@@ -568,7 +591,12 @@ impl ConnectionManager {
             };
             self.set_last_error(node, self.describe_failure(&peer, alias, &error));
 
-            let woken = timeout(backoff.next_delay(), retry_now.notified()).await;
+            let delay = if is_refused {
+                backoff.next_delay_after_refusal()
+            } else {
+                backoff.next_delay()
+            };
+            let woken = timeout(delay, retry_now.notified()).await;
             if woken.is_ok() {
                 backoff.reset();
             }
@@ -1165,5 +1193,25 @@ fn connection_info(hello: &Hello) -> ConnectionInfo {
         levels: hello.levels,
         log_fault: hello.log_fault,
         voters: hello.voters,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_refusals_slow_the_attempts_on_the_lease_port() {
+        let timing = ConnectionTiming::LEASE;
+        let mut backoff = Backoff::new(timing);
+        assert!(backoff.next_delay_after_refusal() <= timing.backoff_min);
+
+        for _ in 0..10 {
+            assert!(backoff.next_delay_after_refusal() <= REFUSAL_BACKOFF_MAX);
+        }
+        assert!(backoff.next_delay_after_refusal() >= REFUSAL_BACKOFF_MAX / 2);
+
+        // The member has become unreachable, and must be found soon after its return.
+        assert!(backoff.next_delay() <= timing.backoff_max);
     }
 }
