@@ -1,19 +1,21 @@
 //! Copies events and node reports between members.
 //!
 //! Two nodes compare version vectors and send each other the records that are missing, including
-//! those of third nodes. A node starts such an exchange with a peer when they connect, and after
-//! each local change.
+//! those of third nodes. A node starts such an exchange with a peer when they connect, after each
+//! local change, and when it loses another connection.
 
 use super::handle::{History, ProblemReport};
 use super::log::{Record, VersionVector};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::rpc::{self, ExchangeHistory, RpcError};
 use futures_util::future::join_all;
+use hamesh_mesh::transport::{ConnectionInfo, PeerConnectivity};
 use hamesh_state::command::NodeId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -27,6 +29,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time between two exchanges with one peer, which batches a burst of events.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The connection that this node has dialed to each other member, if it is established.
+type Connections = BTreeMap<NodeId, Option<ConnectionInfo>>;
 
 /// A request or a reply, encoded as JSON so that later versions can add fields.
 #[derive(Default, Serialize, Deserialize)]
@@ -78,7 +83,7 @@ impl Replicator {
         }
     }
 
-    /// Exchanges with `peer` after each local change and each change of connectivity.
+    /// Exchanges with `peer` after each local change, and when [`needs_exchange`] holds.
     ///
     /// Returns `peer` when it is no longer a member.
     async fn follow(self, peer: NodeId) -> NodeId {
@@ -87,11 +92,8 @@ impl Replicator {
 
         loop {
             changes.mark_unchanged();
-            let Some(connection) = connectivity
-                .borrow_and_update()
-                .get(&peer)
-                .map(|state| state.outgoing)
-            else {
+            let connections = outgoing_connections(&connectivity.borrow_and_update());
+            let Some(connection) = connections.get(&peer) else {
                 return peer;
             };
 
@@ -104,11 +106,9 @@ impl Replicator {
                 sleep(MIN_INTERVAL).await;
             }
 
-            // A change of any connection triggers an exchange. A third node may have failed after
-            // it sent an event to only one of this node and `peer`.
             tokio::select! {
                 Ok(()) = changes.changed() => {}
-                Ok(()) = connectivity.changed() => {}
+                Ok(()) = wait_for_exchange(peer, connections, &mut connectivity) => {}
                 else => return peer,
             }
         }
@@ -146,6 +146,42 @@ impl Replicator {
     fn name_of(&self, node: NodeId) -> String {
         self.cluster.state().node_name(node)
     }
+}
+
+fn outgoing_connections(members: &BTreeMap<NodeId, PeerConnectivity>) -> Connections {
+    members
+        .iter()
+        .map(|(node, member)| (*node, member.outgoing))
+        .collect()
+}
+
+/// Waits until the connections change from `known` in a way that requires an exchange with `peer`.
+async fn wait_for_exchange(
+    peer: NodeId,
+    mut known: Connections,
+    connectivity: &mut watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+) -> Result<(), watch::error::RecvError> {
+    loop {
+        connectivity.changed().await?;
+        let current = outgoing_connections(&connectivity.borrow_and_update());
+        if needs_exchange(peer, &known, &current) {
+            return Ok(());
+        }
+        known = current;
+    }
+}
+
+/// Whether the connection to `peer` has changed, or another one was lost.
+///
+/// A third node may have failed after it sent an event to only one of this node and `peer`. A new
+/// connection to a third node does not count. Otherwise every pair of nodes would exchange whenever
+/// one node starts.
+fn needs_exchange(peer: NodeId, before: &Connections, after: &Connections) -> bool {
+    let has_lost_connection = before
+        .iter()
+        .any(|(node, connection)| connection.is_some() && after.get(node) != Some(connection));
+
+    has_lost_connection || before.get(&peer) != after.get(&peer)
 }
 
 /// Sends requests until a round trip adds nothing to either log.
@@ -247,6 +283,7 @@ mod tests {
     use crate::cluster::history::log::tests::record;
     use crate::cluster::history::problem::Problem;
     use futures_util::FutureExt;
+    use hamesh_state::codec::LEVELS;
     use std::cell::Cell;
 
     fn node(id: u64, events: usize) -> History {
@@ -322,5 +359,42 @@ mod tests {
             messages(&victim),
             ["is restarting in place".to_owned()].into()
         );
+    }
+
+    /// The connections to nodes 1, 2 and so on, from the incarnation of each connected one.
+    fn connections(incarnations: &[Option<u64>]) -> Connections {
+        let connect = |incarnation| ConnectionInfo {
+            clock_skew: Duration::ZERO,
+            incarnation,
+            levels: LEVELS,
+            log_fault: None,
+            voters: None,
+        };
+
+        (1..)
+            .zip(incarnations)
+            .map(|(id, incarnation)| (NodeId(id), incarnation.map(connect)))
+            .collect()
+    }
+
+    #[test]
+    fn new_connection_causes_an_exchange_only_with_its_peer() {
+        let before = connections(&[Some(1), None]);
+        let after = connections(&[Some(1), Some(1), None]);
+
+        assert!(needs_exchange(NodeId(2), &before, &after));
+        assert!(!needs_exchange(NodeId(1), &before, &after));
+    }
+
+    #[test]
+    fn lost_connection_causes_an_exchange_with_every_peer() {
+        let before = connections(&[Some(1), Some(1)]);
+        let failed = connections(&[Some(1), None]);
+        let restarted = connections(&[Some(1), Some(2)]);
+        let removed = connections(&[Some(1)]);
+
+        for after in [failed, restarted, removed] {
+            assert!(needs_exchange(NodeId(1), &before, &after), "{after:?}");
+        }
     }
 }
