@@ -355,7 +355,9 @@ impl Driver {
         apply_changes(&mut chitchat, changes);
 
         let mut facts = self.snapshot(&chitchat, &members, &connections);
-        self.mark_live_nodes(&mut facts);
+        if facts != *self.output.borrow() {
+            self.mark_live_nodes(&mut facts);
+        }
 
         let ids = chitchat.node_states().keys();
         self.monitor.state().dead = ids.filter(|id| !is_alive(&facts, id)).cloned().collect();
@@ -398,7 +400,8 @@ impl Driver {
         has_new_version || has_lost_live_node
     }
 
-    /// Builds the facts to publish from `chitchat`, except for their liveness.
+    /// Builds the facts to publish from `chitchat`. If they have changed, their liveness is not
+    /// valid until [`Self::mark_live_nodes`].
     fn snapshot(
         &self,
         chitchat: &Chitchat,
