@@ -39,7 +39,7 @@ pub use replication::LogProgress;
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the voters are queried about a suspect session.
+/// How often the voters are queried about a suspect session that has a grant.
 const QUERY_INTERVAL: Duration = Duration::from_millis(10);
 /// The time between ticks while a session is stale or has yet to act on a grant, or while a
 /// follower is lagging.
@@ -650,7 +650,7 @@ impl Grantor {
             return;
         }
 
-        self.query_voters(now, *sid, actions);
+        self.query_voters(now, *sid, session, actions);
 
         let command = if fenced {
             self.may_expire(now, *sid, session)
@@ -668,8 +668,17 @@ impl Grantor {
         }
     }
 
-    /// Makes `sid` a suspect, and queries the voters about it at most once per [`QUERY_INTERVAL`].
-    fn query_voters(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+    /// Makes `sid` a suspect, and queries the voters about it at most once per
+    /// [`Self::query_interval`].
+    fn query_voters(
+        &mut self,
+        now: LeaseInstant,
+        sid: SessionId,
+        session: &Session,
+        actions: &mut Vec<Action>,
+    ) {
+        let interval = self.query_interval(sid, session);
+
         // Each suspicion has a round of its own, so that reports on an earlier one do not count.
         if !self.suspects.contains_key(&sid) {
             self.round += 1;
@@ -681,7 +690,7 @@ impl Grantor {
 
         let is_query_due = suspect
             .queried_at
-            .is_none_or(|at| now.since(at) >= QUERY_INTERVAL);
+            .is_none_or(|at| now.since(at) >= interval);
         if is_query_due {
             suspect.queried_at = Some(now);
             let query = SessionQuery {
@@ -689,6 +698,19 @@ impl Grantor {
                 round: suspect.round,
             };
             actions.push(Action::SendQuery(self.membership.voters(), query));
+        }
+    }
+
+    /// The time between two queries about a suspect session.
+    ///
+    /// No failover waits for a session without a grant, so its reports only have to stay valid.
+    /// After a restart of a large cluster, frequent queries about every session would take the CPU
+    /// from the log, which must commit their Fences.
+    fn query_interval(&self, sid: SessionId, session: &Session) -> Duration {
+        if self.grantees.contains(&sid) {
+            QUERY_INTERVAL
+        } else {
+            QUERY_INTERVAL.max(report_lifetime(session) / 2)
         }
     }
 
@@ -946,7 +968,7 @@ impl Grantor {
 
             if let Some(suspect) = self.suspects.get(sid) {
                 if let Some(at) = suspect.queried_at {
-                    timers.push(at + QUERY_INTERVAL);
+                    timers.push(at + self.query_interval(*sid, session));
                 }
                 for report in suspect.reports.values() {
                     timers.push(report.at + session.promise.saturating_sub(report.value.idle_time));

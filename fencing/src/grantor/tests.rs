@@ -963,3 +963,24 @@ fn drain_moves_group_to_best_eligible_candidate() {
         "without a successor the drained holder keeps the group"
     );
 }
+
+#[test]
+fn silent_standby_is_queried_less_often_than_silent_holder() {
+    let mut fixture = Fixture::new();
+    for silent in fixture.local_activity.values_mut() {
+        *silent = activity(5000, 99, false);
+    }
+
+    let mut queries = BTreeMap::<SessionId, u32>::new();
+    for millis in 5000..6000 {
+        let tick = Event::Tick(fixture.local_activity.clone());
+        for action in fixture.grantor.handle(at(millis), tick) {
+            if let Action::SendQuery(_, query) = action {
+                *queries.entry(query.sid).or_default() += 1;
+            }
+        }
+    }
+
+    assert_eq!(queries[&fixture.sids[0]], 100, "the holder");
+    assert_eq!(queries[&fixture.sids[1]], 8, "a standby");
+}
