@@ -16,8 +16,12 @@ use hamesh_vrrp::router;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How often a new standby queries the voters until one confirms the current holder.
-const HOLDER_QUERY_INTERVAL: Duration = Duration::from_millis(50);
+/// The bounds of the time between the queries of a new standby, until a voter confirms the current
+/// holder.
+const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_QUERY_INTERVAL: Duration = Duration::from_secs(1);
+/// Within those bounds, the interval is one part in this many of the time waited so far.
+const QUERY_INTERVAL_DIVISOR: u32 = 8;
 
 /// One list of holder actions in the course of being performed.
 ///
@@ -98,6 +102,8 @@ pub(super) struct Leases {
     tick_at: Option<LeaseInstant>,
     /// When to query the voters about the holders of other groups.
     query_at: Option<LeaseInstant>,
+    /// When the last reason for such a query arose.
+    query_requested_at: LeaseInstant,
 }
 
 impl Leases {
@@ -108,6 +114,7 @@ impl Leases {
             sequence: ActionSequence::default(),
             resigned: Vec::new(),
             query_at: None,
+            query_requested_at: LeaseInstant::default(),
         }
     }
 
@@ -187,7 +194,12 @@ impl Leases {
     /// Schedules a query of the voters. Call this when a router starts waiting for an
     /// advertisement, or when a group may have a new holder.
     pub(super) fn schedule_holder_query(&mut self, cx: &Context) {
-        self.query_at.get_or_insert(cx.now());
+        let now = cx.now();
+        self.query_requested_at = now;
+        self.query_at = Some(match self.query_at {
+            Some(pending) => pending.earlier(now + MIN_QUERY_INTERVAL),
+            None => now,
+        });
     }
 
     /// Queries the voters about the holder of each group whose router is waiting for an
@@ -201,8 +213,10 @@ impl Leases {
             .iter()
             .filter(|instance| instance.router().state().awaits_member());
         let groups = waiting.map(|instance| instance.group());
+
+        let interval = query_interval(cx.now().since(self.query_requested_at));
         for holder::HolderQuery { voters, query } in self.holder.holder_queries(groups) {
-            self.query_at = Some(cx.now() + HOLDER_QUERY_INTERVAL);
+            self.query_at = Some(cx.now() + interval);
             cx.emit(Action::Send(voters, Message::SessionQuery(query)));
         }
     }
@@ -229,5 +243,31 @@ impl Leases {
             let event = router::Event::HolderConfirmed { holder, source };
             cx.push_router_event(instance.name(), event);
         }
+    }
+}
+
+/// The time until the next query about the holders, after `waited` without a confirmation.
+///
+/// A standby with an old log gets no confirmation until it has caught up. If many standbys queried
+/// at a constant rate, the voters' real-time threads would take the CPU from that replication.
+fn query_interval(waited: Duration) -> Duration {
+    (waited / QUERY_INTERVAL_DIVISOR).clamp(MIN_QUERY_INTERVAL, MAX_QUERY_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unconfirmed_standby_queries_often_at_first_and_rarely_later() {
+        let mut times = vec![Duration::ZERO];
+        while let Some(&last) = times.last()
+            && last < Duration::from_secs(60)
+        {
+            times.push(last + query_interval(last));
+        }
+
+        assert_eq!(times[8], Duration::from_millis(400));
+        assert!(times.len() < 100, "{}", times.len());
     }
 }
