@@ -2,18 +2,18 @@
 //!
 //! # Two tiers
 //!
-//! Every packet of a *held* VIP needs the lease. Three hooks are enough for that: `prerouting` and
-//! `output` check the destination, and `postrouting` checks the source.
+//! Every packet of a *held* VIP needs the lease. One lookup in each of four hooks is enough for
+//! that: `prerouting`, `input` and `output` check the destination, and `postrouting` the source.
 //!
 //! ```text
 //! prerouting:  ip daddr @vip4 goto lease    # passes while the lease is valid, and drops otherwise
 //! ```
 //!
-//! Another firewall may translate a destination to a VIP after `prerouting` has checked it. A host
-//! that has one therefore checks the destination again in `input`.
+//! `input` repeats the check, because another firewall may translate a destination to a VIP after
+//! `prerouting`. It cannot wait for such a firewall to appear: the daemon may be dead by then.
 //!
 //! An *idle* VIP is configured but not held. This host must not serve it, but must pass the traffic
-//! of its holder, which takes tags and up to five more hooks. They exist only while a VIP is idle; see
+//! of its holder, which takes tags and up to four more hooks. They exist only while a VIP is idle; see
 //! [`Tagging`].
 //!
 //! The lookups use sets, not verdict maps. The kernel validates every element of a verdict map
@@ -490,7 +490,7 @@ fn input_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
 
     for family in Family::ALL {
         let destination = Field::Destination(family);
-        let may_be_refused = if tagging == Tagging::On || usage.has_firewall {
+        let may_be_refused = if tagging == Tagging::On {
             Rule::new()
         } else {
             rule![destination.load(table), is_in(Set::NoAccept(family).name())]
@@ -504,9 +504,10 @@ fn input_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
 
     rules.extend(fence_services());
 
-    // IPVS forwards from this hook.
-    if tagging == Tagging::On {
-        rules.extend(Family::ALL.map(tag_source));
+    match tagging {
+        // IPVS forwards from this hook.
+        Tagging::On => rules.extend(Family::ALL.map(tag_source)),
+        Tagging::Off => rules.extend(check_destination(Tagging::Off)),
     }
 
     rules

@@ -11,7 +11,6 @@ use super::config::GateConfig;
 use super::devices::Devices;
 use super::dump::{self, TableInfo};
 use super::error::GateError;
-use super::firewall::FirewallDetector;
 use super::lock::Lock;
 use super::netlink::{CommitError, NftSocket, Rejection, Request};
 use super::owner::OwnerSocket;
@@ -78,7 +77,6 @@ pub struct Gate {
     needs_idle_check: bool,
     /// The devices that the chains in the kernel were attached to.
     devices: Devices,
-    firewall: FirewallDetector,
     /// The deadline that the gate was last armed for.
     deadline: Option<LeaseInstant>,
     /// The last generation of the ruleset at which the gate was known to be intact.
@@ -429,16 +427,13 @@ impl Gate {
 
 /// Adapting the rules to the held groups and to the host.
 impl Gate {
-    /// Covers the firewall rules and flowtables that other programs have added, and removes the
-    /// tagging hooks once no address is idle.
+    /// Covers the flowtables that other programs have added, and removes the tagging hooks once no
+    /// address is idle.
     ///
     /// Call this after each [`Gate::arm`]. Most of the lease remains then, and a failover does not
     /// wait for the change.
     pub fn adapt(&mut self) -> Result<(), GateError> {
-        self.follow_firewall()?;
-
-        // A flowtable needs a table.
-        if self.usage.has_firewall && self.find_devices()? != self.devices {
+        if self.find_devices()? != self.devices {
             self.attach_devices(&self.config.clone())?;
         }
 
@@ -447,27 +442,6 @@ impl Gate {
             self.stop_tagging()?;
         }
 
-        Ok(())
-    }
-
-    /// Adds the rules for a host with another firewall, if one has appeared. They stay even if it
-    /// goes, because it may only be reloading.
-    fn follow_firewall(&mut self) -> Result<(), GateError> {
-        if self.usage.has_firewall {
-            return Ok(());
-        }
-
-        let has_firewall = self.firewall.has_firewall(&mut self.socket);
-        if !has_firewall.map_err(read_error)? {
-            return Ok(());
-        }
-
-        let mut usage = self.usage.clone();
-        usage.has_firewall = true;
-        self.commit_change(&requests::rewrite_hooks(&usage, self.tagging, &[]))?;
-
-        self.usage = usage;
-        self.update_template();
         Ok(())
     }
 
@@ -1016,12 +990,7 @@ impl LockedRuleset {
         let mut elements = options.clone();
         elements.extend(sets::group_elements(groups, &held, config));
 
-        let mut firewall = FirewallDetector::default();
-        let mut usage = Usage::new(config, &elements);
-        usage.has_firewall = firewall
-            .has_firewall(&mut self.socket)
-            .map_err(read_error)?;
-
+        let usage = Usage::new(config, &elements);
         let wall_clock = WallClock::watch()?;
 
         let committed = self.commit_with_fallback(features, config, |features, devices| {
@@ -1048,7 +1017,6 @@ impl LockedRuleset {
             tagging: Tagging::On,
             needs_idle_check: true,
             devices: committed.devices,
-            firewall,
         })
     }
 

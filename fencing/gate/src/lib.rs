@@ -40,7 +40,6 @@ mod devices;
 mod dump;
 mod error;
 mod expression;
-mod firewall;
 mod flowtable;
 mod handle;
 mod lock;

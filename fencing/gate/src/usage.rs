@@ -26,8 +26,6 @@ pub(super) enum Tagging {
 pub(super) struct Usage {
     /// Whether the rules record keepalived's advertisements.
     pub(super) guard_mode: bool,
-    /// Whether the host has had other firewall rules, which may translate a destination to a VIP.
-    pub(super) has_firewall: bool,
     /// The lowest and the highest port of the mesh, if it has any.
     pub(super) mesh_ports: Option<RangeInclusive<u16>>,
     /// The number of elements in each configured set. The rules assume nothing about a set that is

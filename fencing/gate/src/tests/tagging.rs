@@ -3,7 +3,7 @@
 use super::firewall::{bind, nft, transfer};
 use super::*;
 
-const DIRECT_HOOKS: [&str; 3] = ["output", "postrouting", "prerouting"];
+const DIRECT_HOOKS: [&str; 4] = ["input", "output", "postrouting", "prerouting"];
 
 type Change<'a> = &'a dyn Fn(&mut Gate) -> Result<(), GateError>;
 
@@ -18,10 +18,7 @@ fn hold_all(gate: &mut Gate) {
     gate.hold(&groups()).unwrap();
     gate.arm(lease_now() + LONG_LEASE).unwrap();
     gate.adapt().unwrap();
-
-    let mut names = hooks(gate);
-    names.retain(|name| name != "input");
-    assert_eq!(names, DIRECT_HOOKS);
+    assert_eq!(hooks(gate), DIRECT_HOOKS);
 }
 
 #[test]
@@ -57,14 +54,6 @@ fn tagging_hooks_exist_only_while_a_vip_is_idle() {
         gate.reconfigure(&groups(), &config()).unwrap();
         gate.adapt().unwrap();
         assert_eq!(hooks(&mut gate), DIRECT_HOOKS);
-
-        nft(&lan.director, "add table ip theirs");
-        assert!(gate.is_intact().unwrap());
-        gate.adapt().unwrap();
-        assert_eq!(
-            hooks(&mut gate),
-            ["input", "output", "postrouting", "prerouting"]
-        );
 
         nft(&Lan::new().director, &nft(&lan.director, "list ruleset"));
     }
@@ -130,13 +119,13 @@ fn translation_to_a_held_vip_is_fenced_in_both_tiers() {
         gate.arm(lease_now() + LONG_LEASE).unwrap();
         gate.adapt().unwrap();
 
+        // A dead or frozen daemon cannot adapt the gate to a new rule.
         let rule = format!("ip daddr {DIRECTOR} dnat to {VIP}");
         let chain = format!("type nat hook prerouting priority -100; {rule}");
         nft(
             &lan.director,
             &format!("table ip own {{ chain c {{ {chain}; }}; }}"),
         );
-        gate.adapt().unwrap();
 
         let client = bind(&lan.client, CLIENT, ECHO);
         let server = bind(&lan.director, VIP, ECHO);
