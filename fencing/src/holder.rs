@@ -479,7 +479,7 @@ impl Holder {
     fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Applied(index, state, membership) => {
-                self.handle_applied(index, state, membership);
+                self.handle_applied(now, index, state, membership);
             }
             Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
             Event::Tick => {}
@@ -533,8 +533,17 @@ impl Holder {
         }
     }
 
-    fn handle_applied(&mut self, index: u64, state: Arc<State>, membership: Membership) {
+    fn handle_applied(
+        &mut self,
+        now: LeaseInstant,
+        index: u64,
+        state: Arc<State>,
+        membership: Membership,
+    ) {
         self.detect_slow_commit(&state);
+        if self.live_session().is_some() && self.has_lapsed(now) {
+            self.deferral.on_lapse(now, self.identity.node, &self.state);
+        }
 
         self.applied = index;
         self.state = state;
@@ -561,6 +570,11 @@ impl Holder {
                 *timeout = RETRY_INTERVAL;
             }
         }
+    }
+
+    /// Whether the session's lease has run out. The session of a standby outlasts it.
+    fn has_lapsed(&self, now: LeaseInstant) -> bool {
+        self.renewals.deadline().is_some_and(|end| now.reached(end))
     }
 
     /// Counts an acknowledgement, and arms the gate if it extends the lease.
@@ -1067,7 +1081,7 @@ impl Holder {
             return;
         };
 
-        let has_lapsed = self.renewals.deadline().is_some_and(|end| now.reached(end));
+        let has_lapsed = self.has_lapsed(now);
         self.is_deferring = has_lapsed || self.deferral.follows_lapse(now);
 
         let acted_index = if self.renewals.deadline().is_some() {

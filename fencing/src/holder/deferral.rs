@@ -31,6 +31,19 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
+    /// Notes the holders in `state`, after the lease of `node` has run out.
+    ///
+    /// A standby's session may end so much later that it has applied the holders' expiry by then.
+    pub(super) fn on_lapse(&mut self, now: LeaseInstant, node: NodeId, state: &State) {
+        // If the last deferral did not run to its end, its groups stay deferred in the next one.
+        if self.until.is_some_and(|until| now.reached(until)) {
+            self.groups.clear();
+            self.until = None;
+        }
+
+        self.note_holders(node, state);
+    }
+
     /// Notes that the lease of `node` has expired. `state` is the applied state at the log index
     /// `applied`.
     pub(super) fn on_lease_expired(
@@ -40,14 +53,9 @@ impl Deferral {
         applied: u64,
         state: &State,
     ) {
-        // If the last deferral did not run to its end, its groups stay deferred in the next one.
-        if self.until.is_some_and(|until| now.reached(until)) {
-            self.groups.clear();
-        }
+        self.on_lapse(now, node, state);
         self.until = None;
-
         self.has_expired = true;
-        self.note_holders(node, state);
 
         let held_any = state
             .groups
@@ -82,6 +90,11 @@ impl Deferral {
     /// Notes that a standby has renewed its lease after the end. `ttl` is the configured lease.
     pub(super) fn on_lapse_ended(&mut self, now: LeaseInstant, ttl: Duration) {
         self.lapse_until = Some(now + deferral_time(ttl));
+
+        // The session continues with its candidacies, so the noted holders are not needed.
+        if self.until.is_none() {
+            self.groups.clear();
+        }
     }
 
     /// Whether the deferral that [`Self::on_lapse_ended`] has started is still running.

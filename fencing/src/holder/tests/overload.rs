@@ -359,3 +359,17 @@ fn longest_promise_covers_unseen_sessions_except_in_a_pair_with_power_fencing() 
         assert_eq!(promise, promise_duration(TTL * seconds, MAX_CLOSE_DELAY));
     }
 }
+
+#[test]
+fn standby_defers_even_if_the_holder_expires_before_its_own_session() {
+    let mut cluster = Cluster::new(3);
+    cluster.grant_to_peer("dns", 1, TTL, false);
+
+    let mut deferral = Deferral::default();
+    deferral.on_lapse(at(1000), NODE, &cluster.fixture.state);
+    deferral.on_lease_expired(at(1600), NODE, 9, &State::default());
+    deferral.on_session_opened(at(1610), NODE, &State::default(), TTL);
+
+    assert!(deferral.is_deferred(at(1620), "dns"));
+    assert!(!deferral.is_deferred(at(1620), "web"));
+}
