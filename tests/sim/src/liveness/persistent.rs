@@ -79,6 +79,11 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
         &[Restarted],
     ]
     .concat();
+    let first_owners: Vec<_> = world
+        .groups
+        .iter()
+        .filter_map(|group| owner(world, group))
+        .collect();
     let first = if world.env.rng.bool() {
         &LOG_FAULTS[..]
     } else {
@@ -117,7 +122,14 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
             "bounded failover: {group} is on {owner:?} {bound:?} after {faults:?}"
         ));
     }
-    let must_stay = faults.may_serve(*holder) && !faults.includes(&[Restarted]);
+    // The leader may grant the group of a failed node to a holder whose log fault it cannot have
+    // noticed yet. Only a Fence frees that group again, and it ends the holder's other grants too.
+    let may_get_unusable_grant = faults.has(*holder, &LOG_FAULTS)
+        && first_owners
+            .iter()
+            .any(|node| faults.has(*node, &NODE_FAULTS));
+    let must_stay =
+        faults.may_serve(*holder) && !faults.includes(&[Restarted]) && !may_get_unusable_grant;
     if must_stay && owner != Some(*holder) {
         return world.env.fail(format!(
             "no needless failover: {group} left {holder} after {faults:?}"
