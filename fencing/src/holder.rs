@@ -572,7 +572,7 @@ impl Holder {
         }
     }
 
-    /// Whether the session's lease has run out. The session of a standby outlasts it.
+    /// Whether the lease has run out. A standby keeps its session for some time after that.
     fn has_lapsed(&self, now: LeaseInstant) -> bool {
         self.renewals.deadline().is_some_and(|end| now.reached(end))
     }

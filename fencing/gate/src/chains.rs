@@ -13,8 +13,8 @@
 //! `prerouting`. It cannot wait for such a firewall to appear: the daemon may be dead by then.
 //!
 //! An *idle* VIP is configured but not held. This host must not serve it, but must pass the traffic
-//! of its holder, which takes tags and up to four more hooks. They exist only while a VIP is idle; see
-//! [`Tagging`].
+//! of its holder, which takes tags and up to four more hooks. They exist only while a VIP is idle;
+//! see [`Tagging`].
 //!
 //! The lookups use sets, not verdict maps. The kernel validates every element of a verdict map
 //! whenever a rule is added, which would take a renewal 0.8 ms with 4,000 VIPs instead of 12 µs.

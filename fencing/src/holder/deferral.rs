@@ -31,9 +31,11 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Notes the holders in `state`, after the lease of `node` has run out.
+    /// Records which groups other directors hold in `state`. Call this once the lease of the local
+    /// `node` has run out.
     ///
-    /// A standby's session may end so much later that it has applied the holders' expiry by then.
+    /// A standby's session ends later than its lease. By then the leader may have expired the other
+    /// sessions, so that the state no longer names the previous holders.
     pub(super) fn on_lapse(&mut self, now: LeaseInstant, node: NodeId, state: &State) {
         // If the last deferral did not run to its end, its groups stay deferred in the next one.
         if self.until.is_some_and(|until| now.reached(until)) {

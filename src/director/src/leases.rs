@@ -20,7 +20,7 @@ use std::time::Duration;
 /// holder.
 const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_QUERY_INTERVAL: Duration = Duration::from_secs(1);
-/// Within those bounds, the interval is one part in this many of the time waited so far.
+/// The interval is the time waited so far divided by this value, within the bounds above.
 const QUERY_INTERVAL_DIVISOR: u32 = 8;
 
 /// One list of holder actions in the course of being performed.
@@ -102,7 +102,7 @@ pub(super) struct Leases {
     tick_at: Option<LeaseInstant>,
     /// When to query the voters about the holders of other groups.
     query_at: Option<LeaseInstant>,
-    /// When the last reason for such a query arose.
+    /// The last call of [`Self::schedule_holder_query`], from which the interval grows.
     query_requested_at: LeaseInstant,
 }
 

@@ -174,7 +174,8 @@ impl Backoff {
         config
     }
 
-    /// Returns the delay after a timeout or a lost connection, and doubles the following one.
+    /// Returns the delay before the next attempt, after a timeout or a lost connection. Each call
+    /// doubles it, up to a limit.
     fn next_delay(&mut self) -> Duration {
         self.next_delay_up_to(self.timing.backoff_max)
     }
