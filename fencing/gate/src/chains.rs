@@ -477,10 +477,39 @@ fn check_destination(tagging: Tagging) -> Vec<Rule> {
 
 /// The rules for packets that are about to reach a socket or IPVS.
 fn input_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
+    match tagging {
+        Tagging::Off => direct_input_rules(),
+        Tagging::On => tagging_input_rules(usage),
+    }
+}
+
+/// The `input` rules while every VIP is held.
+fn direct_input_rules() -> Vec<Rule> {
     let table = Table::Inet;
     let mut rules = Vec::new();
 
-    if tagging == Tagging::On && !usage.is_empty(Set::NdTargets(Scope::Guarded)) {
+    for family in Family::ALL {
+        let destination = Field::Destination(family);
+        rules.push(rule![
+            destination.load(table),
+            is_in(Set::NoAccept(family).name()),
+            destination.is(table, Scope::Guarded),
+            jump(delivery_chain_name(family))
+        ]);
+    }
+
+    rules.extend(fence_services());
+    rules.extend(check_destination(Tagging::Off));
+
+    rules
+}
+
+/// The `input` rules while a VIP is idle.
+fn tagging_input_rules(usage: &Usage) -> Vec<Rule> {
+    let table = Table::Inet;
+    let mut rules = Vec::new();
+
+    if !usage.is_empty(Set::NdTargets(Scope::Guarded)) {
         rules.push(rule![
             is_family(table, Family::V6),
             has_icmpv6_type(ND_SOLICITATION),
@@ -489,26 +518,15 @@ fn input_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
     }
 
     for family in Family::ALL {
-        let destination = Field::Destination(family);
-        let may_be_refused = if tagging == Tagging::On {
-            Rule::new()
-        } else {
-            rule![destination.load(table), is_in(Set::NoAccept(family).name())]
-        };
         rules.push(rule![
-            may_be_refused,
-            destination.is(table, Scope::Guarded),
+            Field::Destination(family).is(table, Scope::Guarded),
             jump(delivery_chain_name(family))
         ]);
     }
 
     rules.extend(fence_services());
-
-    match tagging {
-        // IPVS forwards from this hook.
-        Tagging::On => rules.extend(Family::ALL.map(tag_source)),
-        Tagging::Off => rules.extend(check_destination(Tagging::Off)),
-    }
+    // IPVS forwards from this hook.
+    rules.extend(Family::ALL.map(tag_source));
 
     rules
 }
