@@ -11,6 +11,7 @@ use super::config::GateConfig;
 use super::devices::Devices;
 use super::dump::{self, TableInfo};
 use super::error::GateError;
+use super::flowtable;
 use super::lock::Lock;
 use super::netlink::{CommitError, NftSocket, Rejection, Request};
 use super::owner::OwnerSocket;
@@ -433,7 +434,8 @@ impl Gate {
     /// Call this after each [`Gate::arm`]. Most of the lease remains then, and a failover does not
     /// wait for the change.
     pub fn adapt(&mut self) -> Result<(), GateError> {
-        if self.find_devices()? != self.devices {
+        // Finding the devices can take a system call for each, and few hosts have a flowtable.
+        if self.involves_flowtables()? && self.find_devices()? != self.devices {
             self.attach_devices(&self.config.clone())?;
         }
 
@@ -455,6 +457,19 @@ impl Gate {
         }
 
         result
+    }
+
+    /// Whether the gate covers a flowtable, or the host has one that it could cover.
+    fn involves_flowtables(&mut self) -> Result<bool, GateError> {
+        if !self.features.egress {
+            return Ok(false);
+        }
+        if !self.devices.flow_ingress.is_empty() {
+            return Ok(true);
+        }
+
+        let flowtables = flowtable::list(&mut self.socket).map_err(read_error)?;
+        Ok(!flowtables.is_empty())
     }
 
     fn find_devices(&mut self) -> Result<Devices, GateError> {
