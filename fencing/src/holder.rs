@@ -848,7 +848,7 @@ impl Holder {
             return;
         };
 
-        if now.reached(deadline) {
+        if self.has_lapsed(now) {
             self.deferral
                 .on_lease_expired(now, self.identity.node, self.applied, &self.state);
         }
