@@ -355,7 +355,8 @@ impl Driver {
         apply_changes(&mut chitchat, changes);
 
         let mut facts = self.snapshot(&chitchat, &members, &connections);
-        if facts != *self.output.borrow() {
+        let has_new_facts = facts != *self.output.borrow();
+        if has_new_facts {
             self.mark_live_nodes(&mut facts);
         }
 
@@ -367,11 +368,9 @@ impl Driver {
         }
         drop(chitchat);
 
-        self.output.send_if_modified(|published| {
-            let changed = *published != facts;
-            *published = facts;
-            changed
-        });
+        if has_new_facts {
+            self.output.send_replace(facts);
+        }
 
         has_changed
     }
