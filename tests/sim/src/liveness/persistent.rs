@@ -79,10 +79,11 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
         &[Restarted],
     ]
     .concat();
-    let first_owners: Vec<_> = world
+    let foreign_groups: Vec<GroupName> = world
         .groups
         .iter()
-        .filter_map(|group| owner(world, group))
+        .filter(|group| owner(world, group) != Some(*holder))
+        .cloned()
         .collect();
     let first = if world.env.rng.bool() {
         &LOG_FAULTS[..]
@@ -124,12 +125,14 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
     }
     // The leader may grant the group of a failed node to a holder whose log fault it cannot have
     // noticed yet. Only a Fence frees that group again, and it ends the holder's other grants too.
-    let may_get_unusable_grant = faults.has(*holder, &LOG_FAULTS)
-        && first_owners
-            .iter()
-            .any(|node| faults.has(*node, &NODE_FAULTS));
+    let lost_new_grant = world
+        .checks
+        .releases
+        .iter()
+        .any(|release| release.holder == *holder && foreign_groups.contains(&release.group));
+    let had_unusable_grant = faults.has(*holder, &LOG_FAULTS) && lost_new_grant;
     let must_stay =
-        faults.may_serve(*holder) && !faults.includes(&[Restarted]) && !may_get_unusable_grant;
+        faults.may_serve(*holder) && !faults.includes(&[Restarted]) && !had_unusable_grant;
     if must_stay && owner != Some(*holder) {
         return world.env.fail(format!(
             "no needless failover: {group} left {holder} after {faults:?}"
