@@ -11,7 +11,6 @@ use crate::admin::status::maintenance::{Risk, check_drain, check_removal};
 use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
 use crate::admin::status::snapshot::Snapshot;
-use crate::checks::health::ServerDetail;
 use crate::cluster::admission::Admission;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
@@ -591,7 +590,7 @@ impl CommandHandler {
         node: &str,
         check: fn(&Status, &str) -> Result<(), Risk>,
     ) -> Result<(), AdminError> {
-        let status = self.collector.collect(ServerDetail::Counts).await;
+        let status = self.collector.collect().await;
         if !status.cluster.quorum {
             return Ok(());
         }

@@ -4,7 +4,7 @@
 //! failed services, and [`find_faults`] finds the instances that this director cannot serve.
 
 use super::inputs::RolloutInputs;
-use crate::checks::health::{NodeNames, ServerDetail, ServiceStatus};
+use crate::checks::health::ServiceStatus;
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::peer_links;
 use hamesh_config::{Config, TrackTarget, missing_interfaces};
@@ -131,7 +131,7 @@ fn service_starts_down(config: &Config, name: &str) -> bool {
 
 fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
     match &inputs.health {
-        Some(health) => health.status(&NodeNames::new(), ServerDetail::Counts),
+        Some(health) => health.status(),
         None => Vec::new(),
     }
 }

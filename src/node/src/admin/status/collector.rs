@@ -16,7 +16,7 @@ use crate::admin::status::report::{
 };
 use crate::checks::bfd::SessionStatus;
 use crate::checks::health::{
-    HealthChecker, HealthMonitor, NodeNames, ServerDetail, ServerQuery, ServicePage, ServiceStatus,
+    HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
 };
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::{LINK_STATES, VERSION};
@@ -37,6 +37,7 @@ use hamesh_state::command::{GroupDefinition, NodeId};
 use hamesh_state::state::{Grant, Member};
 use hamesh_state::voters;
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,10 +65,10 @@ pub struct StatusCollector {
 impl StatusCollector {
     /// Builds the status of the cluster as this node sees it.
     ///
-    /// With [`ServerDetail::Full`], this can occupy the calling thread for a long time.
-    pub async fn collect(&self, detail: ServerDetail) -> Status {
+    /// The real servers are only counted. [`Self::list_servers`] describes each of them.
+    pub async fn collect(&self) -> Status {
         let snapshot = self.snapshot().await;
-        let services = self.services(detail);
+        let services = self.services();
         let problems = self.collect_problems(&snapshot, &services);
         let builder = StatusBuilder::new(self, &snapshot, &problems);
 
@@ -101,7 +102,7 @@ impl StatusCollector {
     pub async fn explain(&self, vip: &str) -> Option<Explanation> {
         let snapshot = self.snapshot().await;
         let name = snapshot.vip_names().into_iter().find(|name| *name == vip)?;
-        let problems = self.collect_problems(&snapshot, &self.services(ServerDetail::Counts));
+        let problems = self.collect_problems(&snapshot, &self.services());
         let builder = StatusBuilder::new(self, &snapshot, &problems);
 
         Some(explain(
@@ -189,13 +190,29 @@ impl StatusCollector {
         }
     }
 
-    fn services(&self, detail: ServerDetail) -> Vec<ServiceStatus> {
+    /// Yields each of `services` again, with all its real servers. A service that a reload has
+    /// removed since is omitted.
+    ///
+    /// Each service is built on demand. A large table is therefore never in memory as a whole, and
+    /// the health checks continue between two services.
+    pub fn list_servers(&self, services: &[ServiceStatus]) -> impl Iterator<Item = ServiceStatus> {
         let names = self.node_names();
+        let idle_monitor = LazyCell::new(|| self.idle_monitor());
+
+        services
+            .iter()
+            .filter_map(move |service| match &self.health {
+                Some(health) => health.service_listing(&service.name, &names),
+                None => {
+                    idle_monitor.service_listing(&service.name, &names, &self.lvs.status().stats)
+                }
+            })
+    }
+
+    fn services(&self) -> Vec<ServiceStatus> {
         match &self.health {
-            Some(health) => health.status(&names, detail),
-            None => self
-                .idle_monitor()
-                .status(&names, &self.lvs.status().stats, detail),
+            Some(health) => health.status(),
+            None => self.idle_monitor().status(&self.lvs.status().stats),
         }
     }
 

@@ -11,6 +11,7 @@ mod ending;
 pub mod explain;
 #[cfg(test)]
 mod fixtures;
+pub(crate) mod full;
 pub mod host_check;
 pub(crate) mod maintenance;
 pub(crate) mod monitor;

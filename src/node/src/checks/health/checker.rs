@@ -1,7 +1,7 @@
 //! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to
 //! gossip and IPVS.
 
-use super::monitor::{Action, Event, HealthChange, HealthMonitor, ServerDetail};
+use super::monitor::{Action, Event, HealthChange, HealthMonitor};
 use super::peers::STALLED_KEY;
 use super::probe;
 use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
@@ -122,10 +122,16 @@ impl HealthChecker {
         })
     }
 
-    /// Returns the state of all services, including the IPVS counters.
-    pub fn status(&self, names: &NodeNames, detail: ServerDetail) -> Vec<ServiceStatus> {
+    /// See [`HealthMonitor::status`].
+    pub fn status(&self) -> Vec<ServiceStatus> {
         let stats = self.lvs.status().stats;
-        lock(&self.monitor).status(names, &stats, detail)
+        lock(&self.monitor).status(&stats)
+    }
+
+    /// See [`HealthMonitor::service_listing`].
+    pub fn service_listing(&self, name: &str, names: &NodeNames) -> Option<ServiceStatus> {
+        let stats = self.lvs.status().stats;
+        lock(&self.monitor).service_listing(name, names, &stats)
     }
 
     /// Returns the durations of the probes that this node has run.

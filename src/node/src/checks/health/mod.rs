@@ -41,7 +41,7 @@ mod watchdog;
 
 pub use checker::{CheckDurations, HealthChecker, HealthHandles};
 pub use hamesh_gossip::observation::WeightAdjustment;
-pub use monitor::{Action, Event, HealthChange, HealthMonitor, ServerDetail};
+pub use monitor::{Action, Event, HealthChange, HealthMonitor};
 pub use status::{
     NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,
     ServicePage, ServiceStatus,

@@ -112,15 +112,6 @@ pub struct HealthChange {
     pub reason: Option<String>,
 }
 
-/// How much a [`ServiceStatus`] contains about the real servers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServerDetail {
-    /// Only the number of servers in each state, which is much cheaper.
-    Counts,
-    /// Also the status of every server.
-    Full,
-}
-
 /// The health state of all services on one director.
 #[derive(Debug)]
 pub struct HealthMonitor {
@@ -1215,24 +1206,30 @@ impl HealthMonitor {
 
 /// Reports for the operator.
 impl HealthMonitor {
-    /// Returns the state of all services, with their counters taken from `stats`.
-    pub fn status(
+    /// Returns the state of all services, with their counters taken from `stats`. The real servers
+    /// are counted, but not listed.
+    pub fn status(&self, stats: &TableStats) -> Vec<ServiceStatus> {
+        self.catalog
+            .services()
+            .map(|service| self.service_status(service, Vec::new(), stats))
+            .collect()
+    }
+
+    /// Returns the service `name` with all its real servers in configuration order, or `None` if
+    /// there is no such service.
+    pub fn service_listing(
         &self,
+        name: &str,
         names: &NodeNames,
         stats: &TableStats,
-        detail: ServerDetail,
-    ) -> Vec<ServiceStatus> {
-        let service_status = |service| {
-            let listed = match detail {
-                ServerDetail::Counts => Vec::new(),
-                ServerDetail::Full => ServiceEntry::servers(service)
-                    .map(|server| self.server_status(service, server, names))
-                    .collect(),
-            };
-            self.service_status(service, listed, stats)
-        };
+    ) -> Option<ServiceStatus> {
+        let service = self.catalog.find_service(name)?;
+        let servers = service
+            .servers()
+            .map(|server| self.server_status(service, server, names))
+            .collect();
 
-        self.catalog.services().map(service_status).collect()
+        Some(self.service_status(service, servers, stats))
     }
 
     /// Returns the service `name` with the real servers that `query` selects, or `None` if there is

@@ -12,14 +12,16 @@ use bytes::Bytes;
 use exposition::Page;
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
-use hamesh_model::ipvs::Traffic;
+use hamesh_model::ipvs::{Connections, Traffic};
 use hamesh_state::command::Role;
 use hamesh_vrrp::router::StateKind;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 const MILLIS_PER_SECOND: f64 = 1000.0;
 
-pub(super) fn render(status: &Status) -> Bytes {
+/// `listings` yields the services of `status` with their real servers.
+pub(super) fn render(status: &Status, listings: impl Iterator<Item = ServiceStatus>) -> Bytes {
     let mut page = Page::default();
     add_node(&mut page, status);
     add_cluster(&mut page, status);
@@ -33,7 +35,7 @@ pub(super) fn render(status: &Status) -> Bytes {
     add_bfd_sessions(&mut page, status);
     add_services(&mut page, status);
     add_traffic(&mut page, status);
-    add_servers(&mut page, status);
+    add_servers(&mut page, status, listings);
 
     page.finish().into()
 }
@@ -517,12 +519,37 @@ fn add_traffic(page: &mut Page, status: &Status) {
     .add([], status.metrics.ipvs_repairs);
 }
 
-fn add_servers(page: &mut Page, status: &Status) {
-    let mut per_server = |name, help, value: fn(&ServerStatus) -> u32| {
+/// The part of a [`ServerStatus`] that the metrics need.
+struct ServerSample {
+    address: SocketAddr,
+    is_up: bool,
+    connections: Connections,
+}
+
+impl ServerSample {
+    fn new(server: &ServerStatus) -> Self {
+        Self {
+            address: server.address,
+            is_up: server.state != ServerState::Down,
+            connections: server.connections.unwrap_or_default(),
+        }
+    }
+}
+
+fn add_servers(page: &mut Page, status: &Status, listings: impl Iterator<Item = ServiceStatus>) {
+    let mut services = Vec::new();
+    if !checked_services(status).is_empty() {
+        for service in listings {
+            let servers: Vec<_> = service.servers.iter().map(ServerSample::new).collect();
+            services.push((service.name, servers));
+        }
+    }
+
+    let mut per_server = |name, help, value: fn(&ServerSample) -> u32| {
         let mut family = page.gauge(name, ["service", "server"], help);
-        for service in checked_services(status) {
-            for server in &service.servers {
-                family.add([&service.name, &server.address], value(server));
+        for (service, servers) in &services {
+            for server in servers {
+                family.add([service, &server.address], value(server));
             }
         }
     };
@@ -530,19 +557,19 @@ fn add_servers(page: &mut Page, status: &Status) {
     per_server(
         "hamesh_server_up",
         "0 if the real server is down, otherwise 1.",
-        |server| (server.state != ServerState::Down).into(),
+        |server| server.is_up.into(),
     );
 
     per_server(
         "hamesh_server_active_connections",
         "Active IPVS connections.",
-        |server| server.connections.unwrap_or_default().active,
+        |server| server.connections.active,
     );
 
     per_server(
         "hamesh_server_inactive_connections",
         "Inactive IPVS connections.",
-        |server| server.connections.unwrap_or_default().inactive,
+        |server| server.connections.inactive,
     );
 
     let mut durations = page.histogram(

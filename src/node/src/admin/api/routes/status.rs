@@ -9,8 +9,9 @@ use super::context::{Api, NoParameters};
 use crate::admin::api::error::{ApiError, NotFound};
 use crate::admin::api::metrics;
 use crate::admin::status::explain::Explanation;
+use crate::admin::status::full::FullStatus;
 use crate::admin::status::report::Status;
-use crate::checks::health::{ServerDetail, ServerQuery, ServerState, ServicePage};
+use crate::checks::health::{ServerQuery, ServerState, ServicePage};
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
@@ -41,12 +42,14 @@ pub(super) async fn get_status(
     State(api): State<Api>,
     Query(parameters): Query<StatusParameters>,
 ) -> Result<Response, ApiError> {
-    let (detail, renderer) = match parameters.servers {
-        Some(true) | None => (ServerDetail::Full, api.listings),
-        Some(false) => (ServerDetail::Counts, api.summaries),
-    };
-    let collect = async move { Ok(api.collector.collect(detail).await) };
-    renderer.json("status".to_owned(), collect).await
+    let key = "status".to_owned();
+    if parameters.servers == Some(false) {
+        let collect = async move { Ok(api.collector.collect().await) };
+        return api.summaries.json(key, collect).await;
+    }
+
+    let collect = async move { Ok(FullStatus::collect(api.collector).await) };
+    api.listings.json(key, collect).await
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -149,8 +152,9 @@ pub(super) async fn get_metrics(
     _: Query<NoParameters>,
 ) -> Result<Response, ApiError> {
     let render = async move {
-        let status = api.collector.collect(ServerDetail::Full).await;
-        Ok(metrics::render(&status).into())
+        let status = api.collector.collect().await;
+        let listings = api.collector.list_servers(&status.services);
+        Ok(metrics::render(&status, listings).into())
     };
     api.listings
         .respond(

@@ -211,10 +211,14 @@ impl Cluster {
     /// Servers are numbered from 1.
     fn server_status(&self, node: u64, server: usize) -> ServerStatus {
         let names = (1..=9).map(|id| (NodeId(id), format!("lb{id}"))).collect();
-        self.monitors[&NodeId(node)].status(&names, &BTreeMap::new(), ServerDetail::Full)[0].servers
-            [server - 1]
-            .clone()
+        list_servers(&self.monitors[&NodeId(node)], &names).remove(server - 1)
     }
+}
+
+/// The status of each server of the service `web`.
+fn list_servers(monitor: &HealthMonitor, names: &NodeNames) -> Vec<ServerStatus> {
+    let listing = monitor.service_listing("web", names, &BTreeMap::new());
+    listing.unwrap().servers
 }
 
 #[test]
@@ -662,15 +666,8 @@ fn drained_server_is_removed_after_timeout() {
     assert_eq!(cluster.weight(1, 2), Some(0));
     cluster.run_for(2 * SECOND, |_, _| true);
     assert_eq!(cluster.weight(1, 2), None, "the drain timeout has passed");
-    let status = cluster.monitors[&NodeId(1)].status(
-        &NodeNames::new(),
-        &BTreeMap::new(),
-        ServerDetail::Full,
-    );
-    assert_eq!(
-        status[0].servers[1].admin_override.as_deref(),
-        Some("drained")
-    );
+    let servers = list_servers(&cluster.monitors[&NodeId(1)], &NodeNames::new());
+    assert_eq!(servers[1].admin_override.as_deref(), Some("drained"));
     cluster.event(NodeId(1), Event::Overrides(Overrides::new()), &|_, _| true);
     assert_eq!(cluster.weight(1, 2), Some(1));
 }
@@ -828,8 +825,7 @@ fn status_lists_result_of_each_director() {
     let mut cluster = Cluster::new(3, 2, 0);
     cluster.run_for(6 * SECOND, |node, server| node != NodeId(1) || server != 2);
     let names = [(NodeId(1), "lb1".to_owned()), (NodeId(2), "lb2".to_owned())].into();
-    let status = cluster.monitors[&NodeId(1)].status(&names, &BTreeMap::new(), ServerDetail::Full);
-    let server = &status[0].servers[1];
+    let server = &list_servers(&cluster.monitors[&NodeId(1)], &names)[1];
     assert_eq!(
         (server.state, server.reason.as_deref()),
         (ServerState::Down, Some("refused"))
@@ -905,8 +901,7 @@ fn bfd_result_applies_immediately_without_probe() {
     );
     handle(&mut monitor, 10, session("one", true));
     assert_eq!(handle(&mut monitor, 500, session("two", false)), 1);
-    let status =
-        &monitor.status(&NodeNames::new(), &BTreeMap::new(), ServerDetail::Full)[0].servers;
+    let status = list_servers(&monitor, &NodeNames::new());
     assert_eq!(
         (status[0].state, status[1].state),
         (ServerState::Up, ServerState::Down)
@@ -995,9 +990,7 @@ fn page_lists_failed_servers_first_and_counts_all() {
         NodeNames::new(),
         BTreeMap::new(),
     );
-    let summary = monitor
-        .status(&names, &stats, ServerDetail::Counts)
-        .remove(0);
+    let summary = monitor.status(&stats).remove(0);
     assert_eq!(
         (
             summary.servers.len(),
