@@ -933,8 +933,8 @@ impl Grantor {
         self.state.held_by(sid).all(has_standby) || self.state.held_by(sid).any(is_unreachable)
     }
 
-    /// The earliest time at which a session may become stale, idle, due for a query or ready to
-    /// expire.
+    /// The earliest time at which a session may become stale, idle, due for a query or a retry, or
+    /// ready to expire.
     ///
     /// The grantor only learns of renewals through ticks, so it polls while a session is stale or
     /// has yet to act on a grant.
@@ -972,6 +972,11 @@ impl Grantor {
                 }
                 for report in suspect.reports.values() {
                     timers.push(report.at + session.promise.saturating_sub(report.value.idle_time));
+                }
+
+                // The polling of a stale session already covers its retries.
+                if !is_stale && let Some(at) = suspect.retry.proposed_at {
+                    timers.push(at + suspect.retry.interval);
                 }
             }
         }

@@ -187,6 +187,21 @@ impl Driver {
         }
     }
 
+    /// Performs `step`, and checks the deadline after each of the following `intervals`.
+    fn run(&mut self, step: Step, director: usize, intervals: u32) {
+        self.apply(step, director);
+        for _ in 0..intervals {
+            self.advance();
+
+            let wait = self.time_to_deadline();
+            assert!(!wait.is_zero(), "the deadline stays in the past");
+            assert!(
+                wait <= LAG_CHECK_INTERVAL || !self.has_pending_work(),
+                "a deadline is missing"
+            );
+        }
+    }
+
     fn time_to_deadline(&self) -> Duration {
         let now = self.fixture.now;
         self.fixture
@@ -227,20 +242,27 @@ fn healthy_cluster_needs_at_most_one_tick_per_renewal_interval() {
     assert_eq!(driver.proposals, []);
 }
 
+#[test]
+fn expire_of_a_session_that_is_not_stale_is_retried_in_time() {
+    let mut driver = Driver::new();
+
+    // The session renews once more before its Fence commits, and its Expire then stays pending.
+    driver.run(Step::ToggleRenewals, 2, 45);
+    driver.run(Step::Commit, 0, 115);
+    driver.run(Step::ToggleRenewals, 2, 1);
+    for intervals in [35, 33, 69] {
+        driver.run(Step::Commit, 0, intervals);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn pending_work_has_a_deadline_that_advances(steps in prop::collection::vec((step(), 0..3usize, 0..120), 25)) {
+    fn pending_work_has_a_deadline_that_advances(steps in prop::collection::vec((step(), 0..3usize, 0..120u32), 25)) {
         let mut driver = Driver::new();
         for (step, director, intervals) in steps {
-            driver.apply(step, director);
-            for _ in 0..intervals {
-                driver.advance();
-                let wait = driver.time_to_deadline();
-                prop_assert!(!wait.is_zero(), "the deadline stays in the past");
-                prop_assert!(wait <= LAG_CHECK_INTERVAL || !driver.has_pending_work(), "a deadline is missing");
-            }
+            driver.run(step, director, intervals);
         }
     }
 }
