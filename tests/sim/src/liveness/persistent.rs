@@ -11,6 +11,7 @@ use hamesh_fencing::placement::LanReachability;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{Command, GroupName, NodeId};
 use hamesh_vrrp::LegacyPeers;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Longer than any schedule.
@@ -79,11 +80,10 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
         &[Restarted],
     ]
     .concat();
-    let foreign_groups: Vec<GroupName> = world
+    let first_owners: BTreeMap<GroupName, NodeId> = world
         .groups
         .iter()
-        .filter(|group| owner(world, group) != Some(*holder))
-        .cloned()
+        .filter_map(|group| Some((group.clone(), owner(world, group)?)))
         .collect();
     let first = if world.env.rng.bool() {
         &LOG_FAULTS[..]
@@ -125,11 +125,16 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
     }
     // The leader may grant the group of a failed node to a holder whose log fault it cannot have
     // noticed yet. Only a Fence frees that group again, and it ends the holder's other grants too.
+    let is_from_failed_node = |group: &GroupName| {
+        first_owners
+            .get(group)
+            .is_some_and(|node| node != holder && faults.has(*node, &NODE_FAULTS))
+    };
     let lost_new_grant = world
         .checks
         .releases
         .iter()
-        .any(|release| release.holder == *holder && foreign_groups.contains(&release.group));
+        .any(|release| release.holder == *holder && is_from_failed_node(&release.group));
     let had_unusable_grant = faults.has(*holder, &LOG_FAULTS) && lost_new_grant;
     let must_stay =
         faults.may_serve(*holder) && !faults.includes(&[Restarted]) && !had_unusable_grant;
