@@ -504,7 +504,7 @@ fn direct_input_rules() -> Vec<Rule> {
     rules
 }
 
-/// The `input` rules while a VIP is idle.
+/// The `input` rules while at least one configured VIP is not held.
 fn tagging_input_rules(usage: &Usage) -> Vec<Rule> {
     let table = Table::Inet;
     let mut rules = Vec::new();

@@ -20,7 +20,8 @@ use std::time::Duration;
 /// holder.
 const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_QUERY_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval is the time waited so far divided by this value, within the bounds above.
+/// Queries become rarer while the answer is outstanding: the time between two is the time since
+/// the first divided by this value, from [`MIN_QUERY_INTERVAL`] to [`MAX_QUERY_INTERVAL`].
 const QUERY_INTERVAL_DIVISOR: u32 = 8;
 
 /// One list of holder actions in the course of being performed.
@@ -102,7 +103,7 @@ pub(super) struct Leases {
     tick_at: Option<LeaseInstant>,
     /// When to query the voters about the holders of other groups.
     query_at: Option<LeaseInstant>,
-    /// The last call of [`Self::schedule_holder_query`], from which the interval grows.
+    /// When the current series of such queries began. See [`QUERY_INTERVAL_DIVISOR`].
     query_requested_at: LeaseInstant,
 }
 

@@ -58,7 +58,7 @@ impl Serialize for FullStatus {
     }
 }
 
-/// The `services` of a [`FullStatus`].
+/// Serialises the `services` array of a [`FullStatus`], reading one service at a time.
 struct Services<'a>(&'a FullStatus);
 
 impl Serialize for Services<'_> {
