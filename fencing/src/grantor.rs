@@ -225,6 +225,11 @@ impl Retry {
             .is_none_or(|at| now.since(at) >= self.interval)
     }
 
+    /// When the next attempt is allowed. `None` before the first one.
+    fn due_at(self) -> Option<LeaseInstant> {
+        Some(self.proposed_at? + self.interval)
+    }
+
     fn attempted(self, now: LeaseInstant) -> Self {
         Self {
             proposed_at: Some(now),
@@ -253,7 +258,6 @@ struct GroupTimers {
 impl GroupTimers {
     fn expiry_times(&self) -> impl Iterator<Item = LeaseInstant> {
         let timers = [
-            (self.retry.proposed_at, self.retry.interval),
             (self.transfer_proposed_at, TRANSFER_RETRY_INTERVAL),
             (self.preemptor.map(|preemptor| preemptor.at), PREEMPT_DELAY),
             (self.lan_transfer_at, LAN_TRANSFER_INTERVAL),
@@ -261,6 +265,7 @@ impl GroupTimers {
         timers
             .into_iter()
             .filter_map(|(start, duration)| Some(start? + duration))
+            .chain(self.retry.due_at())
     }
 
     /// Records when this leader first saw the group's current holder and successor.
@@ -973,11 +978,7 @@ impl Grantor {
                 for report in suspect.reports.values() {
                     timers.push(report.at + session.promise.saturating_sub(report.value.idle_time));
                 }
-
-                // The polling of a stale session already covers its retries.
-                if !is_stale && let Some(at) = suspect.retry.proposed_at {
-                    timers.push(at + suspect.retry.interval);
-                }
+                timers.extend(suspect.retry.due_at());
             }
         }
 
