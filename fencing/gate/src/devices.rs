@@ -1,7 +1,7 @@
 //! The network devices that the base chains of the `netdev` table are attached to.
 
 use super::config::GateConfig;
-use super::flowtable;
+use super::flowtable::{self, Flowtable};
 use super::netlink::NftSocket;
 use super::table::KernelFeatures;
 use std::collections::BTreeSet;
@@ -36,6 +36,35 @@ impl Devices {
         }
 
         let flowtables = flowtable::list(socket)?;
+        Ok(Self::select(socket, config, features, flowtables))
+    }
+
+    /// Whether a change to the host's flowtables requires other devices than these.
+    pub(super) fn lag_behind_flowtables(
+        &self,
+        socket: &mut NftSocket,
+        config: &GateConfig,
+        features: KernelFeatures,
+    ) -> io::Result<bool> {
+        if !features.egress {
+            return Ok(false);
+        }
+
+        // Selecting the devices can take a system call for each, and few hosts have a flowtable.
+        let flowtables = flowtable::list(socket)?;
+        if flowtables.is_empty() && self.flow_ingress.is_empty() {
+            return Ok(false);
+        }
+
+        Ok(*self != Self::select(socket, config, features, flowtables))
+    }
+
+    fn select(
+        socket: &NftSocket,
+        config: &GateConfig,
+        features: KernelFeatures,
+        flowtables: Vec<Flowtable>,
+    ) -> Self {
         let attachable = |names: BTreeSet<String>| {
             let mut names = without_overlaps(&names);
             names.retain(|name| {
@@ -61,12 +90,12 @@ impl Devices {
             .map(|name| socket.interface_index(name))
             .collect();
 
-        Ok(Self {
+        Self {
             egress,
             flow_ingress,
             flow_egress,
             flow_indexes,
-        })
+        }
     }
 }
 

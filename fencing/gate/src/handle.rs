@@ -11,7 +11,6 @@ use super::config::GateConfig;
 use super::devices::Devices;
 use super::dump::{self, TableInfo};
 use super::error::GateError;
-use super::flowtable;
 use super::lock::Lock;
 use super::netlink::{CommitError, NftSocket, Rejection, Request};
 use super::owner::OwnerSocket;
@@ -434,8 +433,11 @@ impl Gate {
     /// Call this after each [`Gate::arm`]. Most of the lease remains then, and a failover does not
     /// wait for the change.
     pub fn adapt(&mut self) -> Result<(), GateError> {
-        // Finding the devices can take a system call for each, and few hosts have a flowtable.
-        if self.involves_flowtables()? && self.find_devices()? != self.devices {
+        let lags = self
+            .devices
+            .lag_behind_flowtables(&mut self.socket, &self.config, self.features)
+            .map_err(read_error)?;
+        if lags {
             self.attach_devices(&self.config.clone())?;
         }
 
@@ -457,23 +459,6 @@ impl Gate {
         }
 
         result
-    }
-
-    /// Whether the gate covers a flowtable, or the host has one that it could cover.
-    fn involves_flowtables(&mut self) -> Result<bool, GateError> {
-        if !self.features.egress {
-            return Ok(false);
-        }
-        if !self.devices.flow_ingress.is_empty() {
-            return Ok(true);
-        }
-
-        let flowtables = flowtable::list(&mut self.socket).map_err(read_error)?;
-        Ok(!flowtables.is_empty())
-    }
-
-    fn find_devices(&mut self) -> Result<Devices, GateError> {
-        Devices::find(&mut self.socket, &self.config, self.features).map_err(read_error)
     }
 }
 
@@ -659,7 +644,8 @@ impl Gate {
     /// # Errors
     /// As [`Gate::arm`].
     pub fn repair(&mut self) -> Result<(), GateError> {
-        self.devices = self.find_devices()?;
+        self.devices =
+            Devices::find(&mut self.socket, &self.config, self.features).map_err(read_error)?;
         self.update_template();
         let requests = self.repair_requests();
 
