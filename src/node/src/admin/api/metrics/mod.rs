@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 
 const MILLIS_PER_SECOND: f64 = 1000.0;
 
-/// `listings` yields the services of `status` with their real servers.
+/// `listings` yields the [`checked_services`] of `status` with their real servers.
 pub(super) fn render(status: &Status, listings: impl Iterator<Item = ServiceStatus>) -> Bytes {
     let mut page = Page::default();
     add_node(&mut page, status);
@@ -538,11 +538,9 @@ impl ServerSample {
 
 fn add_servers(page: &mut Page, status: &Status, listings: impl Iterator<Item = ServiceStatus>) {
     let mut services = Vec::new();
-    if !checked_services(status).is_empty() {
-        for service in listings {
-            let servers: Vec<_> = service.servers.iter().map(ServerSample::new).collect();
-            services.push((service.name, servers));
-        }
+    for service in listings {
+        let servers: Vec<_> = service.servers.iter().map(ServerSample::new).collect();
+        services.push((service.name, servers));
     }
 
     let mut per_server = |name, help, value: fn(&ServerSample) -> u32| {
@@ -587,7 +585,7 @@ fn local_node(status: &Status) -> Option<&NodeStatus> {
 }
 
 /// The services to report. A witness has none: it runs no checks, so all servers would seem up.
-fn checked_services(status: &Status) -> &[ServiceStatus] {
+pub(super) fn checked_services(status: &Status) -> &[ServiceStatus] {
     if local_node(status).is_some_and(|node| node.role == Role::Director) {
         &status.services
     } else {

@@ -153,7 +153,8 @@ pub(super) async fn get_metrics(
 ) -> Result<Response, ApiError> {
     let render = async move {
         let status = api.collector.collect().await;
-        let listings = api.collector.list_servers(&status.services);
+        let services = metrics::checked_services(&status);
+        let listings = api.collector.list_servers(services);
         Ok(metrics::render(&status, listings).into())
     };
     api.listings
