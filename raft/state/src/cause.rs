@@ -85,6 +85,8 @@ pub enum Fault {
     Tracker,
     /// The health checks of the instance's services have no result yet.
     ServicesPending,
+    /// An operator has stopped `keepalived.service`, which stands for this director.
+    OutOfService,
 }
 
 /// Why the leader fenced a session.

@@ -5,6 +5,7 @@
 use crate::address::MeshAddress;
 use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::FormatLevel;
+use crate::pool::PoolChange;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
@@ -213,13 +214,48 @@ pub struct GroupDefinition {
     pub vrid: u8,
     /// The VIPs, sorted.
     pub addresses: Vec<IpAddr>,
+    /// The links of the link-local VIPs that other groups have on other links, sorted. The group
+    /// claims any other VIP on all links.
+    pub zones: Vec<Zone>,
+}
+
+/// A link-local IPv6 address on one link (RFC 4007 section 6).
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("{address}%{interface}")]
+pub struct Zone {
+    /// The address.
+    pub address: IpAddr,
+    /// Identifies the link. It must have this name on all directors.
+    pub interface: String,
 }
 
 impl GroupDefinition {
+    /// The links to which `address` is limited. There are none if it is claimed on all links.
+    pub fn zones_of(&self, address: IpAddr) -> impl Iterator<Item = &Zone> {
+        self.zones
+            .iter()
+            .filter(move |zone| zone.address == address)
+    }
+
+    /// Whether `address` is limited to some links.
+    pub fn is_zoned(&self, address: IpAddr) -> bool {
+        self.zones_of(address).next().is_some()
+    }
+
+    /// Whether both groups limit `address` to some links, and have none of them in common.
+    pub fn is_on_other_links(&self, other: &Self, address: IpAddr) -> bool {
+        self.is_zoned(address)
+            && other.is_zoned(address)
+            && self
+                .zones_of(address)
+                .all(|zone| !other.zones.contains(zone))
+    }
+
     /// Whether this is the same virtual router with at least the same addresses.
     pub fn covers(&self, other: &Self) -> bool {
         self.family == other.family
             && self.vrid == other.vrid
+            && other.zones.iter().all(|zone| self.zones.contains(zone))
             && other
                 .addresses
                 .iter()
@@ -452,6 +488,15 @@ pub enum Command {
     /// Makes all nodes write their files at this level, which ends the possibility of a downgrade.
     /// Never lowers it.
     RaiseFormatLevel(FormatLevel),
+    /// Changes the real servers of a service.
+    ChangePool {
+        /// The name of the service in the configuration.
+        service: String,
+        change: PoolChange,
+    },
+    /// Stores the key of the [approvals](crate::pool::Approval), encrypted for the holders of the
+    /// next CA's key.
+    AddSealedKey(Vec<u8>),
 }
 
 /// The candidacy for one group in a [`Command::DeclareCandidacy`].

@@ -19,6 +19,7 @@ pub mod leader_contact;
 pub mod log_status;
 pub mod membership;
 pub mod paths;
+pub mod pool;
 pub mod state;
 mod timing;
 mod view;

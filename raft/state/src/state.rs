@@ -14,6 +14,7 @@ mod invitations;
 mod members;
 mod releases;
 mod revisions;
+mod servers;
 mod sessions;
 mod types;
 

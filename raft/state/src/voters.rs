@@ -384,6 +384,7 @@ mod tests {
             family: Family::V4,
             vrid: 1,
             addresses,
+            zones: Vec::new(),
         };
         let declare = Command::DeclareCandidacy {
             sid,

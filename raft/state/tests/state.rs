@@ -60,6 +60,7 @@ fn candidate(sid: SessionId, group: &str, addresses: &[u8]) -> Command {
         family: Family::V4,
         vrid: 51,
         addresses,
+        zones: Vec::new(),
     };
     Command::DeclareCandidacy {
         sid,

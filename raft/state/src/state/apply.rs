@@ -1,9 +1,7 @@
 //! Dispatches each command to the method that applies it.
 
-use super::error::Result;
 use super::types::{Invitation, Session, State};
-use crate::command::{Command, Leadership, Outcome, RealServerOverride, SessionId};
-use std::net::SocketAddr;
+use crate::command::{Command, Leadership, Outcome, SessionId};
 
 impl State {
     /// Applies the command that `leadership` appended at log index `index`.
@@ -119,6 +117,11 @@ impl State {
                 self.raised_level = self.raised_level.max(*level);
                 Ok(Outcome::Done)
             }
+            Command::ChangePool { service, change } => self.change_pool(service, change, index),
+            Command::AddSealedKey(key) => {
+                self.add_sealed_key(key);
+                Ok(Outcome::Done)
+            }
         };
 
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
@@ -134,21 +137,5 @@ impl State {
             state.apply(index, leadership, command);
         }
         state
-    }
-
-    /// Any service name is accepted, because the configuration is not part of the state.
-    fn override_real_server(
-        &mut self,
-        service: &str,
-        server: SocketAddr,
-        setting: Option<RealServerOverride>,
-    ) -> Result {
-        let key = (service.to_owned(), server);
-        match setting {
-            Some(setting) => self.server_overrides.insert(key, setting),
-            None => self.server_overrides.remove(&key),
-        };
-
-        Ok(Outcome::Done)
     }
 }

@@ -22,7 +22,7 @@ impl State {
         group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
     ) -> Option<CommandError> {
         match self.check_candidacy(group, sid) {
-            Ok(candidate) => address_conflict(group, &candidate.definition, group_holding),
+            Ok(candidate) => self.address_conflict(group, &candidate.definition, group_holding),
             Err(error) => Some(error),
         }
     }
@@ -156,24 +156,46 @@ impl State {
             group: group.to_owned(),
         }
     }
-}
 
-/// Finds an address of `definition` that is held in a group that cannot share it with `group`.
-pub(super) fn address_conflict<'a>(
-    group: &str,
-    definition: &GroupDefinition,
-    group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
-) -> Option<CommandError> {
-    for &address in &definition.addresses {
-        if let Some(other) = group_holding(address)
-            && !may_share_addresses(group, other)
-        {
-            return Some(CommandError::AddressHeld {
+    /// Finds an address of `definition` that is held in a group that cannot share it with `group`.
+    pub(super) fn address_conflict<'a>(
+        &'a self,
+        group: &str,
+        definition: &GroupDefinition,
+        group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
+    ) -> Option<CommandError> {
+        definition.addresses.iter().find_map(|&address| {
+            let holder = group_holding(address)?;
+            let other = self.find_rival(group, definition, address, holder)?;
+            Some(CommandError::AddressHeld {
                 address,
                 group: other.clone(),
-            });
-        }
+            })
+        })
     }
 
-    None
+    /// Returns a group that keeps `group` from holding `address` with `definition`.
+    ///
+    /// `holder` is any group that holds the address, as in [`Self::held_addresses`].
+    pub fn find_rival<'a>(
+        &'a self,
+        group: &str,
+        definition: &GroupDefinition,
+        address: IpAddr,
+        holder: &'a GroupName,
+    ) -> Option<&'a GroupName> {
+        let may_have_other_holders = self
+            .holder(holder)
+            .is_some_and(|grant| grant.definition.is_zoned(address));
+        if !may_have_other_holders {
+            return (!may_share_addresses(group, holder)).then_some(holder);
+        }
+
+        let (rival, _) = self.holders().find(|(name, grant)| {
+            *name != group
+                && grant.definition.addresses.contains(&address)
+                && !grant.definition.is_on_other_links(definition, address)
+        })?;
+        Some(rival)
+    }
 }

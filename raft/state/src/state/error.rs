@@ -1,6 +1,7 @@
 //! The reasons for refusing a command.
 
 use crate::command::{FencingToken, GroupName, Outcome, Role};
+use crate::pool::PoolFull;
 use std::net::IpAddr;
 
 pub(super) type Result<T = Outcome> = std::result::Result<T, CommandError>;
@@ -106,4 +107,6 @@ pub enum CommandError {
     RevisionNotPending(u64),
     #[error("{node} is the only member")]
     LastMember { node: String },
+    #[error(transparent)]
+    PoolFull(#[from] PoolFull),
 }

@@ -1,6 +1,5 @@
 //! Granting, amending, transferring and releasing a group.
 
-use super::eligibility::address_conflict;
 use super::error::{CommandError, Result, apply_each};
 use super::groups::remove_candidate;
 use super::types::{Grant, Group, State};
@@ -88,7 +87,8 @@ impl State {
         definition: &GroupDefinition,
         index: u64,
     ) -> Result {
-        let conflict = address_conflict(name, definition, |address| self.group_holding(address));
+        let conflict =
+            self.address_conflict(name, definition, |address| self.group_holding(address));
         if let Some(error) = conflict {
             return Err(error);
         }

@@ -80,7 +80,7 @@ impl State {
         grantees
     }
 
-    fn holders(&self) -> impl Iterator<Item = (&GroupName, &Grant)> {
+    pub(super) fn holders(&self) -> impl Iterator<Item = (&GroupName, &Grant)> {
         self.groups
             .iter()
             .filter_map(|(name, group)| Some((name, group.holder.as_ref()?)))
@@ -94,8 +94,8 @@ impl State {
             .count()
     }
 
-    /// Maps each held address to its group. For an anycast address, that is any of the groups that
-    /// hold it.
+    /// Maps each held address to its group. For an anycast address, or a link-local one on several
+    /// links, that is any of the groups that hold it.
     pub fn held_addresses(&self) -> BTreeMap<IpAddr, &GroupName> {
         self.holders()
             .flat_map(|(name, holder)| {

@@ -108,6 +108,7 @@ impl Log {
             family: Family::V4,
             vrid: 1,
             addresses,
+            zones: Vec::new(),
         };
         self.apply(&Command::DeclareCandidacy {
             sid,

@@ -9,6 +9,7 @@ use crate::command::{
     ClusterEpoch, ClusterId, FencingToken, GateId, GroupDefinition, GroupName, InvitationId,
     LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, WallTime,
 };
+use crate::pool::Pool;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -33,6 +34,10 @@ pub struct State {
     pub groups: BTreeMap<GroupName, Arc<Group>>,
     /// Operator overrides, by service name and real server address.
     pub server_overrides: BTreeMap<(String, SocketAddr), RealServerOverride>,
+    /// The changes to the configured real servers, by service name. No pool is empty.
+    pub pools: BTreeMap<String, Arc<Pool>>,
+    /// The values of the last few [`Command::AddSealedKey`]s, oldest first.
+    pub sealed_keys: Vec<Vec<u8>>,
     /// The recent versions of the replicated `cluster.toml`.
     pub revisions: Revisions,
     /// The tie-breaker that the operator has chosen. It has an effect only in a pair.

@@ -212,6 +212,15 @@ impl Authority {
         secret
     }
 
+    /// Derives a secret for the purpose `label`, which all directors share until a CA rotation.
+    pub fn derive_secret(&self, label: &str) -> [u8; 32] {
+        let tag = ring::hmac::sign(&self.key.derive(label), &[]);
+
+        let mut secret = [0; 32];
+        secret.copy_from_slice(tag.as_ref());
+        secret
+    }
+
     /// Verifies a signing request (PKCS #10, DER) and issues a certificate for `node`.
     ///
     /// Only the public key is taken from the request.

@@ -1,0 +1,62 @@
+//! The overrides and the pools of real servers.
+//!
+//! Any service name is accepted, because the configuration is not part of the state.
+
+use super::error::Result;
+use super::types::State;
+use crate::command::{Outcome, RealServerOverride};
+use crate::pool::PoolChange;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// Directors can be left with different CAs by this many interrupted rotations in a row.
+const MAX_SEALED_KEYS: usize = 16;
+
+impl State {
+    pub(super) fn override_real_server(
+        &mut self,
+        service: &str,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result {
+        let key = (service.to_owned(), server);
+        match setting {
+            Some(setting) => self.server_overrides.insert(key, setting),
+            None => self.server_overrides.remove(&key),
+        };
+
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn change_pool(&mut self, service: &str, change: &PoolChange, index: u64) -> Result {
+        let mut pool = self.pools.get(service).cloned().unwrap_or_default();
+        Arc::make_mut(&mut pool).apply(change, index)?;
+
+        // Another machine may get the address of a server that is gone.
+        if let PoolChange::FinishDrain {
+            server,
+            is_configured,
+            ..
+        } = *change
+            && !pool.draining.contains_key(&server)
+            && !pool.is_in_use(server, is_configured)
+        {
+            self.server_overrides.remove(&(service.to_owned(), server));
+        }
+
+        if pool.is_empty() {
+            self.pools.remove(service);
+        } else {
+            self.pools.insert(service.to_owned(), pool);
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn add_sealed_key(&mut self, key: &[u8]) {
+        self.sealed_keys.retain(|known| known != key);
+        if self.sealed_keys.len() == MAX_SEALED_KEYS {
+            self.sealed_keys.remove(0);
+        }
+        self.sealed_keys.push(key.to_vec());
+    }
+}
