@@ -239,11 +239,13 @@ fn measure_updates() -> Result<()> {
                     family: Family::V4,
                     vrid: 51,
                     addresses: v4.collect(),
+                    zones: Vec::new(),
                 },
                 GroupDefinition {
                     family: Family::V6,
                     vrid: 51,
                     addresses: v6.map(IpAddr::V6).collect(),
+                    zones: Vec::new(),
                 },
             ];
             let mut gate = Gate::acquire()?.install(

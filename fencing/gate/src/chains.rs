@@ -22,6 +22,9 @@
 //! The `arp` and `inet` tables match on every interface, because Linux answers for an address on
 //! all of them. The `netdev` table covers packet sockets and flowtables, which bypass the other two.
 //!
+//! Several groups can have one link-local address, each in its own *zone*, which is a link. Such an
+//! address counts as held while any of its groups is, and further rules close its idle zones.
+//!
 //! # Address translation
 //!
 //! A host must not translate an idle VIP, but it must still route and bridge the
@@ -124,6 +127,8 @@ const ND_ADVERTISEMENT: u8 = 136;
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
+/// The `meta pkttype` of a frame for this host's MAC address.
+const PACKET_HOST: u8 = 0;
 const NFPROTO_IPV4: u8 = 2;
 const NFPROTO_IPV6: u8 = 10;
 
@@ -333,6 +338,18 @@ impl Field {
         ]
     }
 
+    /// Drops the packet if this field has a link-local VIP whose zone on `interface` is idle.
+    fn fence_zone(self, table: Table, interface: MetaKey) -> Rule {
+        let zone = || rule![self.load(table), append_meta(Family::V6, interface)];
+        rule![
+            zone(),
+            is_in(Set::Zones(Scope::Guarded).name()),
+            zone(),
+            is_not_in(Set::Zones(Scope::Held).name()),
+            drop_packet()
+        ]
+    }
+
     /// Stores the [`DESTINATION_TAG`] of the VIP in this field.
     fn tag(self, table: Table, family: Family) -> Rule {
         rule![
@@ -419,7 +436,13 @@ pub(super) fn inet_base_chains(usage: &Usage, tagging: Tagging) -> Vec<Chain> {
     const OUTPUT: u32 = 3;
     const POSTROUTING: u32 = 4;
 
-    let mut prerouting = vec![Field::InputDevice.fence(Table::Inet)];
+    // A bridge must still pass the frames for the zone's holder.
+    let to_idle_zone = rule![
+        meta(MetaKey::PacketType),
+        equal(&[PACKET_HOST]),
+        Field::Destination(Family::V6).fence_zone(Table::Inet, MetaKey::Iifname)
+    ];
+    let mut prerouting = vec![Field::InputDevice.fence(Table::Inet), to_idle_zone];
     prerouting.extend(check_destination(tagging));
 
     let mut chains = vec![
@@ -545,6 +568,7 @@ fn output_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
     if usage.guard_mode {
         rules.extend(record_adverts());
     }
+    rules.push(Field::Source(Family::V6).fence_zone(Table::Inet, MetaKey::Oifname));
     rules.push(fence_announcements());
     if let Some(ports) = &usage.mesh_ports {
         rules.extend(Family::ALL.map(|family| rule![is_from_mesh(family, ports), jump(TAG_MESH)]));
@@ -634,10 +658,10 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
         Field::Source(Family::V4),
         Field::Source(Family::V6),
     ];
-    let local = senders
-        .map(|field| field.fence(table))
-        .into_iter()
-        .chain([fence_announcements()]);
+    let local = senders.map(|field| field.fence(table)).into_iter().chain([
+        Field::Source(Family::V6).fence_zone(table, MetaKey::Oifname),
+        fence_announcements(),
+    ]);
     rules.extend(local.map(|fence| rule![has(MetaKey::SocketUserId), fence]));
 
     base(EGRESS, NETDEV_EGRESS, LAST, rules)

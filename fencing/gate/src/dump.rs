@@ -7,7 +7,7 @@ use super::netlink::{self, NFNL_SUBSYS_NFTABLES, NftSocket, Request};
 use super::requests;
 use super::sets::{self, Elements, Resources, RouterId, Scope, Set, device_name};
 use super::table::{TABLE_NAME, Table};
-use hamesh_state::command::{Family, GateId};
+use hamesh_state::command::{Family, GateId, Zone};
 use netlink_packet_core::{DecodeError, NetlinkBuffer, NlasIterator, Parseable};
 use netlink_packet_netfilter::nftables::*;
 use std::collections::BTreeSet;
@@ -183,7 +183,7 @@ pub(super) fn is_intact(
     Ok(true)
 }
 
-/// Reads the addresses, VRIDs and devices that the gate guards or holds.
+/// Reads the addresses, zones, VRIDs and devices that the gate guards or holds.
 pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Resources> {
     let mut resources = Resources::default();
     for family in Family::ALL {
@@ -202,7 +202,18 @@ pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Reso
     let devices = members(socket, Table::Inet, Set::Devices(scope))?;
     resources.devices = devices.iter().filter_map(|key| device_name(key)).collect();
 
+    let zones = members(socket, Table::Inet, Set::Zones(scope))?;
+    resources.zones = zones.iter().filter_map(|key| parse_zone(key)).collect();
+
     Ok(resources)
+}
+
+fn parse_zone(key: &[u8]) -> Option<Zone> {
+    let (address, interface) = key.split_first_chunk::<16>()?;
+    Some(Zone {
+        address: IpAddr::from(*address),
+        interface: device_name(interface)?,
+    })
 }
 
 fn parse_address(family: Family, key: &[u8]) -> Option<IpAddr> {
@@ -256,7 +267,7 @@ pub(super) fn elements(
 /// Parses the set elements in one message. The parser of netlink-packet-netfilter 0.4.0 takes
 /// quadratic time (seconds for 4,000 VIPs), because it formats the whole list as error context for
 /// each element.
-fn parse_elements(message: &[u8]) -> io::Result<Option<Vec<Vec<SetElementAttribute>>>> {
+pub(super) fn parse_elements(message: &[u8]) -> io::Result<Option<Vec<Vec<SetElementAttribute>>>> {
     const NFT_MSG_NEWSETELEM: u16 = 12;
     // The high byte of a message type is the subsystem.
     const MESSAGE_TYPE: u16 = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWSETELEM;

@@ -116,7 +116,7 @@ fn register_after_address(family: Family) -> Register {
     }
 }
 
-/// Concatenates the loaded address with a `meta` value of at most four bytes.
+/// Concatenates the loaded address with a `meta` value.
 pub(super) fn append_meta(family: Family, key: MetaKey) -> Part {
     vec![Expressions::Meta(vec![
         Meta::DestinationRegister(register_after_address(family)),
@@ -124,7 +124,7 @@ pub(super) fn append_meta(family: Family, key: MetaKey) -> Part {
     ])]
 }
 
-/// Concatenates the result of [`append_meta`] with the destination port.
+/// Concatenates an [`append_meta`] of at most four bytes with the destination port.
 pub(super) fn append_destination_port(family: Family) -> Part {
     let register = match family {
         Family::V4 => Register::Reg32_02,

@@ -8,7 +8,7 @@ use super::config::{GateConfig, ServiceEndpoint};
 use super::datatype::{Datatype, key_layout, set_user_data};
 use super::netlink::Request;
 use super::table::{TABLE_NAME, Table};
-use hamesh_state::command::{Family, GroupDefinition};
+use hamesh_state::command::{Family, GroupDefinition, Zone};
 use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_netfilter::nftables::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +50,8 @@ pub(super) enum Set {
     Vrids(Scope, Family),
     /// Devices with a virtual MAC.
     Devices(Scope),
+    /// The link-local VIPs that several groups have, each with the name of its interface.
+    Zones(Scope),
     /// Contains one element, which times out with the lease.
     Session,
     /// Maps each guarded address to the tag that the chains use to detect address translation.
@@ -88,6 +90,7 @@ impl Set {
             if table != Table::Arp {
                 sets.extend([Self::Addresses(scope, V6), Self::NdTargets(scope)]);
                 sets.extend([Self::Vrids(scope, V4), Self::Vrids(scope, V6)]);
+                sets.push(Self::Zones(scope));
             }
         }
 
@@ -124,6 +127,8 @@ impl Set {
             Self::Vrids(Held, V6) => "vrid6_held",
             Self::Devices(Guarded) => "vmac",
             Self::Devices(Held) => "vmac_held",
+            Self::Zones(Guarded) => "zone",
+            Self::Zones(Held) => "zone_held",
             Self::Session => "session",
             Self::TagMap(V4) => "tag_of4",
             Self::TagMap(V6) => "tag_of6",
@@ -166,6 +171,7 @@ impl Set {
                 length: 1,
             }],
             Self::Devices(_) => vec![InterfaceName],
+            Self::Zones(_) => vec![Address(Family::V6), InterfaceName],
             Self::Session | Self::ServiceMarks => vec![Mark],
             Self::Tags(family) => vec![Address(family), Priority],
             Self::DirectorMacs => vec![Mac],
@@ -188,6 +194,7 @@ impl Set {
         let (Self::Addresses(scope, _)
         | Self::NdTargets(scope)
         | Self::Vrids(scope, _)
+        | Self::Zones(scope)
         | Self::Devices(scope)) = self
         else {
             return None;
@@ -295,10 +302,11 @@ pub(super) struct RouterId {
     pub(super) vrid: u8,
 }
 
-/// The addresses, VRIDs and virtual MAC devices of some groups.
+/// The addresses, zones, VRIDs and virtual MAC devices of some groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Resources {
     pub(super) addresses: BTreeSet<IpAddr>,
+    pub(super) zones: BTreeSet<Zone>,
     pub(super) vrids: BTreeSet<RouterId>,
     pub(super) devices: BTreeSet<String>,
 }
@@ -310,6 +318,10 @@ impl Resources {
             .iter()
             .flat_map(|group| group.addresses.iter().copied())
             .filter(|address| !config.exempt_addresses.contains(address))
+            .collect();
+        let zones = groups
+            .iter()
+            .flat_map(|group| group.zones.iter().cloned())
             .collect();
         let vrids = groups
             .iter()
@@ -328,6 +340,7 @@ impl Resources {
 
         Self {
             addresses,
+            zones,
             vrids,
             devices,
         }
@@ -336,6 +349,7 @@ impl Resources {
     pub(super) fn without(&self, other: &Self) -> Self {
         Self {
             addresses: &self.addresses - &other.addresses,
+            zones: &self.zones - &other.zones,
             vrids: &self.vrids - &other.vrids,
             devices: &self.devices - &other.devices,
         }
@@ -343,6 +357,7 @@ impl Resources {
 
     pub(super) fn contains(&self, other: &Self) -> bool {
         self.addresses.is_superset(&other.addresses)
+            && self.zones.is_superset(&other.zones)
             && self.vrids.is_superset(&other.vrids)
             && self.devices.is_superset(&other.devices)
     }
@@ -353,6 +368,9 @@ impl Resources {
 
         let ipv6 = self.addresses.iter().copied().filter(IpAddr::is_ipv6);
         elements.insert(Set::NdTargets(scope), ipv6.map(octets).collect());
+
+        let zone_key = |zone: &Zone| [octets(zone.address), device_key(&zone.interface)].concat();
+        elements.insert(Set::Zones(scope), self.zones.iter().map(zone_key).collect());
 
         let devices = self.devices.iter().map(|name| device_key(name));
         elements.insert(Set::Devices(scope), devices.collect());

@@ -51,6 +51,7 @@ pub fn run_child() -> Result<()> {
         family,
         vrid: super::VRID,
         addresses: vec![vip],
+        zones: Vec::new(),
     }];
     let devices = GateConfig {
         vrrp_interfaces: vec![LAN_NIC.to_owned()],

@@ -181,6 +181,7 @@ fn renewal_of_a_thousand_vips_is_one_transaction() {
         family: Family::V4,
         vrid: WEB,
         addresses,
+        zones: Vec::new(),
     }];
     let mut gate = lan.director.run({
         let many = many.clone();

@@ -42,6 +42,7 @@ pub(super) fn populated_gate(lan: &Lan) -> Gate {
         family: Family::V6,
         vrid: 200,
         addresses: vec!["fd09::10".parse().unwrap()],
+        zones: Vec::new(),
     };
     let groups = [group(WEB, VIP), group(API, OTHER_VIP), ipv6.clone()];
     let config = GateConfig {

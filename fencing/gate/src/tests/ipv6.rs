@@ -19,6 +19,7 @@ fn group6(vrid: u8, address: Ipv6Addr) -> GroupDefinition {
         family: Family::V6,
         vrid,
         addresses: vec![address.into()],
+        zones: Vec::new(),
     }
 }
 

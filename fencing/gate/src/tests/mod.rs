@@ -48,6 +48,7 @@ fn group(vrid: u8, address: Ipv4Addr) -> GroupDefinition {
         family: Family::V4,
         vrid,
         addresses: vec![address.into()],
+        zones: Vec::new(),
     }
 }
 
