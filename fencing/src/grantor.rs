@@ -1208,6 +1208,8 @@ impl Grantor {
             | Command::EndTrial { .. }
             | Command::SetTieBreaker { .. }
             | Command::RaiseFormatLevel(_)
+            | Command::ChangePool { .. }
+            | Command::AddSealedKey(_)
             | Command::OverrideRealServer { .. } => command,
         }
     }

@@ -255,6 +255,8 @@ impl Voter {
             | Command::SetTieBreaker { .. }
             | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. }
+            | Command::ChangePool { .. }
+            | Command::AddSealedKey(_)
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. } => return,

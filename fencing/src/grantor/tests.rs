@@ -143,6 +143,7 @@ impl Fixture {
             family: Family::V4,
             vrid: 1,
             addresses: vec![Ipv4Addr::new(203, 0, 113, 1).into()],
+            zones: Vec::new(),
         };
         self.append(Command::DeclareCandidacy {
             sid,
@@ -806,6 +807,7 @@ fn candidate_with_different_definition_is_not_a_successor() {
         family: Family::V4,
         vrid: 1,
         addresses,
+        zones: Vec::new(),
     };
     let (sid, group) = (third, "web".to_owned());
     fixture.append(Command::DeclareCandidacy {
@@ -892,6 +894,7 @@ fn free_groups_are_granted_in_one_entry() {
                 family: Family::V4,
                 vrid,
                 addresses,
+                zones: Vec::new(),
             },
         );
         grants.push((group.clone(), first));

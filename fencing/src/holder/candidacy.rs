@@ -140,6 +140,7 @@ mod tests {
             family: Family::V4,
             vrid: 1,
             addresses: Vec::new(),
+            zones: Vec::new(),
         };
         let mut candidacy = Candidacy::new(Candidate {
             definition,

@@ -9,7 +9,7 @@ use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{
     Command, FencingToken, GroupDefinition, GroupName, NodeId, Release, SessionId,
-    may_share_addresses, split_anycast_group,
+    split_anycast_group,
 };
 use hamesh_state::state::{Grant, State};
 use std::cell::OnceCell;
@@ -140,8 +140,8 @@ impl Claim {
     /// The definition to amend a held group to: `wanted`, without the addresses that other groups
     /// hold.
     ///
-    /// Returns `None` if nothing changes, or if the group must be released because its family or
-    /// VRID changes or none of its addresses would stay open.
+    /// Returns `None` if nothing changes, or if the group must be released because its family,
+    /// VRID or zones change, or none of its addresses would stay open.
     fn amendment_target(
         &self,
         context: &Context<'_>,
@@ -154,6 +154,7 @@ impl Claim {
         if self.step != Step::Held
             || !differs
             || (wanted.family, wanted.vrid) != (held.family, held.vrid)
+            || wanted.zones != held.zones
         {
             return None;
         }
@@ -161,9 +162,10 @@ impl Claim {
         let held_addresses = context.held_addresses();
         let mut target = wanted.clone();
         target.addresses.retain(|address| {
-            held_addresses
-                .get(address)
-                .is_none_or(|other| may_share_addresses(group, other))
+            held_addresses.get(address).is_none_or(|holder| {
+                let rival = context.state.find_rival(group, wanted, *address, holder);
+                rival.is_none()
+            })
         });
 
         let open = self.open_addresses(grant);

@@ -48,6 +48,7 @@ fn candidate() -> Candidate {
         family: Family::V4,
         vrid: 1,
         addresses: vec![Ipv4Addr::new(203, 0, 113, 1).into()],
+        zones: Vec::new(),
     };
     Candidate {
         definition,

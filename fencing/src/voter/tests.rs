@@ -292,6 +292,7 @@ fn only_a_session_with_a_grant_falls_silent() {
         family: Family::V4,
         vrid: 1,
         addresses: vec![[203, 0, 113, 1].into()],
+        zones: Vec::new(),
     };
     let declaration = Declaration {
         group: "web".to_owned(),

@@ -124,6 +124,7 @@ impl Executor {
                 renew_interval,
             },
             config: config.clone(),
+            in_service: true,
             resumed: host.record.clone(),
             open_definitions: host
                 .gate

@@ -233,6 +233,7 @@ impl Settings {
                     target: TrackTarget::Script(name.to_owned()),
                     weight: 0,
                     reverse: false,
+                    is_role: false,
                 });
             }
         }

@@ -112,6 +112,7 @@ impl Driver {
                     family: Family::V4,
                     vrid: 1,
                     addresses,
+                    zones: Vec::new(),
                 };
                 self.commit([Command::DeclareCandidacy {
                     sid,

@@ -84,6 +84,7 @@ impl Failback {
                 family: Family::V4,
                 vrid: 1,
                 addresses: vec![Ipv4Addr::new(10, 0, high, low).into()],
+                zones: Vec::new(),
             };
             let candidate = Candidate {
                 definition,

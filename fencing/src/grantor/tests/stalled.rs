@@ -89,6 +89,7 @@ fn planned_move_does_not_fence_the_only_candidate_of_another_group() {
             family: Family::V4,
             vrid: 2,
             addresses: Vec::new(),
+            zones: Vec::new(),
         },
     );
     fixture.append(Command::DeclareCandidacy {

@@ -152,6 +152,7 @@ impl Cluster {
             family: Family::V4,
             vrid: 2,
             addresses: Vec::new(),
+            zones: Vec::new(),
         };
         let group = group.to_owned();
         let candidacy = Command::DeclareCandidacy {

@@ -108,6 +108,7 @@ impl Director {
             family: Family::V4,
             vrid: 1,
             addresses,
+            zones: Vec::new(),
         };
         let priority = if at == 0 { 200 } else { 100 };
         let candidate = Candidate {
