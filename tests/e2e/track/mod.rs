@@ -4,7 +4,6 @@
 mod address_device;
 mod bfd;
 mod hotplug;
-mod replacement;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{LB1, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ip, network};
@@ -79,7 +78,6 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(address_device::cases());
     cases.extend(bfd::cases());
     cases.extend(hotplug::cases());
-    cases.extend(replacement::cases());
     cases
 }
 

@@ -49,7 +49,14 @@ pub fn config(input: &[u8]) {
             // Rendering detects invalid spans.
             errors.iter().for_each(|error| consume(error.to_string()));
         }
-        consume(hamesh_config::convert(&path, Some("lb1"), None));
+        consume(hamesh_config::convert(
+            &path,
+            hamesh_config::ConvertOptions {
+                node: Some("lb1"),
+                keeps_scripts: true,
+                ..Default::default()
+            },
+        ));
     });
 }
 

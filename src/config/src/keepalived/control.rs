@@ -1,0 +1,145 @@
+//! Finds scripts that do something to keepalived which has no equivalent under hamesh.
+//!
+//! A script may start, stop, reload, signal or look for keepalived, because `keepalived.service`
+//! keeps its meaning after a migration. It must not run the program itself, and gets no state dump.
+//!
+//! The scripts are read, never run. The search is a heuristic, so a script can silence it with
+//! [`IGNORE_MARK`]. It only gives advice, so the daemon and the supervisor skip it; see
+//! [`crate::load_with_script_scan`].
+
+use super::lexer::Statement;
+use crate::diagnostic::{Diagnostic, ParseContext, Span};
+use crate::source::{FileKind, SourceFile};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Silences the warning about the line whose comment contains it.
+const IGNORE_MARK: &str = "hamesh: ignore";
+/// Only this many bytes of a script are read.
+const MAX_SCRIPT_LEN: usize = 256 << 10;
+/// The characters that separate shell commands.
+const SEPARATORS: [char; 6] = [';', '|', '&', '(', '`', '{'];
+/// The words that can precede the program of a command. So can any option.
+const PREFIXES: [&str; 10] = [
+    "then", "else", "do", "sudo", "exec", "nohup", "setsid", "env", "sh", "bash",
+];
+/// The options with which keepalived exits without starting the daemon.
+const QUERY_OPTIONS: [&str; 9] = [
+    "-v",
+    "-h",
+    "-t",
+    "-T",
+    "--version",
+    "--help",
+    "--config-test",
+    "--signum",
+    "--genhash",
+];
+/// The names of the signals that request a dump, and the option that prints their numbers.
+const DUMP_SIGNALS: [&str; 3] = ["USR1", "USR2", "--signum"];
+
+/// An operation that hamesh cannot stand in for.
+#[derive(Clone, Copy)]
+enum Operation {
+    Run,
+    Dump,
+}
+
+impl Operation {
+    fn warning(self, span: &Span) -> Diagnostic {
+        let (message, help) = match self {
+            Self::Run => (
+                "the script runs keepalived itself, which would then compete with hamesh",
+                "use `systemctl start keepalived`, which works under both",
+            ),
+            Self::Dump => (
+                "the script requests a state dump from keepalived, which hamesh does not write",
+                "record the state in a notify script, or read it from `hamesh status --json`",
+            ),
+        };
+
+        let help = format!("{help}. If this is a false alarm, end the line with `# {IGNORE_MARK}`");
+        Diagnostic::warning(span, message)
+            .help(help)
+            .blocking_migration()
+    }
+}
+
+/// Warns about the `scripts` that would not work after a migration.
+///
+/// Each entry is a line of the configuration, and the program and arguments that it runs.
+pub(super) fn report(scripts: &[(Statement, Vec<String>)], cx: &ParseContext) {
+    let mut scanned = BTreeSet::new();
+    for (line, argv) in scripts {
+        let command_line = argv.join(" ");
+        if let Some(operation) = find_operation(&command_line) {
+            cx.report(operation.warning(line.span()));
+        }
+
+        // The script is the program, or an argument of an interpreter.
+        for word in command_line.split_whitespace() {
+            let path = Path::new("/").join(word);
+            let is_new = scanned.insert(path.clone());
+            if is_new && let Some(file) = read_script(&path, cx) {
+                report_file(&file, line.span(), cx);
+            }
+        }
+    }
+}
+
+/// Reads the file at `path`, unless it is not a text file.
+fn read_script(path: &Path, cx: &ParseContext) -> Option<Arc<SourceFile>> {
+    if cx.files.kind(path) != Some(FileKind::File) {
+        return None;
+    }
+
+    let bytes = cx.files.read_start(path, MAX_SCRIPT_LEN).ok()?;
+    if bytes.contains(&0) {
+        return None;
+    }
+
+    Some(Arc::new(SourceFile {
+        path: path.to_owned(),
+        text: String::from_utf8_lossy(&bytes).into_owned(),
+    }))
+}
+
+fn report_file(file: &Arc<SourceFile>, origin: &Span, cx: &ParseContext) {
+    let mut start = 0;
+    for line in file.text.split_inclusive('\n') {
+        if let Some(operation) = find_operation(line) {
+            let span = Span::at(file, start..start + line.trim_end().len());
+            cx.report(operation.warning(&span).related(origin, "run from here"));
+        }
+        start += line.len();
+    }
+}
+
+fn find_operation(line: &str) -> Option<Operation> {
+    let code = line.split('#').next()?;
+    if line.contains(IGNORE_MARK) || !code.contains("keepalived") {
+        return None;
+    }
+
+    if code.contains("kill") && DUMP_SIGNALS.iter().any(|signal| code.contains(signal)) {
+        return Some(Operation::Dump);
+    }
+    if code.split(SEPARATORS).any(starts_daemon) {
+        return Some(Operation::Run);
+    }
+    None
+}
+
+/// Whether the shell `command` runs the program keepalived as a daemon.
+fn starts_daemon(command: &str) -> bool {
+    let file_name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
+    let is_prefix = |word: &&str| word.starts_with('-') || PREFIXES.contains(&&*file_name(word));
+    let mut words = command.split_whitespace().skip_while(is_prefix);
+
+    let Some(program) = words.next() else {
+        return false;
+    };
+    let is_query = |word: &str| QUERY_OPTIONS.iter().any(|option| word.starts_with(option));
+    file_name(program) == "keepalived" && !program.contains("init.d/") && !words.any(is_query)
+}
