@@ -2,8 +2,10 @@
 //!
 //! The file is parsed and validated as usual, and the validated configuration is then written out.
 //! [`table`] is the TOML builder. [`vrrp`], [`service`] and [`notify`] use it to build one table
-//! for each part of the configuration, and [`render_body`] joins these tables.
+//! for each part of the configuration, and [`render_body`] joins these tables. `merge` combines the
+//! results of several hosts.
 
+mod merge;
 mod notify;
 mod service;
 mod table;
@@ -12,42 +14,46 @@ mod vrrp;
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
 use super::format::FileFormat;
 use super::keepalived::{self, ParseMode};
+use super::schema::{Config, NodeConfig};
 use super::source::Disk;
 use super::validate::{Validated, validate};
+use hamesh_vrrp::Auth;
+use std::collections::BTreeMap;
 use std::path::Path;
 use table::Table;
 
+pub use merge::{Merged, merge};
+
 /// The comment that lists the edits which the operator must make to the output.
 const INSTRUCTIONS: &str = "\
-# This output describes one host. Before you use it on all nodes:
+# This output describes one host. `hamesh config merge` combines those of a migrated cluster.
+# Otherwise, before you use it on all nodes:
 # - add the other nodes to each `priority`, `source` and unicast `peers` setting;
 # - remove host-specific values: the `source` of checks, and the `name` and `helo` of mail.
 ";
 
-/// The comment that is added if the output has scripts, which run under different rules when they
-/// are defined in TOML (see `ScriptRules`).
-const SCRIPT_DIFFERENCES: &str = "\
-# Scripts follow stricter rules than in keepalived.conf:
-# - the notify scripts of one VIP group, service or server run one after another;
-# - a track script that cannot be run counts as failed;
-# - root runs no script that another user can change.
-";
+/// The options of [`convert`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ConvertOptions<'a> {
+    /// The node for which priorities and other per-node values are written. Defaults to the short
+    /// host name.
+    pub node: Option<&'a str>,
+    /// Selects the `@id` lines. Defaults to the short host name.
+    pub config_id: Option<&'a str>,
+    /// Whether to keep the scripts that keepalived ignores because they cannot run on this host.
+    pub keeps_scripts: bool,
+}
 
 /// Returns the text of a `cluster.toml`, with the parser's warnings as comments.
 ///
-/// Per-node values such as priorities are written for `node`, and `config_id` selects `@id` lines.
-/// Both default to the short host name. Passwords and keys are replaced by the names of files that
-/// the operator must create.
+/// Passwords and keys are replaced by the names of files that the operator must create.
 ///
 /// # Errors
 /// The file cannot be read, is not a `keepalived.conf`, or is invalid.
-pub fn convert(
-    path: &Path,
-    node: Option<&str>,
-    config_id: Option<&str>,
-) -> Result<String, ConfigErrors> {
+pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, ConfigErrors> {
     let mut cx = ParseContext::with_script_scan(Disk);
     cx.is_converting = true;
+    cx.keeps_unusable_scripts = options.keeps_scripts;
 
     let Some(file) = cx.open(path) else {
         return cx.finish(|_| None);
@@ -61,28 +67,79 @@ pub fn convert(
         return cx.finish(|_| None);
     }
 
-    let node = match node {
+    let node = match options.node {
         Some(node) => node.to_owned(),
         None => cx.files.short_host_name().to_lowercase(),
     };
 
-    let raw = keepalived::parse(&file, config_id, ParseMode::Full, &cx);
+    let raw = keepalived::parse(&file, options.config_id, ParseMode::Full, &cx);
     let namespace = raw.net_namespace.clone();
     let config = validate(raw, None, &[], &cx);
 
     cx.finish(|warnings| {
         let body = render_body(&config, &node);
-        let has_scripts = body.contains("command = [");
 
         let mut output = render_header(path, &warnings, namespace.as_deref());
         output += INSTRUCTIONS;
-        if has_scripts {
-            output += SCRIPT_DIFFERENCES;
-        }
+        output += notify::script_notice(&body);
         output += &body;
 
         Some(output)
     })
+}
+
+/// Returns the sections of a `cluster.toml` for `config`, which comes from a `keepalived.conf`.
+pub fn convert_loaded(config: Config) -> String {
+    let Config {
+        node: NodeConfig { name, .. },
+        lease,
+        health,
+        instances,
+        sync_groups,
+        file_order,
+        services,
+        scripts,
+        bfd,
+        interface_delays,
+        statics,
+        notify,
+        ipvs,
+        ..
+    } = config;
+
+    let validated = Validated {
+        lease,
+        health,
+        instances,
+        sync_groups,
+        file_order,
+        services,
+        scripts,
+        bfd,
+        interface_delays,
+        statics,
+        notify,
+        ipvs,
+    };
+    render_body(&validated, &name)
+}
+
+/// Returns the contents of the password and key files that the conversion of `config` names.
+pub fn secret_files(config: &Config) -> BTreeMap<String, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for (name, instance) in &config.instances {
+        if let Auth::Pass(password) | Auth::Ah(password) = &instance.auth {
+            let unpadded = password.bytes().iter().take_while(|byte| **byte != 0);
+            files.insert(vrrp::password_file(name), unpadded.copied().collect());
+        }
+
+        for (id, key) in instance.hmac.iter().flat_map(|hmac| &hmac.keys) {
+            let digits: String = key.0.iter().map(|byte| format!("{byte:02x}")).collect();
+            files.insert(vrrp::key_file(name, *id), format!("hex:{digits}").into());
+        }
+    }
+
+    files
 }
 
 /// Returns the leading comment: the source file, the parser's warnings, and how to replace

@@ -6,6 +6,22 @@ use crate::schema::{
 };
 use crate::syntax::{FIFO_TOPICS, NOTIFY_TRIGGERS};
 
+/// Scripts run under different rules when they are defined in TOML (see `ScriptRules`).
+const SCRIPT_DIFFERENCES: &str = "\
+# Scripts follow stricter rules than in keepalived.conf:
+# - the notify scripts of one VIP group, service or server run one after another;
+# - a track script that cannot be run counts as failed;
+# - root runs no script that another user can change.
+";
+
+/// Returns the comment on scripts for the converted text `body`, or nothing if it has no script.
+pub(super) fn script_notice(body: &str) -> &'static str {
+    match body.contains("command = [") {
+        true => SCRIPT_DIFFERENCES,
+        false => "",
+    }
+}
+
 /// The `[notify]` section.
 pub(super) fn global(config: &NotifyConfig) -> Table {
     let lifecycle =
@@ -26,6 +42,7 @@ pub(super) fn instance(notify: &InstanceNotify) -> Table {
         scripts,
         priority_changes,
         mail,
+        original_name: _,
     } = notify;
 
     let mut table = Table::default();

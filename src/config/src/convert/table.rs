@@ -105,7 +105,7 @@ fn quote(text: impl ToString) -> String {
 }
 
 /// Quotes `key`, unless TOML allows it as a bare key.
-fn quote_key(key: &str) -> String {
+pub(super) fn quote_key(key: &str) -> String {
     let is_bare = !key.is_empty()
         && key
             .chars()

@@ -108,7 +108,7 @@ fn authentication(name: &str, config: &InstanceConfig) -> Table {
         (Some(hmac), _) => {
             let mut files = Table::default();
             for id in hmac.keys.keys() {
-                files = files.set(&id.to_string(), format!("{name}.{id}.key"));
+                files = files.set(&id.to_string(), key_file(name, *id));
             }
 
             let value = Table::with("hmac_files", files)
@@ -117,11 +117,8 @@ fn authentication(name: &str, config: &InstanceConfig) -> Table {
                 .set("window", hmac.window.unwrap_or_default());
             ("each key", value)
         }
-        (None, Auth::Pass(_)) => (
-            "auth_pass",
-            Table::with("pass_file", format!("{name}.pass")),
-        ),
-        (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", format!("{name}.pass"))),
+        (None, Auth::Pass(_)) => ("auth_pass", Table::with("pass_file", password_file(name))),
+        (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", password_file(name))),
         (None, Auth::None) => return Table::default(),
     };
 
@@ -129,6 +126,14 @@ fn authentication(name: &str, config: &InstanceConfig) -> Table {
     Table::default()
         .comment(&instruction)
         .set("authentication", value)
+}
+
+pub(super) fn password_file(instance: &str) -> String {
+    format!("{instance}.pass")
+}
+
+pub(super) fn key_file(instance: &str, id: u8) -> String {
+    format!("{instance}.{id}.key")
 }
 
 fn unicast(config: &Unicast) -> Table {
@@ -189,6 +194,7 @@ fn track(entry: &Track) -> Table {
         target,
         weight,
         reverse,
+        is_role: _,
     } = entry;
 
     let target = match target {

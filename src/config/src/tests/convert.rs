@@ -152,13 +152,27 @@ fn converted_file_loads_to_the_same_configuration() {
             &format!("{head}keepalived_config = \"k.conf\"\n"),
         );
         write("new.toml", &format!("{head}cluster = \"c.toml\"\n"));
-        let converted = convert(&dir.path().join("k.conf"), Some("lb1"), None)
-            .unwrap_or_else(|e| panic!("{e}"));
+        let converted = convert(
+            &dir.path().join("k.conf"),
+            ConvertOptions {
+                node: Some("lb1"),
+                keeps_scripts: true,
+                ..Default::default()
+            },
+        )
+        .unwrap_or_else(|e| panic!("{e}"));
         write("c.toml", &converted);
         let load = |name: &str| {
             load(&dir.path().join(name)).unwrap_or_else(|e| panic!("{e}\n{converted}"))
         };
-        let (old, new) = (load("old.toml"), load("new.toml"));
+        let old = load("old.toml");
+        let mut new = load("new.toml");
+
+        // Only a service in TOML accepts further servers at run time.
+        for service in new.services.values_mut() {
+            service.server_defaults = None;
+        }
+
         assert_eq!(
             with_native_rules(&old.instances),
             format!("{:?}", new.instances),
@@ -195,12 +209,20 @@ fn converted_file_loads_to_the_same_configuration() {
 #[test]
 fn output_omits_passwords_and_includes_warnings() {
     let (text, dir) = in_temp_dir(&[("k.conf", EXAMPLES[1])], |dir| {
-        convert(&dir.join("k.conf"), Some("lb1"), None).unwrap()
+        convert(
+            &dir.join("k.conf"),
+            ConvertOptions {
+                node: Some("lb1"),
+                keeps_scripts: true,
+                ..Default::default()
+            },
+        )
+        .unwrap()
     });
     assert!(!text.contains("secret"), "{text}");
     assert!(text.contains("pass_file = \"old.one.pass\""), "{text}");
     let (text, _) = in_temp_dir(&[("k.conf", EXAMPLES[3])], |dir| {
-        convert(&dir.join("k.conf"), None, None).unwrap()
+        convert(&dir.join("k.conf"), ConvertOptions::default()).unwrap()
     });
     assert!(
         text.contains("without `protocol` this is a UDP service, as in keepalived\n"),
@@ -212,7 +234,7 @@ fn output_omits_passwords_and_includes_warnings() {
 fn toml_input_is_rejected() {
     let convert = |text| {
         in_temp_dir(&[("k.conf", text)], |dir| {
-            convert(&dir.join("k.conf"), None, None)
+            convert(&dir.join("k.conf"), ConvertOptions::default())
         })
         .0
     };
@@ -232,7 +254,15 @@ fn toml_input_is_rejected() {
 fn tolerated_mistakes_become_comments() {
     let text = "vrrp_instance VI:1 {\ninterface eth0\nvirtual_router_id 1\npriority x\nvirtual_ipaddress {\n10.0.0.1\n10.0.0.1\n";
     let (toml, _) = in_temp_dir(&[("k.conf", text)], |dir| {
-        convert(&dir.join("k.conf"), Some("lb1"), None).unwrap()
+        convert(
+            &dir.join("k.conf"),
+            ConvertOptions {
+                node: Some("lb1"),
+                keeps_scripts: true,
+                ..Default::default()
+            },
+        )
+        .unwrap()
     });
     assert!(
         toml.contains("k.conf:4:10: `priority` must be between 1 and 255; 100 is used"),
