@@ -129,7 +129,7 @@ impl Diagnostic {
         }
     }
 
-    /// Whether this is a warning about a script that controls keepalived.
+    /// Whether this is a warning about a script that would stop working under hamesh.
     ///
     /// Under hamesh such a script has no effect, so a failed node can keep its VIPs. The help text
     /// shows what to use instead.
@@ -356,7 +356,9 @@ pub struct ParseContext {
     pub files: Box<dyn FileSource>,
     /// Whether the result is written as TOML instead of being run.
     pub is_converting: bool,
-    /// Whether to warn about scripts in a `keepalived.conf` that control keepalived.
+    /// Whether the file is meant for another host, on which all its scripts can run.
+    pub keeps_unusable_scripts: bool,
+    /// Whether to warn about scripts in a `keepalived.conf` that need the real keepalived.
     pub scans_scripts: bool,
     diagnostics: RefCell<Vec<Diagnostic>>,
     /// Whether each included file or pattern has any content.
@@ -370,6 +372,7 @@ impl ParseContext {
         Self {
             files: Box::new(files),
             is_converting: false,
+            keeps_unusable_scripts: false,
             scans_scripts: false,
             diagnostics: RefCell::default(),
             included: RefCell::default(),

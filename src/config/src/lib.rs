@@ -32,7 +32,7 @@ mod syntax;
 mod toml;
 mod validate;
 
-pub use convert::convert;
+pub use convert::{ConvertOptions, Merged, convert, convert_loaded, merge, secret_files};
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};

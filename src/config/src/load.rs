@@ -108,6 +108,7 @@ impl ClusterConfig {
                 lease: validated.lease,
                 instances: validated.instances,
                 sync_groups: validated.sync_groups,
+                file_order: validated.file_order,
                 services: validated.services,
                 scripts: validated.scripts,
                 bfd: validated.bfd,
@@ -138,7 +139,7 @@ pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config
 }
 
 /// Like [`load_from`], but also reads the scripts of a `keepalived.conf`, and warns about those
-/// that control keepalived.
+/// that need the real keepalived.
 ///
 /// This parses shell, Python and Perl only to give advice. The daemon and the supervisor
 /// therefore never call it.

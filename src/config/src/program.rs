@@ -1,8 +1,9 @@
 //! Resolves the program and the user of a script on this host.
 
 use hamesh_model::serial_error;
-use nix::unistd::{Gid, Group, Uid, User};
+use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use serde::{Deserialize, Serialize};
+use std::ffi::CString;
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -41,10 +42,19 @@ pub struct Program {
     /// The path to execute. With `protect_root`, and if root runs the program, the symbolic links
     /// in its directory are resolved, so that they cannot be redirected after the check.
     pub path: PathBuf,
-    /// The user that runs the program.
+    /// The account that runs the program.
+    pub account: Account,
+}
+
+/// The credentials of a process.
+#[derive(Clone, Debug)]
+pub struct Account {
+    /// The user.
     pub uid: Uid,
-    /// The group that runs the program.
+    /// The primary group.
     pub gid: Gid,
+    /// The supplementary groups.
+    pub groups: Vec<Gid>,
 }
 
 impl Program {
@@ -57,13 +67,17 @@ impl Program {
         user: Option<&str>,
         protect_root: bool,
     ) -> Result<Self, ProgramError> {
-        let (uid, gid) = match user {
+        let account = match user {
             Some(user) => find_user(user)?,
-            None => (Uid::effective(), Gid::effective()),
+            None => Account {
+                uid: Uid::effective(),
+                gid: Gid::effective(),
+                groups: Vec::new(),
+            },
         };
 
         let name = find_program(name)?;
-        let path = if protect_root && uid.is_root() {
+        let path = if protect_root && account.uid.is_root() {
             check_root_only(&name)?
         } else {
             name.clone()
@@ -72,8 +86,7 @@ impl Program {
         Ok(Self {
             name,
             path,
-            uid,
-            gid,
+            account,
         })
     }
 
@@ -100,15 +113,17 @@ impl Program {
 
     /// Whether the account may execute a file, or search a directory.
     fn may_execute(&self, metadata: &Metadata) -> bool {
-        if self.uid.is_root() && metadata.is_dir() {
+        let Account { uid, gid, groups } = &self.account;
+        if uid.is_root() && metadata.is_dir() {
             return true;
         }
 
-        let bits = if self.uid.is_root() {
+        let group = Gid::from_raw(metadata.gid());
+        let bits = if uid.is_root() {
             ANY_EXECUTE
-        } else if self.uid.as_raw() == metadata.uid() {
+        } else if uid.as_raw() == metadata.uid() {
             libc::S_IXUSR
-        } else if self.gid.as_raw() == metadata.gid() {
+        } else if *gid == group || groups.contains(&group) {
             libc::S_IXGRP
         } else {
             libc::S_IXOTH
@@ -135,25 +150,37 @@ pub fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
         .ok_or_else(|| ProgramError::NotInPath(name.to_owned()))
 }
 
-/// Resolves `USER` or `USER:GROUP`. The group defaults to the user's primary group.
-pub fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
-    let (user_name, group_name) = match text.split_once(':') {
-        Some((user_name, group_name)) => (user_name, Some(group_name)),
-        None => (text, None),
-    };
+/// Resolves `USER`, `USER:GROUP` or `USER::[GROUP]`. The group defaults to the user's primary
+/// group. Only the last form has the user's supplementary groups.
+pub fn find_user(text: &str) -> Result<Account, ProgramError> {
+    let (user_name, group_name) = text.split_once(':').unwrap_or((text, ""));
+    let has_other_groups = group_name.starts_with(':');
+    let group_name = group_name.trim_start_matches(':');
     let failed = |error: nix::Error| ProgramError::Lookup(text.to_owned(), error.into());
 
+    let unknown_user = || ProgramError::UnknownUser(user_name.to_owned());
     let user = User::from_name(user_name)
         .map_err(failed)?
-        .ok_or_else(|| ProgramError::UnknownUser(user_name.to_owned()))?;
-    let Some(group_name) = group_name else {
-        return Ok((user.uid, user.gid));
-    };
+        .ok_or_else(unknown_user)?;
 
-    let group = Group::from_name(group_name)
-        .map_err(failed)?
-        .ok_or_else(|| ProgramError::UnknownGroup(group_name.to_owned()))?;
-    Ok((user.uid, group.gid))
+    let mut gid = user.gid;
+    if !group_name.is_empty() {
+        let unknown_group = || ProgramError::UnknownGroup(group_name.to_owned());
+        let group = Group::from_name(group_name).map_err(failed)?;
+        gid = group.ok_or_else(unknown_group)?.gid;
+    }
+
+    let mut groups = Vec::new();
+    if has_other_groups {
+        let name = CString::new(user_name).map_err(|_| unknown_user())?;
+        groups = getgrouplist(&name, gid).map_err(failed)?;
+    }
+
+    Ok(Account {
+        uid: user.uid,
+        gid,
+        groups,
+    })
 }
 
 /// Checks that only root can modify any component of the path, like keepalived's

@@ -7,8 +7,9 @@
 use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify,
-    IpvsConfig, LeaseProfile, NodeConfig, NotifyConfig, RealServerConfig, ServiceConfig,
-    StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays, VipMode,
+    IpvsConfig, LeaseProfile, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
+    ResourceConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays,
+    VipMode,
 };
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_model::route::Routing;
@@ -191,8 +192,11 @@ pub struct RawInstance {
     pub track: Vec<Track>,
     pub notify: InstanceNotify,
     pub routing: Routing,
+    pub resources: Vec<ResourceConfig>,
 
     pub sync_group: Option<GroupName>,
+    /// Empty until validation.
+    pub zoned_addresses: BTreeSet<IpAddr>,
     pub serves_without_quorum: bool,
     pub overrides: NodeOverrides,
 }
@@ -256,6 +260,12 @@ impl RawInstance {
             .filter(|device| !self.is_primary_interface(device))
     }
 
+    /// Returns the `dev` of an address, or else the primary interface.
+    pub fn interface_of(&self, address: IpAddr) -> Option<&String> {
+        let primary = self.interface.as_ref().map(|interface| &interface.value);
+        self.secondary_interface(address).or(primary)
+    }
+
     /// Makes the instance enter FAULT while `interface` is down.
     ///
     /// Does nothing for the primary interface, which `track_primary` controls.
@@ -268,6 +278,7 @@ impl RawInstance {
             target: TrackTarget::Interface(interface.to_owned()),
             weight: 0,
             reverse: false,
+            is_role: false,
         };
         match self
             .track
@@ -346,7 +357,9 @@ impl RawInstance {
             track: self.track,
             notify: self.notify,
             routing: self.routing,
+            resources: self.resources,
             sync_group: self.sync_group,
+            zoned_addresses: self.zoned_addresses,
             serves_without_quorum: self.serves_without_quorum,
         };
 
@@ -407,6 +420,7 @@ pub struct RawService {
     pub listen: Vec<Spanned<SocketAddr>>,
     pub mark: Vec<Spanned<Mark>>,
     pub servers: Vec<Spanned<RealServerConfig>>,
+    pub named_servers: Vec<Spanned<NamedServers>>,
     pub sorry_server: Option<Spanned<(SocketAddr, Forwarding)>>,
     /// Whether `config.scheduler` is only a default, which depends on the mode of the VIP group.
     pub default_scheduler: bool,
@@ -459,6 +473,25 @@ impl RawService {
         servers.chain(sorry_server)
     }
 
+    /// The real servers, followed by the settings of each DNS name. A service with neither yields
+    /// its defaults, which all its servers will then have.
+    pub fn server_settings(&self) -> Vec<(&RealServerConfig, &Span)> {
+        let servers = self.servers.iter();
+        let mut settings: Vec<_> = servers
+            .map(|server| (&server.value, &server.span))
+            .collect();
+        for named in &self.named_servers {
+            settings.push((&named.value.settings, &named.span));
+        }
+
+        if settings.is_empty()
+            && let Some(defaults) = &self.config.server_defaults
+        {
+            settings.push((defaults, &self.name.span));
+        }
+        settings
+    }
+
     /// Infers the address family of the firewall marks that specify none.
     fn default_mark_family(&self) -> Family {
         if let Some(server) = self.destinations().find(|server| !server.is_tunnelled()) {
@@ -483,7 +516,10 @@ impl RawService {
         let mut servers = Vec::with_capacity(self.servers.len());
         servers.extend(self.servers.into_iter().map(|server| server.value));
 
+        let named_servers = self.named_servers.into_iter().map(|named| named.value);
+
         let config = ServiceConfig {
+            named_servers: named_servers.collect(),
             vip: self.vip.map(|vip| vip.value),
             listen,
             servers,

@@ -138,6 +138,8 @@ fn deploy_examples_are_valid() {
         notify: InstanceNotify::default(),
         routing: hamesh_model::route::Routing::default(),
         sync_group: None,
+        resources: Vec::new(),
+        zoned_addresses: std::collections::BTreeSet::new(),
         serves_without_quorum: false,
     };
     assert_eq!(config.instances, BTreeMap::from([("web".to_owned(), web)]));

@@ -7,18 +7,18 @@
 //! [`run`] runs a [`Job`] to its end. [`start`] and [`start_if`] return a [`RunningCommand`], which
 //! the caller waits for. All of them first resolve the user and the path on a blocking thread.
 
+mod account;
 mod output;
 mod parent_death;
 mod table;
 
-pub use table::list_command_lines;
+pub use table::{list_command_lines, list_command_lines_in_namespace, network_namespace};
 
 use crate::inherit;
 use derive_more::Display;
 use futures_util::future::join_all;
 use hamesh_config::program::Program;
 use hamesh_config::{ProgramError, ScriptCommand};
-use nix::unistd::{Gid, Uid};
 use output::OutputTail;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use serde::{Deserialize, Serialize};
@@ -143,7 +143,14 @@ pub enum Outcome {
 
 /// Runs a command until it exits or exceeds its time limit. Dropping the future kills it.
 pub async fn run(job: &Job) -> Completion {
-    let (running, tail) = match start_job(job).await {
+    run_with(job, &[]).await
+}
+
+/// As [`run`], with additional environment `variables`.
+///
+/// They are not part of the [`Job`], because an unprivileged process can request one.
+pub async fn run_with(job: &Job, variables: &[(String, String)]) -> Completion {
+    let (running, tail) = match start_job(job, variables).await {
         Ok(started) => started,
         Err(error) => return Completion::not_started(error),
     };
@@ -168,7 +175,10 @@ pub async fn run(job: &Job) -> Completion {
 }
 
 /// Starts the command, with a reader for its output if the job captures that.
-async fn start_job(job: &Job) -> Result<(RunningCommand, Option<OutputTail>), ProcessError> {
+async fn start_job(
+    job: &Job,
+    variables: &[(String, String)],
+) -> Result<(RunningCommand, Option<OutputTail>), ProcessError> {
     let pipe = match job.output {
         Output::Capture => Some(OutputTail::new().map_err(ProcessError::Pipe)?),
         Output::Discard => None,
@@ -176,6 +186,7 @@ async fn start_job(job: &Job) -> Result<(RunningCommand, Option<OutputTail>), Pr
     let (writer, tail) = pipe.unzip();
 
     let adjust = |command: &mut Command| {
+        command.envs(variables.iter().cloned());
         if let Some(writer) = &writer {
             command
                 .stdout(writer.try_clone()?)
@@ -375,8 +386,7 @@ fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
     let Program {
         name,
         path,
-        uid,
-        gid,
+        account,
     } = resolve(script)?;
 
     let mut direct = Command::new(&path);
@@ -395,10 +405,7 @@ fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
             command.env_remove(variable);
         }
 
-        if (uid, gid) != (Uid::effective(), Gid::effective()) {
-            // Supplementary groups are dropped with the user.
-            command.uid(uid.as_raw()).gid(gid.as_raw());
-        }
+        account::run_as(command, &account);
     }
 
     Ok(PreparedCommand { direct, with_shell })
@@ -425,7 +432,7 @@ mod tests {
     use hamesh_config::ScriptRules;
     use hamesh_config::program::find_user;
     use hamesh_testing::{TIMEOUT, wait_until};
-    use nix::unistd::{Group, User};
+    use nix::unistd::{Group, Uid, User};
     use std::os::unix::fs::PermissionsExt;
 
     async fn run(script: &Job) -> Result<(), String> {
@@ -544,7 +551,7 @@ mod tests {
         )
         .await;
         for user in [None, Uid::effective().is_root().then_some("nobody")] {
-            let uid = user.map_or_else(Uid::effective, |name| find_user(name).unwrap().0);
+            let uid = user.map_or_else(Uid::effective, |name| find_user(name).unwrap().uid);
             let command = ScriptCommand {
                 user: user.map(str::to_owned),
                 ..ScriptCommand::new([&path, "a; b"])

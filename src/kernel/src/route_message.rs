@@ -31,6 +31,7 @@ pub(super) async fn encode_route(
     if route.to.prefix_len() > 0 {
         attributes.push(RouteAttribute::Destination(route.to.addr().into()));
     }
+    attributes.extend(encode_source_network(route));
     if let Some(via) = route.via {
         attributes.push(RouteAttribute::Gateway(via.into()));
     }
@@ -63,9 +64,20 @@ pub(super) async fn encode_route(
     Ok(message)
 }
 
+/// Encodes the address of [`Route::from`]. A prefix that matches all sources has none.
+fn encode_source_network(route: &Route) -> Option<RouteAttribute> {
+    let from = route.from.filter(|from| from.prefix_len() > 0)?;
+    Some(RouteAttribute::Source(from.addr().into()))
+}
+
+fn source_prefix_length(route: &Route) -> u8 {
+    route.from.map_or(0, |from| from.prefix_len())
+}
+
 fn fill_route_header(header: &mut RouteHeader, route: &Route) {
     header.address_family = address_family(Family::of(route.to.addr()));
     header.destination_prefix_length = route.to.prefix_len();
+    header.source_prefix_length = source_prefix_length(route);
     // A table above 255 fits only into the `Table` attribute.
     header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
     header.protocol = ROUTE_PROTOCOL;
@@ -177,8 +189,8 @@ async fn interface_index(links: &Links, device: &str, operation: &str) -> Result
     Ok(found.header.index)
 }
 
-/// Whether hamesh added `message` with the destination, type of service, table, metric and gateway
-/// of `route`.
+/// Whether hamesh added `message` with the destination, source network, type of service, table,
+/// metric and gateway of `route`.
 pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
     let mut to = None;
     let mut table = u32::from(message.header.table);
@@ -202,12 +214,15 @@ pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
         == address_family(Family::of(route.to.addr()))
         && message.header.destination_prefix_length == route.to.prefix_len()
         && to == expected_to;
+    let same_source = message.header.source_prefix_length == source_prefix_length(route)
+        && encode_source_network(route).is_none_or(|from| message.attributes.contains(&from));
     let same_metric = route.metric.is_none_or(|expected| metric == expected);
     let is_multipath = !route.hops.is_empty();
     let same_gateway = is_multipath || via == route.via.map(RouteAddress::from);
 
     message.header.protocol == ROUTE_PROTOCOL
         && same_destination
+        && same_source
         && table == route.table
         && message.header.tos == route.tos
         && same_metric

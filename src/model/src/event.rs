@@ -38,7 +38,7 @@ pub enum EventKind {
     Backup,
     /// The subject entered FAULT.
     Fault,
-    /// The daemon is stopping.
+    /// The daemon is stopping, or the director has been taken out of service.
     Stop,
     /// A reload removed the subject.
     Deleted,
@@ -68,6 +68,8 @@ pub enum LeaseEvent {
     Acquired(Subject, u64),
     /// All leases are valid until this deadline.
     Renewed(LeaseInstant),
+    /// A planned move of the lease with this token waits for the subject's resources to stop.
+    HandingOver(Subject, u64),
     /// The subject is no longer held.
     Released(Subject),
     /// No subject is held any longer.

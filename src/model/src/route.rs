@@ -105,6 +105,8 @@ pub struct Route {
     pub action: RouteAction,
     /// The destination, without host bits.
     pub to: IpNet,
+    /// The source network to match, without host bits. IPv6 only.
+    pub from: Option<IpNet>,
     /// The type of service to match; 0 matches any.
     pub tos: u8,
     /// The gateway, in the same family as the destination.
@@ -219,6 +221,7 @@ impl Route {
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.action, self.to)?;
+        write_option(f, "from", self.from)?;
         write_option(f, "tos", (self.tos > 0).then_some(self.tos))?;
         write_option(f, "via", self.via)?;
         write_option(f, "dev", self.device.as_ref())?;

@@ -22,6 +22,8 @@ const INTERPRETER_LINE_LEN: usize = 256;
 pub(super) struct Scripts {
     /// Whether the file has `enable_script_security`.
     security: bool,
+    /// Whether the file has `set_supplementary_groups`.
+    sets_groups: bool,
     /// The default user at the end of the file.
     user: Option<String>,
     /// The lines that precede a change of the default user, with the default that applies to them.
@@ -38,16 +40,19 @@ struct LineUser {
 }
 
 impl Scripts {
-    /// Reads `script_user` and `enable_script_security`.
+    /// Reads `script_user`, `enable_script_security` and `set_supplementary_groups`.
     pub fn new(statements: &[Statement], cx: &ParseContext) -> Self {
-        let mut settings = with_keyword(statements, "global_defs").flat_map(Statement::children);
-        let security = settings.any(|line| line.keyword() == "enable_script_security");
+        let is_set = |keyword| {
+            let mut lines = with_keyword(statements, "global_defs").flat_map(Statement::children);
+            lines.any(|line| line.keyword() == keyword)
+        };
         let user = cx
             .files
             .user_exists(DEFAULT_USER)
             .then(|| DEFAULT_USER.to_owned());
         let mut scripts = Self {
-            security,
+            security: is_set("enable_script_security"),
+            sets_groups: is_set("set_supplementary_groups"),
             user,
             ..Self::default()
         };
@@ -174,7 +179,10 @@ impl Scripts {
             return cx.reject(Diagnostic::warning(&word.span, message).help("check the quotes"));
         };
 
-        let user = user.or_else(|| self.default_user(line));
+        let mut user = user.or_else(|| self.default_user(line));
+        if self.sets_groups {
+            user = user.as_deref().map(with_supplementary_groups);
+        }
         let rules = ScriptRules::Keepalived {
             script_security: self.security,
         };
@@ -229,7 +237,13 @@ fn parse_user(line: &Statement, cx: &ParseContext) -> Option<String> {
     user_spec(&line.arguments).or_else(|| cx.reject(warning()))
 }
 
-/// Converts `USER [GROUP]` to `USER[:GROUP]`.
+/// Converts any form of a user to `USER::[GROUP]`.
+fn with_supplementary_groups(spec: &str) -> String {
+    let (user, group) = spec.split_once(':').unwrap_or((spec, ""));
+    format!("{user}::{}", group.trim_start_matches(':'))
+}
+
+/// Converts `USER [[:]GROUP]` to the syntax of [`crate::program::find_user`].
 pub(super) fn user_spec(words: &[Word]) -> Option<String> {
     match words {
         [] => None,
@@ -365,8 +379,7 @@ fn check_on_host(
         Err(error) => error.to_string(),
     };
 
-    // The output of a conversion may be meant for another host, so it keeps the script.
-    if cx.is_converting {
+    if cx.keeps_unusable_scripts {
         let message =
             format!("keepalived ignores this script here, but in cluster.toml it fails: {problem}");
         cx.warn(span, message);
@@ -374,7 +387,10 @@ fn check_on_host(
     }
 
     if interpreter.is_err() {
-        let message = format!("the script is ignored, as in keepalived: {problem}");
+        let mut message = format!("the script is ignored, as in keepalived: {problem}");
+        if cx.is_converting {
+            message += &format!("; `{command}` is left out, unless you pass --keep-scripts");
+        }
         cx.warn(span, message);
         return None;
     }

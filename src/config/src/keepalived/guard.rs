@@ -9,6 +9,7 @@ use super::lexer::{Statement, Word, with_keyword};
 use super::{timing, vrrp};
 use crate::diagnostic::{Diagnostic, ParseContext};
 use crate::raw::RawInstance;
+use std::collections::BTreeSet;
 
 /// The keywords of `global_defs` that guard mode reads, besides those for timing.
 const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
@@ -102,6 +103,26 @@ pub(super) fn reject_address_vmacs(instances: &[RawInstance], cx: &ParseContext)
                     "remove `use_vmac` from the address, or `use_vmac_addr` from its instance";
                 cx.report(Diagnostic::error(&address.span, message).help(help));
             }
+        }
+    }
+}
+
+/// Rejects a VRID that two instances use on one interface. The gate records only the interface and
+/// the VRID of keepalived's advertisements, so it could not show which of them is MASTER.
+pub(super) fn reject_shared_vrids(instances: &[RawInstance], cx: &ParseContext) {
+    let mut routers = BTreeSet::new();
+    for instance in instances {
+        let (Some(interface), Some(vrid)) = (&instance.interface, &instance.vrid) else {
+            continue;
+        };
+
+        let is_first = routers.insert((&interface.value, instance.family(), vrid.value));
+        if !is_first {
+            let message = format!(
+                "guard mode does not support VRID {} twice on `{}`",
+                vrid.value, interface.value
+            );
+            cx.report(Diagnostic::error(&vrid.span, message).help("use another VRID"));
         }
     }
 }

@@ -58,7 +58,7 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "enable_snmp_vrrp enable_snmp_checker enable_snmp_rfc enable_snmp_rfcv2 enable_snmp_rfcv3
         enable_snmp_keepalived enable_traps snmp_socket snmp_name snmp_vs_stats_update_interval
         snmp_rs_stats_update_interval enable_dbus dbus_service_name dbus_no_interface_name",
-        "hamesh has no SNMP or D-Bus interface; use `hamesh status --json` or `admin.listen`"),
+        "hamesh has no D-Bus interface and no traps; `hamesh snmp` serves the VRRP states to snmpd"),
     (Ignored, "state_dump_file stats_dump_file json_dump_file json_version data_use_instance",
         "hamesh writes no dump files; use `hamesh status --json`"),
     (Ignored,
@@ -108,9 +108,6 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "use_ipvlan",
         "the VIPs are added to the parent interface, which has the same MAC address and sends the \
         advertisements"),
-    (Ignored,
-        "set_supplementary_groups",
-        "a script runs with one group; name it after the script's user"),
     (Ignored,
         "rs_init_notifies",
         "use `alpha`, which runs `notify_up` after a server's first successful check"),

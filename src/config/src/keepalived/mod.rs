@@ -84,6 +84,7 @@ pub(super) fn parse(
     let config = cx.recover("the line is ignored", || interpret(&statements, cx));
     if mode == ParseMode::Guard {
         guard::reject_address_vmacs(&config.instances, cx);
+        guard::reject_shared_vrids(&config.instances, cx);
     }
 
     config
@@ -115,7 +116,7 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     config.notify = globals.notify.build(cx);
 
     if cx.scans_scripts {
-        control::report(globals.scripts.accepted(), &config, cx);
+        control::report(&globals.scripts.accepted(), cx);
     }
 
     config

@@ -5,6 +5,7 @@
 
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{RawConfig, RawInstance, RawService};
+use crate::schema::InstanceNotify;
 use crate::syntax::{MAX_GROUP_NAME_LEN, is_group_name_char};
 use hamesh_model::ipvs::ServiceKey;
 use hamesh_state::command::Family;
@@ -66,26 +67,30 @@ fn prune_sync_groups(config: &mut RawConfig, cx: &ParseContext) {
         .retain(|group| !group.instances.is_empty());
 }
 
-/// Turns the names of instances and sync groups into valid, distinct lease names.
+/// Turns the names of instances and sync groups into valid, distinct lease names. Notifications
+/// keep the original names.
 fn encode_names(config: &mut RawConfig, cx: &ParseContext) {
-    let rename = |name: &mut Spanned<String>, new: String, problem: &str| {
+    let rename = |name: &mut Spanned<String>, notify: &mut InstanceNotify, new: String, problem| {
         if new != name.value {
-            let message = format!(
-                "`{}` {problem}; commands and notify scripts use `{new}`",
-                name.value
-            );
+            let message = format!("`{}` {problem}; commands use `{new}`", name.value);
             cx.report(Diagnostic::warning(&name.span, message).help("rename it on every node"));
-            name.value = new;
+
+            let original = std::mem::replace(&mut name.value, new);
+            notify.original_name.get_or_insert(original);
         }
     };
 
-    let instance_names = config
+    let instances = config
         .instances
         .iter_mut()
-        .map(|instance| &mut instance.name);
-    let group_names = config.sync_groups.iter_mut().map(|group| &mut group.name);
-    for name in instance_names.chain(group_names) {
-        rename(name, encode_name(&name.value), "is not a valid group name");
+        .map(|instance| (&mut instance.name, &mut instance.notify));
+    let groups = config
+        .sync_groups
+        .iter_mut()
+        .map(|group| (&mut group.name, &mut group.notify));
+    for (name, notify) in instances.chain(groups) {
+        let encoded = encode_name(&name.value);
+        rename(name, notify, encoded, "is not a valid group name");
     }
 
     if let Some(name) = config.ipvs.sync.as_mut().and_then(|sync| sync.vip.as_mut()) {
@@ -105,7 +110,8 @@ fn encode_names(config: &mut RawConfig, cx: &ParseContext) {
         let names_member = group.instances.iter().any(|member| member.value == *name);
         if names_instance && !names_member {
             let new = format!("{name}.group");
-            rename(&mut group.name, new, "is also the name of an instance");
+            let problem = "is also the name of an instance";
+            rename(&mut group.name, &mut group.notify, new, problem);
         }
     }
 }
@@ -128,8 +134,8 @@ fn encode_name(name: &str) -> String {
 /// Removes an address that is in several instances from all but one of them.
 ///
 /// Only one lease can cover an address, so the instance whose name sorts first keeps it. The others
-/// still advertise it. An address on two different interfaces is left for validation to reject,
-/// because one LAN would lose it.
+/// still advertise it. An address on two different interfaces is left to validation, because one
+/// LAN would lose it.
 fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
     let mut by_name: Vec<_> = instances.iter_mut().collect();
     by_name.sort_by(|a, b| a.name.value.cmp(&b.name.value));
@@ -141,11 +147,7 @@ fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
         for address in addresses {
             let span = address.span;
             let ip = address.value.addr();
-            let primary = instance
-                .interface
-                .as_ref()
-                .map(|interface| &interface.value);
-            let interface = instance.secondary_interface(ip).or(primary).cloned();
+            let interface = instance.interface_of(ip).cloned();
 
             let name = &instance.name.value;
             let (owner, first) = owners

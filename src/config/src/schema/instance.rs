@@ -1,13 +1,14 @@
 //! VRRP instances and sync groups.
 
 use super::notify::InstanceNotify;
+use super::resource::ResourceConfig;
 use super::track::Track;
 use derive_more::Display;
 use hamesh_model::InstanceName;
 use hamesh_model::address::{AddressAttributes, Mac, Vip};
 use hamesh_model::route::Routing;
-use hamesh_state::command::{Family, GroupDefinition, GroupName};
-use hamesh_vrrp::advert::AdvertCodec;
+use hamesh_state::command::{Family, GroupDefinition, GroupName, Zone};
+use hamesh_vrrp::advert::{AdvertCodec, IpHeader};
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::hmac;
 use hamesh_vrrp::router::Parameters;
@@ -22,6 +23,9 @@ use std::time::Duration;
 
 pub(crate) const DEFAULT_ADVERT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const DEFAULT_PRIORITY: u8 = 100;
+/// The upper bound of [`InstanceConfig::resource_stop_limit`]. A stop of hamesh must fit into the
+/// 90 s that systemd allows by default.
+pub const MAX_RESOURCE_STOP_TIME: Duration = Duration::from_secs(60);
 
 /// How clients find the director that serves a VIP.
 #[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,8 +59,8 @@ pub struct InstanceConfig {
     pub interface: String,
     /// The family of the advertised addresses.
     pub family: Family,
-    /// The virtual router ID, 1 to 255, which is unique per interface and family. It is 0 in
-    /// the modes without VRRP.
+    /// The virtual router ID, 1 to 255. It is 0 in the modes without VRRP. Instances can share one
+    /// on an interface if [`Self::is_recipient`] distinguishes them.
     pub vrid: u8,
     /// The name of the macvlan that carries the VIPs and the virtual MAC. With `None`, the VIPs are
     /// directly on `interface`.
@@ -120,9 +124,14 @@ pub struct InstanceConfig {
     pub notify: InstanceNotify,
     /// Routes and rules that are installed on the MASTER.
     pub routing: Routing,
+    /// The resources that run on the MASTER, in the order in which they start.
+    pub resources: Vec<ResourceConfig>,
 
     /// The sync group whose lease covers this instance.
     pub sync_group: Option<GroupName>,
+    /// The link-local VIPs that another group has on another interface. The lease covers them only
+    /// on this instance's interface.
+    pub zoned_addresses: BTreeSet<IpAddr>,
     /// Whether a healthy director serves this anycast instance even without a lease. The gate
     /// ignores its addresses.
     pub serves_without_quorum: bool,
@@ -202,6 +211,31 @@ impl InstanceConfig {
             .unwrap_or(hamesh_vrrp::multicast_group(self.family))
     }
 
+    /// Whether a packet with `header` is addressed to this instance, by one of its peers.
+    pub fn is_recipient(&self, header: &IpHeader) -> bool {
+        let Some(unicast) = &self.unicast else {
+            return header.destination == self.multicast_group();
+        };
+
+        let is_from_peer = unicast
+            .peers
+            .iter()
+            .any(|peer| peer.address == header.source);
+        let is_for_source = match self.source {
+            Some(source) => header.destination == source,
+            None => !header.destination.is_multicast(),
+        };
+        is_from_peer && is_for_source
+    }
+
+    /// The longest time for which a planned move waits for the resources to stop.
+    pub fn resource_stop_limit(&self) -> Duration {
+        let timeouts = self.resources.iter().map(|resource| resource.timeout);
+        timeouts
+            .fold(Duration::ZERO, Duration::saturating_add)
+            .min(MAX_RESOURCE_STOP_TIME)
+    }
+
     /// Returns true if all VIPs on a secondary interface have `no_track`, so that its failure does
     /// not cause FAULT.
     pub fn is_untracked_interface(&self, interface: &str) -> bool {
@@ -230,10 +264,16 @@ impl InstanceConfig {
             self.all_addresses().map(|address| address.addr()).collect();
         addresses.sort_unstable();
 
+        let zones = self.zoned_addresses.iter().map(|&address| Zone {
+            address,
+            interface: self.interface_of(address).to_owned(),
+        });
+
         GroupDefinition {
             family: self.family,
             vrid: self.vrid,
             addresses,
+            zones: zones.collect(),
         }
     }
 

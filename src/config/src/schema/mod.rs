@@ -8,13 +8,15 @@ mod lease;
 mod node;
 mod notify;
 mod power_fencing;
+mod resource;
 mod root;
 mod scripts;
+mod server_name;
 mod service;
 mod tls;
 mod track;
 
 pub use self::{
     admin::*, bfd::*, check::*, instance::*, lease::*, node::*, notify::*, power_fencing::*,
-    root::*, scripts::*, service::*, tls::*, track::*,
+    resource::*, root::*, scripts::*, server_name::*, service::*, tls::*, track::*,
 };

@@ -18,6 +18,8 @@ pub struct InstanceNotify {
     pub priority_changes: bool,
     /// Whether to send mail on state changes.
     pub mail: bool,
+    /// The name in `keepalived.conf`, if hamesh uses another. Notifications have this one.
+    pub original_name: Option<String>,
 }
 
 /// An event that runs a notify script.
@@ -45,7 +47,8 @@ pub enum NotifyTrigger {
 pub struct ScriptCommand {
     /// The program, as an absolute path or a name in `PATH`, and its arguments.
     pub argv: Vec<String>,
-    /// The user to run as. Defaults to the user that started hamesh.
+    /// The user to run as, in the syntax of [`crate::program::find_user`]. Defaults to the user
+    /// that started hamesh.
     pub user: Option<String>,
     /// The program's standard input, at most 4 KiB. It may contain secrets.
     pub input: String,

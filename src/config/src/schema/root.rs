@@ -37,6 +37,8 @@ pub struct Config {
     pub instances: BTreeMap<InstanceName, InstanceConfig>,
     /// Sets of instances that share a lease.
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
+    /// The order in which the files define them.
+    pub file_order: FileOrder,
     /// IPVS virtual services.
     pub services: BTreeMap<String, ServiceConfig>,
 
@@ -68,6 +70,15 @@ pub struct Config {
     pub included: BTreeMap<PathBuf, bool>,
     /// Warnings from parsing and validation.
     pub warnings: Vec<Diagnostic>,
+}
+
+/// Names in the order of their definitions, by which keepalived numbers the rows of its MIB.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FileOrder {
+    /// The instances.
+    pub instances: Vec<InstanceName>,
+    /// The sync groups.
+    pub sync_groups: Vec<GroupName>,
 }
 
 impl Config {

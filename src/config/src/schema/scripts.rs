@@ -18,6 +18,8 @@ pub enum ScriptOrigin<'a> {
     Tracked(&'a str),
     /// A notify script of this instance.
     Instance(&'a str),
+    /// A command of one of this instance's resources.
+    Resource(&'a str),
     /// A notify script of this sync group.
     SyncGroup(&'a str),
     /// A health check or a notify script of this service, or of one of its real servers.
@@ -42,6 +44,11 @@ impl Config {
         for (name, instance) in &self.instances {
             for command in instance.notify.scripts.values() {
                 add(ScriptOrigin::Instance(name), command);
+            }
+            for resource in &instance.resources {
+                for command in resource.agent.commands() {
+                    add(ScriptOrigin::Resource(name), command);
+                }
             }
         }
         for (name, group) in &self.sync_groups {
@@ -74,7 +81,7 @@ impl Config {
 
 fn service_scripts(service: &ServiceConfig) -> Vec<&ScriptCommand> {
     let mut commands = Vec::new();
-    for server in &service.servers {
+    for server in service.server_settings() {
         for check in server.checks.iter() {
             if let Probe::Script { command, .. } = &check.probe {
                 commands.push(command);

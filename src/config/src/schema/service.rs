@@ -2,6 +2,7 @@
 
 use super::check::Check;
 use super::notify::ScriptCommand;
+use super::server_name::ServerName;
 use hamesh_model::ipvs::{
     Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey,
 };
@@ -33,6 +34,12 @@ pub struct ServiceConfig {
 
     /// The real servers.
     pub servers: Vec<RealServerConfig>,
+    /// The DNS names that stand for further real servers.
+    pub named_servers: Vec<NamedServers>,
+    /// The settings of a server that is added at run time. Its address is unspecified.
+    ///
+    /// `None` for a `virtual_server` of keepalived, in which only the real servers have checks.
+    pub server_defaults: Option<RealServerConfig>,
 
     /// How long an idle client stays assigned to its server, in whole seconds and at least 1.
     pub persistence: Option<Duration>,
@@ -75,9 +82,66 @@ pub struct ServiceConfig {
 impl ServiceConfig {
     /// Whether a real server of this address family is reached by NAT, which needs IP forwarding.
     pub fn uses_nat(&self, family: Family) -> bool {
-        self.servers.iter().any(|server| {
-            server.forwarding == Forwarding::Nat && Family::of(server.address.ip()) == family
-        })
+        // Only a tunnel leads to another address family than that of the service.
+        self.listen.iter().any(|key| key.family() == family)
+            && self
+                .server_settings()
+                .any(|server| server.forwarding == Forwarding::Nat)
+    }
+
+    /// The real servers, followed by the settings of those that DNS or an operator can add.
+    pub fn server_settings(&self) -> impl Iterator<Item = &RealServerConfig> {
+        let named = self.named_servers.iter().map(|named| &named.settings);
+        self.servers
+            .iter()
+            .chain(named)
+            .chain(&self.server_defaults)
+    }
+
+    /// Whether the configuration lists a server with this `address`.
+    pub fn has_server(&self, address: SocketAddr) -> bool {
+        self.servers.iter().any(|server| server.address == address)
+    }
+
+    /// Whether servers of `family` can be reached with `forwarding`.
+    pub fn reaches_family(&self, family: Family, forwarding: Forwarding) -> bool {
+        matches!(forwarding, Forwarding::Tunnel(_))
+            || self.listen.iter().all(|key| key.family() == family)
+    }
+
+    /// Checks that the service could use a server at `address` with `forwarding`.
+    pub fn check_server(
+        &self,
+        address: SocketAddr,
+        forwarding: Forwarding,
+    ) -> Result<(), UnusableServer> {
+        let ip = address.ip();
+        if ip.is_unspecified() || ip.is_multicast() {
+            return Err(UnusableServer::NotUnicast);
+        }
+        if !self.reaches_family(Family::of(ip), forwarding) {
+            return Err(UnusableServer::OtherFamily);
+        }
+
+        match (forwarding, self.single_port()) {
+            (Forwarding::Nat, _) if self.anycast => Err(UnusableServer::AnycastNat),
+            (Forwarding::Nat, Some(_)) if address.port() == 0 => Err(UnusableServer::NoPort),
+            (Forwarding::Nat, _) | (_, None) => Ok(()),
+            (_, Some(port)) if port == address.port() => Ok(()),
+            (_, Some(port)) => Err(UnusableServer::OtherPort(port)),
+        }
+    }
+
+    /// The service's only port. `None` if it has several, the wildcard 0 or a firewall mark.
+    fn single_port(&self) -> Option<u16> {
+        let port_of = |key: &ServiceKey| match key {
+            ServiceKey::Address(_, endpoint) => endpoint.port,
+            ServiceKey::Mark(..) => 0,
+        };
+
+        let port = port_of(self.listen.first()?);
+        let is_shared = self.listen.iter().all(|key| port_of(key) == port);
+        (port > 0 && is_shared).then_some(port)
     }
 
     /// Returns the group under which the service is added to IPVS: its instance, or standalone.
@@ -98,6 +162,31 @@ impl ServiceConfig {
             _ => format!("[{}]:0", name.split('/').next().unwrap_or(name)),
         }
     }
+}
+
+/// The reason why a service cannot use a real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum UnusableServer {
+    #[error("it is not a unicast address")]
+    NotUnicast,
+    #[error("it has another address family than the service, and so needs a tunnel")]
+    OtherFamily,
+    #[error("it would receive packets on port {0}, because only `nat` can change the port")]
+    OtherPort(u16),
+    #[error("its port is 0")]
+    NoPort,
+    #[error("the service's `forwarding` is `nat`, which anycast cannot use")]
+    AnycastNat,
+}
+
+/// An entry of `server` whose `address` is a DNS name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedServers {
+    /// The name to look up.
+    pub name: ServerName,
+    /// The settings of each server that the name resolves to. Its address is unspecified.
+    pub settings: RealServerConfig,
 }
 
 /// Formats an endpoint as keepalived does, for example `[203.0.113.10]:tcp:80`.
@@ -133,6 +222,8 @@ pub struct RealServerConfig {
     pub notify_down: Option<Arc<ScriptCommand>>,
     /// Whether to send mail on state changes.
     pub mail: bool,
+    /// Whether the server has been removed at run time, and is draining. Never set by a file.
+    pub is_leaving: bool,
 }
 
 impl RealServerConfig {
@@ -159,6 +250,7 @@ impl Default for RealServerConfig {
             notify_up: None,
             notify_down: None,
             mail: false,
+            is_leaving: false,
         }
     }
 }

@@ -12,7 +12,6 @@ use hamesh_model::route::{
 use hamesh_state::command::Family;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::IpAddr;
-use std::ops::Range;
 use std::path::Path;
 use std::str::FromStr;
 
@@ -20,8 +19,6 @@ use std::str::FromStr;
 const DEFAULT_TABLE: u32 = 253;
 /// The kernel's `RT_TABLE_LOCAL`.
 const LOCAL_TABLE: u32 = 255;
-/// The priorities between the kernel's own rules for the tables `local` and `main`.
-const RULE_PRIORITIES: Range<u32> = 1..32766;
 /// The table of a rule that does not name one, the kernel's `RT_TABLE_UNSPEC`.
 const UNSPECIFIED_TABLE: u32 = 0;
 /// The `protocol` that marks hamesh's routes and rules.
@@ -44,8 +41,8 @@ const TABLE_NAMES_FILE: &str = "/etc/iproute2/rt_tables";
 const REALM_NAMES_FILE: &str = "/etc/iproute2/rt_realms";
 const TOS_NAMES_FILE: &str = "/etc/iproute2/rt_dsfield";
 
-const ROUTE_USAGE: &str = "syntax: [local|blackhole|unreachable|prohibit|throw] DESTINATION [via \
-    ROUTER] [dev INTERFACE] [src ADDRESS] [table N] [metric N] [scope S] [tos N] [pref \
+const ROUTE_USAGE: &str = "syntax: [local|blackhole|unreachable|prohibit|throw] DESTINATION [from \
+    NETWORK] [via ROUTER] [dev INTERFACE] [src ADDRESS] [table N] [metric N] [scope S] [tos N] [pref \
     low|medium|high] [onlink] [mtu|advmss|window|hoplimit|initcwnd|... [lock] N] [congctl [lock] \
     NAME] [realms [FROM/]TO] [no_track] [nexthop [via ROUTER] [dev INTERFACE] [weight N] [realms \
     [FROM/]TO] [onlink]]...";
@@ -55,7 +52,7 @@ const RULE_USAGE: &str = "syntax: [not] [from NETWORK] [to NETWORK] [tos N] [fwm
     priority N (lookup TABLE|l3mdev|goto N|nop|blackhole|unreachable|prohibit)";
 
 /// Route options of keepalived that hamesh rejects, each with a help text.
-pub const UNSUPPORTED_ROUTE_OPTIONS: [(&str, &str); 8] = [
+pub const UNSUPPORTED_ROUTE_OPTIONS: [(&str, &str); 7] = [
     (
         "add",
         "routes are always prepended; use a higher `metric` to prefer existing routes",
@@ -71,10 +68,6 @@ pub const UNSUPPORTED_ROUTE_OPTIONS: [(&str, &str); 8] = [
     ("encap", "create a tunnel interface and route through it"),
     ("ttl-propagate", "MPLS routes are not supported"),
     ("as", "MPLS routes are not supported"),
-    (
-        "from",
-        "put the route in a separate table and select that with a `from` rule",
-    ),
     ("vrf", "use `table N` with the table of the VRF"),
 ];
 
@@ -110,6 +103,7 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
             "throw" => route.action = RouteAction::Throw,
             "local" => route.action = RouteAction::Local,
             "to" => destination = Some(parser.value()?),
+            "from" => route.from = Some(parse_network(parser.value()?, Family::V6, cx)?),
             "via" | "gw" => route.via = Some(parser.address()?),
             "or" => second_gateway = Some(parser.address()?),
             "dev" | "oif" => route.device = Some(parser.interface()?),
@@ -200,9 +194,9 @@ fn add_second_gateway(route: &mut Route, gateway: IpAddr) {
     route.hops = vec![hop(route.via.take()), hop(Some(gateway))];
 }
 
-/// Returns the gateways and the source address.
+/// Returns the gateways and the source addresses.
 fn route_addresses(route: &Route) -> impl Iterator<Item = IpAddr> {
-    [route.via, route.source]
+    [route.via, route.source, route.from.map(|from| from.addr())]
         .into_iter()
         .chain(route.hops.iter().map(|hop| hop.via))
         .flatten()
@@ -220,6 +214,10 @@ fn find_route_error(route: &Route) -> Option<String> {
     let has_realms = route.realms.is_some() || route.hops.iter().any(|hop| hop.realms.is_some());
     if family == Family::V6 && has_realms {
         return Some("`realms` is only valid for IPv4".into());
+    }
+
+    if family == Family::V4 && route.from.is_some() {
+        return Some("`from` is only valid for IPv6; use a separate table and a rule".into());
     }
 
     let forwards = route.action == RouteAction::Forward;
@@ -340,10 +338,11 @@ fn finish_rule(
             .reject(Diagnostic::error(span, "a rule needs a table or an action").help(RULE_USAGE));
     }
 
-    // If the kernel chose the priority, hamesh could not identify the rule later.
-    let Some(priority) = priority.filter(|priority| RULE_PRIORITIES.contains(priority)) else {
+    // If the kernel chose the priority, hamesh could not identify the rule later. Priority 0
+    // belongs to the kernel's rule for the table `local`.
+    let Some(priority) = priority.filter(|priority| *priority > 0) else {
         return cx.reject(
-            Diagnostic::error(span, "a rule needs a `priority` from 1 to 32765").help(RULE_USAGE),
+            Diagnostic::error(span, "a rule needs a `priority` of at least 1").help(RULE_USAGE),
         );
     };
 

@@ -41,7 +41,8 @@ fn toml_session_is_parsed_with_defaults() {
         [Track {
             target: TrackTarget::Bfd("up".to_owned()),
             weight: -20,
-            reverse: false
+            reverse: false,
+            is_role: false,
         }]
     );
     let check = &config.services["web"].servers[0].checks[0];
@@ -193,6 +194,7 @@ fn keepalived_session_has_keepalived_defaults() {
         target: TrackTarget::Bfd(name.to_owned()),
         weight,
         reverse,
+        is_role: false,
     };
     assert_eq!(
         config.instances["v"].track,

@@ -398,7 +398,7 @@ fn instances_cannot_share_vrid_address_or_name() {
     let mail = WEB.replace("web", "mail");
     assert_eq!(
         check_cluster(&format!("{WEB}{mail}")),
-        "cluster.toml:7:8: VRID 51 is used twice on `eth0`\n\
+        "cluster.toml:7:8: VRID 51 is used twice on `eth0` / use another VRID, or give the two groups different unicast peers\n\
          cluster.toml:8:14: `203.0.113.10` is in two VIP groups / only one lease can cover an address: remove it from one group\n"
     );
     let moved = mail.replace("eth0", "eth1").replace(".10/", ".11/");
@@ -524,7 +524,8 @@ fn ipv4_and_ipv6_instances_can_share_vrid() {
         GroupDefinition {
             family: Family::V6,
             vrid: 51,
-            addresses: vec![global, link]
+            addresses: vec![global, link],
+            zones: Vec::new(),
         }
     );
     assert_eq!(

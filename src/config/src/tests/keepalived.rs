@@ -121,6 +121,8 @@ vrrp_instance VI_2 {
         notify: InstanceNotify::default(),
         routing: hamesh_model::route::Routing::default(),
         sync_group: None,
+        resources: Vec::new(),
+        zoned_addresses: std::collections::BTreeSet::new(),
         serves_without_quorum: false,
     };
     let second = InstanceConfig {

@@ -29,6 +29,7 @@ fn toml_notifications_are_parsed() {
     assert_eq!(
         config.instances["web"].notify,
         InstanceNotify {
+            original_name: None,
             scripts: scripts.into(),
             priority_changes: false,
             mail: true

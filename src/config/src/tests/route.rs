@@ -161,7 +161,7 @@ fn invalid_routes_and_rules_are_rejected() {
     for (text, expected) in [
         (
             "from 10.0.0.0/8 lookup 5",
-            "a rule needs a `priority` from 1 to 32765",
+            "a rule needs a `priority` of at least 1",
         ),
         (
             "from 10.0.0.0/8 priority 5",

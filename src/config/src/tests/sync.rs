@@ -67,6 +67,7 @@ fn members_share_lease_and_tracking() {
         target: TrackTarget::Interface("eth9".to_owned()),
         weight: 0,
         reverse: false,
+        is_role: false,
     };
     for (name, instance) in &config.instances {
         let is_member = name != "alone";

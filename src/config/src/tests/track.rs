@@ -37,6 +37,7 @@ fn track_entries_are_parsed() {
         target,
         weight,
         reverse,
+        is_role: false,
     };
     assert_eq!(
         config.instances["web"].track,
@@ -192,6 +193,7 @@ fn process_and_file_tracking_are_parsed() {
                 target,
                 weight,
                 reverse,
+                is_role: false,
             },
         ] = &config.instances["v"].track[..]
         else {
@@ -278,6 +280,7 @@ fn process_and_file_tracking_are_parsed() {
             target: TrackTarget::File("/run/x".into()),
             weight,
             reverse,
+            is_role: false,
         };
         assert_eq!(config.instances["v"].track, [expected]);
     }

@@ -2,6 +2,7 @@
 
 use super::notify::read_instance_notify;
 use super::reader::{PerNode, Section, Value};
+use super::resource::read_resources;
 use super::track::read_track_list;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{NodeOverrides, RawConfig, RawInstance, RawSyncGroup};
@@ -15,7 +16,7 @@ use hamesh_vrrp::timing::{Garp, Timing};
 use hamesh_vrrp::unicast::{Peer, Unicast};
 use hamesh_vrrp::{Auth, LegacyPeers, Password, Version, hmac};
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -138,7 +139,9 @@ pub fn read_instance(
         track: read_track_list(section, globals),
         notify: read_instance_notify(section),
         routing: read_routing(section),
+        resources: read_resources(section),
         sync_group: None,
+        zoned_addresses: BTreeSet::new(),
         serves_without_quorum: mode == VipMode::Anycast
             && section.choice("quorum_loss", &ANYCAST_QUORUM_LOSS) == Some(true),
         overrides: NodeOverrides {

@@ -12,6 +12,7 @@ mod node;
 mod notify;
 mod power_fencing;
 mod reader;
+mod resource;
 mod service;
 mod track;
 

@@ -40,6 +40,7 @@ pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
             scripts: scripts.collect(),
             priority_changes: section.flag("priority_changes"),
             mail: section.flag("mail"),
+            original_name: None,
         })
     });
 
@@ -49,7 +50,15 @@ pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
 /// Reads the keys `command` and `user`.
 pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
     let user = section.string("user");
-    let command = section.required("command")?;
+    Some(ScriptCommand {
+        user,
+        ..ScriptCommand::new(read_argv(section, "command")?)
+    })
+}
+
+/// Reads a program and its arguments from the required `key`.
+pub fn read_argv(section: &Section<'_>, key: &'static str) -> Option<Vec<String>> {
+    let command = section.required(key)?;
     let span = command.span.clone();
     let argv: Vec<String> = command
         .list()?
@@ -72,10 +81,7 @@ pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
         );
     }
 
-    Some(ScriptCommand {
-        user,
-        ..ScriptCommand::new(argv)
-    })
+    Some(argv)
 }
 
 /// Reads the timeout or interval of a script.

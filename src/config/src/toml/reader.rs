@@ -347,6 +347,17 @@ impl<'a> Value<'a> {
         self.accept(text.to_owned())
     }
 
+    /// Reads a string, a whole number or a boolean as text.
+    pub fn scalar_text(self) -> Option<String> {
+        if self.is_boolean() {
+            Some(self.boolean()?.value.to_string())
+        } else if self.value.is_integer() {
+            Some(self.integer(i64::MIN..=i64::MAX)?.value.to_string())
+        } else {
+            Some(self.string()?.value)
+        }
+    }
+
     /// Reads a path, relative to the directory of the configuration file.
     pub fn path(self) -> Option<Spanned<PathBuf>> {
         let Spanned { value, span } = self.string()?;

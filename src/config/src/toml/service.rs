@@ -6,7 +6,8 @@ use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
 use crate::raw::{Mark, RawBfd, RawService, dedup_servers};
 use crate::schema::{
-    HealthConfig, IpvsConfig, IpvsSyncConfig, IpvsTimeouts, RealServerConfig, ServiceConfig,
+    HealthConfig, IpvsConfig, IpvsSyncConfig, IpvsTimeouts, NamedServers, RealServerConfig,
+    ServerName, ServiceConfig,
 };
 use crate::syntax::{
     self, FAMILIES, FORWARDING_METHODS, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, TUNNEL_CHECKSUMS,
@@ -16,6 +17,7 @@ use hamesh_model::ipvs::{
 };
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +47,7 @@ pub fn read_service(
     let defaults = read_inherited(section, RealServerConfig::default(), sessions);
     let flags = read_scheduler_flags(section);
 
-    let server_tables = section.required("server").and_then(Value::list);
+    let server_tables = section.list("server");
     let sorry_server = read_sorry_server(section, defaults.forwarding);
     let vip = section.get("vip").and_then(Value::string);
     let listen = read_listen(section);
@@ -57,11 +59,16 @@ pub fn read_service(
 
     let config = read_service_options(section, flags, &defaults);
 
-    let servers = server_tables
-        .into_iter()
-        .flatten()
-        .filter_map(|server| server.read_table(|table| read_server(table, &defaults, sessions)));
-    let servers = dedup_servers(servers, Diagnostic::error, section.cx);
+    let mut servers = Vec::new();
+    let mut named_servers = Vec::new();
+    for table in server_tables {
+        match table.read_table(|table| read_server(table, &defaults, sessions)) {
+            Some(ServerEntry::Address(server)) => servers.push(server),
+            Some(ServerEntry::Name(named)) => named_servers.push(named),
+            None => {}
+        }
+    }
+    let servers = dedup_servers(servers.into_iter(), Diagnostic::error, section.cx);
     let default_scheduler = section.get("scheduler").is_none();
 
     RawService {
@@ -70,6 +77,7 @@ pub fn read_service(
         listen,
         mark,
         servers,
+        named_servers,
         sorry_server,
         default_scheduler,
         config,
@@ -115,6 +123,7 @@ fn read_service_options(
         quorum_up: section.read_table("quorum_up", read_command),
         quorum_down: section.read_table("quorum_down", read_command),
         mail: defaults.mail,
+        server_defaults: Some(defaults.clone()),
         sorry_server_inhibit: section.flag("sorry_server_inhibit"),
         omega: section.flag("omega"),
         ha_suspend: section.flag("ha_suspend"),
@@ -189,15 +198,39 @@ fn read_marks(value: Value<'_>) -> Vec<Spanned<Mark>> {
     marks.unwrap_or_default()
 }
 
+/// An entry of `server`.
+enum ServerEntry {
+    Address(Spanned<RealServerConfig>),
+    Name(Spanned<NamedServers>),
+}
+
+/// The `address` of an entry of `server`.
+enum ServerAddress {
+    Socket(SocketAddr),
+    Name(ServerName),
+}
+
+impl FromStr for ServerAddress {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        match text.parse() {
+            Ok(address) => Ok(Self::Socket(address)),
+            Err(_) => text.parse().map(Self::Name),
+        }
+    }
+}
+
 /// Reads an entry of `server`. `defaults` holds the values that it inherits from the service.
 fn read_server(
     section: &Section<'_>,
     defaults: &RealServerConfig,
     sessions: &[RawBfd],
-) -> Option<Spanned<RealServerConfig>> {
+) -> Option<ServerEntry> {
+    let description = "an address and port, a host name and port, or an SRV name";
     let address = section
         .required("address")
-        .and_then(|value| value.parse("an address and port", "10.0.5.11:80"));
+        .and_then(|value| value.parse(description, "10.0.5.11:80"));
 
     let upper_threshold = section
         .integer("upper_threshold", 0..=MAX_COUNT)
@@ -216,13 +249,27 @@ fn read_server(
         .unwrap_or(defaults.weight);
     let inherited = read_inherited(section, defaults.clone(), sessions);
 
-    Some(address?.map(|address| RealServerConfig {
-        address,
+    let settings = RealServerConfig {
         weight,
         upper_threshold,
         lower_threshold,
         ..inherited
-    }))
+    };
+
+    let Spanned { value, span } = address?;
+    Some(match value {
+        ServerAddress::Socket(address) => ServerEntry::Address(Spanned {
+            value: RealServerConfig {
+                address,
+                ..settings
+            },
+            span,
+        }),
+        ServerAddress::Name(name) => ServerEntry::Name(Spanned {
+            value: NamedServers { name, settings },
+            span,
+        }),
+    })
 }
 
 /// Reads the keys that a service sets for all its real servers, and that each server can override.

@@ -79,6 +79,7 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         read_weight(section, MAX_WEIGHT).unwrap_or(0)
     };
     let reverse = section.flag("reverse");
+    let is_role = section.flag("role");
 
     let check_table = section.get("check");
     let has_check = check_table.is_some();
@@ -113,6 +114,7 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         target,
         weight,
         reverse,
+        is_role,
     })
 }
 

@@ -4,9 +4,9 @@
 //! and must select the same real server again. No option may therefore depend on the history or the
 //! counters of one director.
 
-use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::raw::{RawInstance, RawService};
-use crate::schema::Probe;
+use crate::schema::{Probe, RealServerConfig};
 use hamesh_model::ipvs::{Forwarding, MAGLEV};
 
 /// Rejects the options that anycast cannot support, and sets those that it implies.
@@ -21,8 +21,13 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
 
     // A failed server stays in the lookup table at weight 0, so that the clients of the other
     // servers do not move.
-    for server in &mut service.servers {
-        server.value.inhibit_on_failure = true;
+    let servers = service.servers.iter_mut().map(|server| &mut server.value);
+    let named = service.named_servers.iter_mut();
+    let settings = servers
+        .chain(named.map(|named| &mut named.value.settings))
+        .chain(&mut service.config.server_defaults);
+    for server in settings {
+        server.inhibit_on_failure = true;
     }
 
     service.config.anycast = true;
@@ -94,35 +99,37 @@ fn check_options(service: &RawService, reporter: &Reporter<'_>) {
 /// Rejects the server options that depend on the state of a single director.
 fn check_servers(service: &RawService, reporter: &Reporter<'_>) {
     // The servers usually inherit these options, so one error for each option is enough.
-    if let Some(server) = service
-        .destinations()
-        .find(|server| server.forwarding == Forwarding::Nat)
-    {
+    let settings = service.server_settings();
+    let find = |is_unsupported: fn(&RealServerConfig) -> bool| {
+        let (_, span) = settings.iter().find(|(server, _)| is_unsupported(server))?;
+        Some(*span)
+    };
+
+    let sorry_server = service.sorry_server.as_ref();
+    let translated_sorry_server = sorry_server.filter(|sorry| sorry.value.1 == Forwarding::Nat);
+    let translated = find(|server| server.forwarding == Forwarding::Nat);
+    if let Some(span) = translated.or(translated_sorry_server.map(|sorry| &sorry.span)) {
         let cause = "replies must return through the director that translated the request, \
                      and routers may choose another";
         let help = "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"";
-        reporter.reject(server.span, "NAT", cause, help);
+        reporter.reject(span, "NAT", cause, help);
     }
 
-    if let Some(Spanned { span, .. }) = service
-        .servers
-        .iter()
-        .find(|server| server.value.upper_threshold > 0)
-    {
+    if let Some(span) = find(|server| server.upper_threshold > 0) {
         let cause = "each director counts only its own connections";
         let help = "remove it, and limit the connections on the server";
         reporter.reject(span, "`upper_threshold`", cause, help);
     }
 
-    let is_local = |probe: &Probe| matches!(probe, Probe::File { .. } | Probe::Process(_));
-    let locally_checked = service.servers.iter().find(|server| {
-        let checks = &server.value.checks;
-        checks.iter().any(|check| is_local(&check.probe))
-    });
-    if let Some(server) = locally_checked {
+    if let Some(span) = find(has_local_check) {
         let cause = "the result applies to one director only";
         let help =
             "use `hamesh service drain` for a server, or the VIP group's `track` for a director";
-        reporter.reject(&server.span, "a file or process check", cause, help);
+        reporter.reject(span, "a file or process check", cause, help);
     }
+}
+
+fn has_local_check(server: &RealServerConfig) -> bool {
+    let mut probes = server.checks.iter().map(|check| &check.probe);
+    probes.any(|probe| matches!(probe, Probe::File { .. } | Probe::Process(_)))
 }

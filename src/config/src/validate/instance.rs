@@ -11,6 +11,7 @@ use hamesh_state::command::Family;
 use hamesh_vrrp::Version;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
 use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -91,7 +92,8 @@ pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &Pa
     }
 }
 
-/// Rejects a VRID that an `earlier` instance uses on the same interface and in the same family.
+/// Rejects a VRID that an `earlier` instance uses on the same interface and in the same family,
+/// unless the addresses of a packet show which of the two it is for.
 fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
     let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
     else {
@@ -103,15 +105,49 @@ fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext
             && other_vrid.value == vrid.value
             && other_interface.value == *name
             && other.family() == instance.family()
+            && may_receive_same_packets(instance, other)
         {
             let error = Diagnostic::error(
                 &vrid.span,
                 format!("VRID {} is used twice on `{name}`", vrid.value),
             );
             let label = format!("first used by `{}`", other.name.value);
-            cx.report(error.related(&other_vrid.span, label));
+            let help = "use another VRID, or give the two groups different unicast peers";
+            cx.report(error.related(&other_vrid.span, label).help(help));
             return;
         }
+    }
+}
+
+/// Whether an advertisement could be addressed to both instances.
+fn may_receive_same_packets(one: &RawInstance, other: &RawInstance) -> bool {
+    let (peers, other_peers) = match (&one.unicast, &other.unicast) {
+        (Some(one), Some(other)) => (&one.value.peers, &other.value.peers),
+        (None, None) => return multicast_group(one) == multicast_group(other),
+        (Some(_), None) | (None, Some(_)) => return false,
+    };
+    // The lists may include any node's own address, so they are only compared where both run.
+    if one.priority.is_none() || other.priority.is_none() {
+        return false;
+    }
+
+    let source = one.source.as_ref().map(|source| source.value);
+    let other_source = other.source.as_ref().map(|source| source.value);
+    if source.is_some() && other_source.is_some() && source != other_source {
+        return false;
+    }
+
+    let mut senders = peers.iter().map(|peer| peer.address);
+    senders.any(|sender| {
+        Some(sender) != source.or(other_source)
+            && other_peers.iter().any(|peer| peer.address == sender)
+    })
+}
+
+fn multicast_group(instance: &RawInstance) -> IpAddr {
+    match &instance.multicast {
+        Some(group) => group.value,
+        None => hamesh_vrrp::multicast_group(instance.family()),
     }
 }
 
@@ -310,7 +346,7 @@ fn check_addresses(
             continue;
         }
 
-        check_other_groups(earlier, ip, span, cx);
+        check_other_groups(instance, earlier, ip, span, cx);
         check_mesh_address(listen, ip, span, cx);
     }
 
@@ -338,24 +374,50 @@ fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseCon
     }
 }
 
-/// Rejects `ip` if an `earlier` instance has it too.
-fn check_other_groups(earlier: &[RawInstance], ip: IpAddr, span: &Span, cx: &ParseContext) {
-    let Some((other, first)) = earlier
-        .iter()
-        .find_map(|other| Some((other, other.find_address(ip)?)))
-    else {
+/// Rejects `ip` of `instance` if an `earlier` instance has it too. A link-local address may be
+/// used once on each interface.
+fn check_other_groups(
+    instance: &RawInstance,
+    earlier: &[RawInstance],
+    ip: IpAddr,
+    span: &Span,
+    cx: &ParseContext,
+) {
+    let is_on_other_link = |other: &RawInstance| {
+        is_ipv6_link_local(ip) && other.interface_of(ip) != instance.interface_of(ip)
+    };
+    let Some((other, first)) = earlier.iter().find_map(|other| {
+        let first = other.find_address(ip)?;
+        (!is_on_other_link(other)).then_some((other, first))
+    }) else {
         return;
     };
 
     let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
     let label = format!("first used by `{}`", other.name.value);
-    let help = if is_ipv6_link_local(ip) {
-        "only one lease can cover an address: use a different one on each LAN, \
-         such as fe80::1:1 and fe80::1:2"
-    } else {
-        "only one lease can cover an address: remove it from one group"
-    };
+    let help = "only one lease can cover an address: remove it from one group";
     cx.report(error.related(&first.span, label).help(help));
+}
+
+/// Finds the link-local addresses that several leases cover, and limits each to its interface.
+pub fn assign_zones(instances: &mut [RawInstance]) {
+    let link_local = |instance: &RawInstance| -> BTreeSet<IpAddr> {
+        let addresses = instance.all_addresses().map(|address| address.value.addr());
+        addresses.filter(|ip| is_ipv6_link_local(*ip)).collect()
+    };
+
+    let mut leases = BTreeMap::<IpAddr, BTreeSet<String>>::new();
+    for instance in instances.iter() {
+        let lease = instance.sync_group.as_ref().unwrap_or(&instance.name.value);
+        for ip in link_local(instance) {
+            leases.entry(ip).or_default().insert(lease.clone());
+        }
+    }
+
+    for instance in instances {
+        instance.zoned_addresses = link_local(instance);
+        instance.zoned_addresses.retain(|ip| leases[ip].len() > 1);
+    }
 }
 
 /// Rejects a VIP that is also one of this node's mesh addresses.

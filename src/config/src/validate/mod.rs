@@ -9,8 +9,8 @@ mod sync_group;
 use super::diagnostic::{Diagnostic, ParseContext, Spanned};
 use super::raw::{RawConfig, RawInstance, RawNode};
 use super::schema::{
-    BfdConfig, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig,
-    StaticConfig, SyncGroup, TrackScript, UpDownDelays, VipMode,
+    BfdConfig, FileOrder, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig,
+    ServiceConfig, StaticConfig, SyncGroup, TrackScript, UpDownDelays, VipMode,
 };
 use hamesh_model::InstanceName;
 use hamesh_state::command::{GroupName, Role};
@@ -25,6 +25,7 @@ pub struct Validated {
     pub health: HealthConfig,
     pub instances: BTreeMap<InstanceName, InstanceConfig>,
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
+    pub file_order: FileOrder,
     pub services: BTreeMap<String, ServiceConfig>,
     pub scripts: BTreeMap<String, TrackScript>,
     pub bfd: BTreeMap<String, BfdConfig>,
@@ -44,11 +45,19 @@ pub fn validate(
     listen: &[Spanned<SocketAddr>],
     cx: &ParseContext,
 ) -> Validated {
+    let instance_names = raw.instances.iter().map(|instance| &instance.name.value);
+    let group_names = raw.sync_groups.iter().map(|group| &group.name.value);
+    let file_order = FileOrder {
+        instances: instance_names.cloned().collect(),
+        sync_groups: group_names.cloned().collect(),
+    };
+
     // Sync groups come first, because they change the settings of their member instances.
     let sync_groups =
         sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
 
     instance::validate(&raw.instances, listen, cx);
+    instance::assign_zones(&mut raw.instances);
     check_mail_delivery(&raw, cx);
     check_ipvs_sync(&raw, role, cx);
     check_static_addresses(&raw, cx);
@@ -66,6 +75,7 @@ pub fn validate(
         health: raw.health,
         instances,
         sync_groups,
+        file_order,
         services,
         scripts: raw.scripts,
         bfd,

@@ -4,10 +4,10 @@ use super::anycast_service;
 use super::instance::find_instance;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{Destination, RawInstance, RawService, single_port};
-use crate::schema::{Check, ServiceConfig, VipMode};
+use crate::schema::{Check, ServerName, ServiceConfig, UnusableServer, VipMode};
 use hamesh_model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_state::command::Family;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// The port of a service that matches all ports.
@@ -40,6 +40,7 @@ fn validate_service(
     let keys = service.keys();
     check_options(&service, cx);
     check_servers(&service, cx);
+    check_names(&service, cx);
     check_probe_ports(&service, cx);
     check_families(&service, &keys, cx);
     if keys.is_empty() {
@@ -154,7 +155,6 @@ fn check_options(service: &RawService, cx: &ParseContext) {
     let ServiceConfig {
         quorum,
         hysteresis,
-        min_up,
         persistence,
         one_packet,
         protocol,
@@ -168,6 +168,33 @@ fn check_options(service: &RawService, cx: &ParseContext) {
             format!("`hysteresis` ({hysteresis}) must be less than `quorum` ({quorum})"),
         );
     }
+
+    // The size of any other pool is known only at run time.
+    if service.named_servers.is_empty() && !service.servers.is_empty() {
+        check_pool_size(service, cx);
+    }
+
+    if persistence.is_none()
+        && let Some(listen) = service
+            .listen
+            .iter()
+            .find(|listen| listen.value.port() == ALL_PORTS)
+    {
+        cx.error(
+            &listen.span,
+            "a service on port 0 (all ports) needs `persistence`",
+        );
+    }
+
+    if one_packet && protocol != Protocol::Udp {
+        cx.error(span, "`one_packet` is only valid for UDP");
+    }
+}
+
+/// Warns if the servers are too few for `quorum` or `min_up`.
+fn check_pool_size(service: &RawService, cx: &ParseContext) {
+    let ServiceConfig { quorum, min_up, .. } = service.config;
+    let span = &service.name.span;
 
     let total_weight: u64 = service
         .servers
@@ -188,21 +215,26 @@ fn check_options(service: &RawService, cx: &ParseContext) {
         );
         cx.warn(span, message);
     }
+}
 
-    if persistence.is_none()
-        && let Some(listen) = service
-            .listen
-            .iter()
-            .find(|listen| listen.value.port() == ALL_PORTS)
-    {
-        cx.error(
-            &listen.span,
-            "a service on port 0 (all ports) needs `persistence`",
-        );
-    }
+/// Rejects a DNS name that is listed twice, or whose port the service cannot use.
+fn check_names(service: &RawService, cx: &ParseContext) {
+    let service_port = single_port(&service.listen, &service.mark);
+    let mut names = BTreeSet::new();
+    for Spanned { value, span } in &service.named_servers {
+        let name = &value.name;
+        if !names.insert(name) {
+            cx.error(span, format!("server `{name}` is listed twice"));
+        }
 
-    if one_packet && protocol != Protocol::Udp {
-        cx.error(span, "`one_packet` is only valid for UDP");
+        if let ServerName::Host { port, .. } = name
+            && let Some(service_port) = service_port
+            && value.settings.forwarding != Forwarding::Nat
+            && service_port != *port
+        {
+            let cause = UnusableServer::OtherPort(service_port);
+            cx.error(span, format!("`{name}` cannot be used: {cause}"));
+        }
     }
 }
 

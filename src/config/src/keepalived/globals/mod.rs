@@ -21,7 +21,8 @@ use std::net::IpAddr;
 const KEYWORDS: KeywordSet = KeywordSet(
     "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 vmac_prefix
      vmac_addr_prefix default_interface dynamic_interfaces vrrp_check_unicast_src vrrp_version
-     v3_checksum_as_v2 vrrp_skip_check_adv_addr enable_script_security script_user",
+     v3_checksum_as_v2 vrrp_skip_check_adv_addr enable_script_security script_user
+     set_supplementary_groups",
 );
 
 /// The merged contents of all `global_defs` blocks. Fields are named after their keywords.
@@ -69,7 +70,7 @@ impl Globals {
             "vmac_prefix" => self.vmac_prefix = value::string(line, cx),
             "vmac_addr_prefix" => self.vmac_addr_prefix = value::string(line, cx),
             // `Scripts` has read these.
-            "script_user" | "enable_script_security" => {}
+            "script_user" | "enable_script_security" | "set_supplementary_groups" => {}
             "vrrp_mcast_group4" => self.parse_mcast_group(line, Family::V4, cx),
             "vrrp_mcast_group6" => self.parse_mcast_group(line, Family::V6, cx),
             "vrrp_strict" => self.strict = value::switch(line, cx),

@@ -97,6 +97,7 @@ pub(super) fn parse(
         listen: addresses.listen,
         mark: addresses.marks,
         servers,
+        named_servers: Vec::new(),
         sorry_server,
         config: ServiceConfig {
             protocol,

@@ -10,6 +10,7 @@ use super::routing::{self, RuleParser};
 use super::transport::{self, TransportOptions};
 use super::{notify, track, vmac};
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::interfaces::find_interface;
 use crate::keepalived::globals::Globals;
 use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word};
@@ -24,7 +25,7 @@ use hamesh_model::route::Routing;
 use hamesh_state::command::Family;
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -98,6 +99,9 @@ pub(super) fn parse(
         }
     }
 
+    if !seen.contains_key("interface") {
+        options.interface = options.find_unicast_interface(&name, cx);
+    }
     options.report_missing(&name, block, &seen, cx);
     options.build(name, globals, cx)
 }
@@ -259,6 +263,31 @@ impl InstanceOptions {
         }
     }
 
+    /// Selects the interface of a unicast instance that names none, as keepalived 2.3 allows.
+    ///
+    /// Advertisements arrive on the interface that has the source address, or else the subnet of a
+    /// peer. A host that has neither uses the interface of the first VIP.
+    fn find_unicast_interface(&self, name: &Word, cx: &ParseContext) -> Option<Word> {
+        if !self.transport.is_unicast() {
+            return None;
+        }
+
+        let own = cx.files.interface_addresses();
+        let source = self.transport.source.as_ref().map(|source| source.value);
+        let with_source = own
+            .iter()
+            .find(|own| Some(own.address.addr()) == source)
+            .map(|own| own.interface.as_str());
+        let with_peer = || find_interface(&own, &self.transport.peer_addresses());
+        let with_vip = || {
+            let options = self.addresses.options.get(&self.addresses.first()?)?;
+            options.device.as_deref()
+        };
+
+        let interface = with_source.or_else(with_peer).or_else(with_vip)?;
+        Some(name.clone().map(|_| interface.to_owned()))
+    }
+
     /// Reports the required settings that `block` lacks. `seen` is as for [`refuse_missing`].
     fn report_missing(
         &self,
@@ -373,7 +402,9 @@ impl InstanceOptions {
             track: self.track,
             notify: self.notify,
             routing: self.routing,
+            resources: Vec::new(),
             sync_group: None,
+            zoned_addresses: BTreeSet::new(),
             serves_without_quorum: false,
             overrides: NodeOverrides::default(),
         }

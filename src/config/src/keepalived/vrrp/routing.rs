@@ -69,8 +69,6 @@ fn supported_route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
         let length = match option {
             "add" | "append" => 1,
             "expires" | "ttl-propagate" => 2,
-            // Left for `parse_route` to reject, because keepalived also skips such a route.
-            "from" if !is_ipv6_rule(&words) => continue,
             _ => {
                 let message = format!("unsupported route option `{option}`");
                 return cx.refuse(Diagnostic::error(span, message).help(help));

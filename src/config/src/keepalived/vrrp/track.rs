@@ -44,6 +44,7 @@ pub(super) fn parse_list(
                 target,
                 weight,
                 reverse,
+                is_role: false,
             });
         }
     }

@@ -109,6 +109,10 @@ impl TransportOptions {
         self.source.is_none() || self.track_src_ip
     }
 
+    pub fn peer_addresses(&self) -> Vec<IpAddr> {
+        self.peers.iter().map(|peer| peer.address).collect()
+    }
+
     pub fn is_unicast(&self) -> bool {
         !self.peers.is_empty()
     }

@@ -209,7 +209,7 @@ fn insecure_script_runs_only_without_script_security_as_root() {
 
     let conf = ALL_USES.replace("COMMAND", &path);
     let (text, _) = in_temp_dir(&[("k.conf", &conf)], |dir| {
-        convert(&dir.join("k.conf"), None, None).unwrap()
+        convert(&dir.join("k.conf"), ConvertOptions::default()).unwrap()
     });
     assert!(
         text.contains("cluster.toml refuses to run this script as root"),
@@ -299,11 +299,24 @@ fn missing_empty_and_late_definitions_are_not_tracked() {
 }
 
 #[test]
-fn conversion_keeps_a_missing_script_and_states_the_differences() {
+fn conversion_keeps_a_missing_script_only_on_request() {
     let conf = ALL_USES.replace("COMMAND", "/etc/keepalived/absent.sh");
-    let (text, _) = in_temp_dir(&[("k.conf", &conf)], |dir| {
-        convert(&dir.join("k.conf"), None, None).unwrap()
-    });
+    let convert = |keeps_scripts| {
+        let options = ConvertOptions {
+            keeps_scripts,
+            ..ConvertOptions::default()
+        };
+        let (text, _) = in_temp_dir(&[("k.conf", &conf)], |dir| {
+            convert(&dir.join("k.conf"), options).unwrap()
+        });
+        text
+    };
+
+    let text = convert(false);
+    assert!(!text.contains("command = "), "{text}");
+    assert_eq!(text.matches("--keep-scripts").count(), 5, "{text}");
+
+    let text = convert(true);
     assert_eq!(
         text.matches(r#"command = ["/etc/keepalived/absent.sh"]"#)
             .count(),

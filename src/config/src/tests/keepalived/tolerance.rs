@@ -380,6 +380,7 @@ fn tracked_file_keeps_its_first_path_and_weight() {
         target: TrackTarget::File("/a".into()),
         weight: 2,
         reverse: false,
+        is_role: false,
     };
     assert_eq!(config.instances["VI_1"].track, [expected]);
 }

@@ -44,6 +44,7 @@ fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
         target,
         weight,
         reverse,
+        is_role: false,
     };
     let expected = [
         track(TrackTarget::Script("chk".to_owned()), -20, false),

@@ -1,0 +1,159 @@
+//! Reads the `resources` list of `[vip.NAME]`.
+
+use super::notify::{read_argv, read_script_duration};
+use super::reader::{Section, Value};
+use crate::diagnostic::Diagnostic;
+use crate::schema::{Agent, AgentKind, OcfAgent, ResourceConfig, ScriptCommand};
+use std::path::Path;
+use std::time::Duration;
+
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+/// Enough for a call to a cloud API. Most OCF agents suggest 20 to 30 s.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The provider of the agents in the package `resource-agents`.
+const DEFAULT_PROVIDER: &str = "heartbeat";
+
+/// Reads the `resources` of an instance, in the order in which they start.
+pub fn read_resources(instance: &Section<'_>) -> Vec<ResourceConfig> {
+    let mut resources: Vec<ResourceConfig> = Vec::new();
+    for item in instance.list("resources") {
+        let span = item.span.clone();
+        let Some(resource) = item.read_table(read_resource) else {
+            continue;
+        };
+
+        if resources.iter().any(|other| other.name == resource.name) {
+            let message = format!("two resources are named `{}`", resource.name);
+            let error = Diagnostic::error(&span, message).help("give each its own `name`");
+            instance.cx.report(error);
+        }
+        resources.push(resource);
+    }
+
+    resources
+}
+
+fn read_resource(section: &Section<'_>) -> Option<ResourceConfig> {
+    let name = section.get("name").and_then(read_name);
+    let interval = read_script_duration(section, "interval").unwrap_or(DEFAULT_INTERVAL);
+    let timeout = read_script_duration(section, "timeout").unwrap_or(DEFAULT_TIMEOUT);
+
+    let kinds = (
+        section.get("unit"),
+        section.get("ocf"),
+        section.get("start"),
+    );
+    let (default_name, agent) = match kinds {
+        (Some(unit), None, None) => read_unit(unit)?,
+        (None, Some(ocf), None) => read_ocf(ocf, section)?,
+        (None, None, Some(_)) => read_commands(section)?,
+        _ => {
+            // The keys of the three kinds are not unknown.
+            for key in ["parameters", "check", "stop", "user"] {
+                section.get(key);
+            }
+            let message = "a resource needs exactly one of `unit`, `ocf` and `start`";
+            let error = Diagnostic::error(&section.span, message)
+                .help("for example { unit = \"haproxy.service\" }");
+            return section.cx.reject(error);
+        }
+    };
+
+    Some(ResourceConfig {
+        name: name.unwrap_or(default_name),
+        agent,
+        interval,
+        timeout,
+    })
+}
+
+/// Reads a name, which OCF agents use in the names of their state files.
+fn read_name(value: Value<'_>) -> Option<String> {
+    let name = value.parse::<PlainName>("a name of letters, digits, `-`, `_` and `.`", "eip")?;
+    Some(name.value.0)
+}
+
+fn read_unit(value: Value<'_>) -> Option<(String, Agent)> {
+    let UnitName(unit) = value.parse("a unit name", "haproxy.service")?.value;
+    let agent = Agent::unit(&unit);
+    Some((unit, agent))
+}
+
+/// Reads `ocf = "[ocf:][PROVIDER:]AGENT"` and its `parameters`.
+fn read_ocf(value: Value<'_>, section: &Section<'_>) -> Option<(String, Agent)> {
+    let parameters = section.get("parameters");
+    let parameters = parameters.map(|table| table.read_map(Value::scalar_text));
+
+    let AgentName { provider, name } = value.parse("an OCF agent", "heartbeat:awseip")?.value;
+    let ocf = OcfAgent {
+        provider,
+        name: name.clone(),
+        parameters: parameters.unwrap_or_default(),
+    };
+    Some((name, Agent::ocf(ocf)))
+}
+
+/// Reads `start`, `check`, `stop` and `user`. The default name is that of the first program.
+fn read_commands(section: &Section<'_>) -> Option<(String, Agent)> {
+    let user = section.string("user");
+    let [start, check, stop] = ["start", "check", "stop"].map(|key| {
+        Some(ScriptCommand {
+            user: user.clone(),
+            ..ScriptCommand::new(read_argv(section, key)?)
+        })
+    });
+
+    let agent = Agent {
+        kind: AgentKind::Commands,
+        start: start?,
+        check: check?,
+        stop: stop?,
+    };
+    let program = Path::new(agent.start.argv.first()?).file_name()?;
+    Some((program.to_string_lossy().into_owned(), agent))
+}
+
+/// A name that is safe as a part of a path.
+struct PlainName(String);
+
+impl std::str::FromStr for PlainName {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let is_valid = !text.is_empty() && !text.starts_with('.') && text.chars().all(is_plain);
+        is_valid.then(|| Self(text.to_owned())).ok_or(())
+    }
+}
+
+/// The name of one systemd unit, which is not a pattern; see systemd.unit(5).
+struct UnitName(String);
+
+impl std::str::FromStr for UnitName {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
+        let is_valid = !text.is_empty() && text.chars().all(is_allowed);
+        is_valid.then(|| Self(text.to_owned())).ok_or(())
+    }
+}
+
+/// An OCF agent in Pacemaker's notation.
+struct AgentName {
+    provider: String,
+    name: String,
+}
+
+impl std::str::FromStr for AgentName {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let text = text.strip_prefix("ocf:").unwrap_or(text);
+        let (provider, name) = text.split_once(':').unwrap_or((DEFAULT_PROVIDER, text));
+        Ok(Self {
+            provider: provider.parse::<PlainName>()?.0,
+            name: name.parse::<PlainName>()?.0,
+        })
+    }
+}
