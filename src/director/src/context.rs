@@ -160,6 +160,7 @@ mod tests {
                 family: Family::V4,
                 vrid: 1,
                 addresses: Vec::new(),
+                zones: Vec::new(),
             };
             Campaign(
                 group.to_owned(),

@@ -39,6 +39,15 @@ pub struct KnownRevision {
     pub removed: BTreeSet<InstanceName>,
 }
 
+/// The state of an instance's resources on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ResourceReport {
+    /// True after repeated failures. Any other candidate is then preferred for the lease.
+    pub has_failed: bool,
+    /// The token of the lease for whose handover the resources have been stopped.
+    pub stopped_token: Option<u64>,
+}
+
 /// An input to the director.
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -80,6 +89,10 @@ pub enum Event {
     /// An anycast instance's services now equal those of the other directors. The instance may
     /// therefore be announced.
     ServicesReady(InstanceName),
+    /// The state of an instance's resources has changed.
+    Resources(InstanceName, ResourceReport),
+    /// Whether this director may serve. While it may not, it behaves like a stopped keepalived.
+    InService(bool),
     /// Switch to this configuration.
     Reload(Arc<Config>),
     /// The node has learned the text of a revision of `cluster.toml`. Send the first one before the

@@ -35,10 +35,15 @@ pub(super) fn merge_definitions(
 ) -> Option<GroupDefinition> {
     let mut definitions = definitions.into_iter();
     let mut merged = definitions.next()?;
-    merged
-        .addresses
-        .extend(definitions.flat_map(|definition| definition.addresses));
+    for definition in definitions {
+        merged.addresses.extend(definition.addresses);
+        merged.zones.extend(definition.zones);
+    }
+
+    // The members of a sync group can have the same link-local address on different links.
     merged.addresses.sort_unstable();
+    merged.addresses.dedup();
+    merged.zones.sort_unstable();
     Some(merged)
 }
 

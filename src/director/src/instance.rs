@@ -8,7 +8,7 @@ use super::action::{Action, AddressSet, HostError};
 use super::adverts::AdvertChannel;
 use super::attachment::Attachment;
 use super::context::Context;
-use super::event::VrrpPacket;
+use super::event::{ResourceReport, VrrpPacket};
 use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::links::Links;
@@ -66,6 +66,8 @@ pub(super) struct Instance {
 
     // The candidacy for the lease.
     tracking: Tracking,
+    /// See [`Event::InService`](super::Event::InService).
+    in_service: bool,
     /// True if the instance gives way to a director that reports fewer rejected addresses.
     yields: bool,
     /// Whether the group is out of FAULT, as last passed to the router. `None` until the router
@@ -130,11 +132,11 @@ struct ReceiveHistory {
 }
 
 /// The state that a new instance inherits.
-#[derive(Default)]
 pub(super) struct Inherited {
     /// The previous process held the lease, and the gate is still open.
     pub(super) resumed: bool,
     pub(super) mode: StartMode,
+    pub(super) in_service: bool,
     /// The address lists that the previous process has saved.
     pub(super) address_lists: Option<AddressLists>,
     /// The instance of the same name before a reload.
@@ -215,6 +217,7 @@ impl Instance {
             attachment,
             off_lan: None,
             rejected: BTreeMap::new(),
+            in_service: inherited.in_service,
             yields: false,
             available: None,
             token: None,
@@ -466,9 +469,20 @@ impl Instance {
         self.yields = yields;
     }
 
+    /// The trackers do not run out of service, so the instance waits for them when it returns.
+    pub(super) fn set_in_service(&mut self, in_service: bool) {
+        self.in_service = in_service;
+        if in_service && !self.config.track.is_empty() {
+            self.tracking.fault = true;
+            self.tracking.trackers_pending = true;
+        }
+    }
+
     /// The reason why this instance puts its group into FAULT, if it does.
     pub(super) fn fault_reason(&self) -> Option<Fault> {
-        if !self.attachment.is_up() {
+        if !self.in_service {
+            Some(Fault::OutOfService)
+        } else if !self.attachment.is_up() {
             Some(Fault::LinkDown)
         } else if self.off_lan.is_some() {
             Some(Fault::OffLan)
@@ -522,8 +536,8 @@ impl Instance {
     /// The priority with which this director competes for the lease.
     ///
     /// Priority 0 makes the leader move the lease away even if no other candidate would preempt.
-    pub(super) fn candidate_priority(&self) -> u8 {
-        if self.tracking.path_degraded || self.yields {
+    pub(super) fn candidate_priority(&self, resources: ResourceReport) -> u8 {
+        if self.tracking.path_degraded || self.yields || resources.has_failed {
             0
         } else {
             self.priority()
@@ -891,12 +905,21 @@ impl Instance {
     }
 
     pub(super) fn has_unnotified_state(&self) -> bool {
-        notification_kind(self.router.state()) != self.notified_state
+        self.state_to_notify() != self.notified_state
+    }
+
+    /// Out of service, scripts receive STOP, as they do from a keepalived that is stopped.
+    fn state_to_notify(&self) -> Option<EventKind> {
+        let kind = notification_kind(self.router.state())?;
+        if kind == EventKind::Fault && !self.in_service {
+            return Some(EventKind::Stop);
+        }
+        Some(kind)
     }
 
     /// Emits a notification if the router's state has changed since the last one.
     pub(super) fn notify_state(&mut self, cx: &mut Context) {
-        if let Some(kind) = notification_kind(self.router.state())
+        if let Some(kind) = self.state_to_notify()
             && self.notified_state != Some(kind)
         {
             self.notified_state = Some(kind);

@@ -23,9 +23,9 @@ pub(super) struct InstanceIndex {
 struct InterfaceIndex {
     /// All instances that depend on the interface.
     users: BTreeSet<InstanceName>,
-    /// The instance that receives the packets with each key. Only instances whose primary interface
-    /// this is are listed. If two share a key during a reload, the newer one owns it.
-    owners: BTreeMap<Key, InstanceName>,
+    /// The instances that have each key, oldest first. Only instances whose primary interface this
+    /// is are listed. Two share a key during a reload, or a VRID if they have different peers.
+    owners: BTreeMap<Key, Vec<InstanceName>>,
 }
 
 /// The field of a received packet that identifies an instance.
@@ -51,7 +51,7 @@ impl InstanceIndex {
 
         let primary = self.interfaces.entry(config.interface.clone()).or_default();
         for key in keys(config) {
-            primary.owners.insert(key, name.clone());
+            primary.owners.entry(key).or_default().push(name.clone());
         }
 
         if config.serves_without_quorum {
@@ -78,7 +78,9 @@ impl InstanceIndex {
 
             index.users.remove(name);
             for key in keys(config) {
-                if index.owners.get(&key) == Some(name) {
+                let owners = index.owners.entry(key).or_default();
+                owners.retain(|owner| owner != name);
+                if owners.is_empty() {
                     index.owners.remove(&key);
                 }
             }
@@ -102,9 +104,11 @@ impl InstanceIndex {
             .unwrap_or_default()
     }
 
-    /// Returns the instance that receives the packets with `key` on `interface`.
-    pub(super) fn find(&self, interface: &str, key: Key) -> Option<&InstanceName> {
-        self.interfaces.get(interface)?.owners.get(&key)
+    /// Returns the instances that have `key` on `interface`, oldest first.
+    pub(super) fn find(&self, interface: &str, key: Key) -> &[InstanceName] {
+        let index = self.interfaces.get(interface);
+        let owners = index.and_then(|index| index.owners.get(&key));
+        owners.map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn served_without_quorum(&self) -> &BTreeSet<GroupName> {

@@ -5,7 +5,7 @@
 
 use super::action::{Action, HostError};
 use super::context::Context;
-use super::event::VrrpPacket;
+use super::event::{ResourceReport, VrrpPacket};
 use super::groups::{lease_definition, local_instances};
 use super::instance::{Inherited, Instance, RouteStage, RouterEffects, StartMode};
 use super::instance_index::{InstanceIndex, Key};
@@ -56,6 +56,10 @@ pub(super) struct Instances {
     withheld: BTreeSet<GroupName>,
     /// Includes instances that a reload has yet to create.
     track_effects: BTreeMap<InstanceName, TrackEffect>,
+    /// Has no entry for the default report. Includes instances that a reload has yet to create.
+    resource_reports: BTreeMap<InstanceName, ResourceReport>,
+    /// See [`Event::InService`](super::Event::InService).
+    in_service: bool,
     /// The state that was last notified for each sync group.
     notified_sync_states: BTreeMap<GroupName, EventKind>,
     notifications_muted: bool,
@@ -84,6 +88,7 @@ impl Instances {
         links: &Links,
         is_resumed: impl Fn(&str) -> bool,
         mode: StartMode,
+        in_service: bool,
         mut saved_lists: BTreeMap<InstanceName, AddressLists>,
     ) -> Self {
         let mut instances = BTreeMap::new();
@@ -91,6 +96,7 @@ impl Instances {
             let inherited = Inherited {
                 resumed: is_resumed(config.group_of(name)),
                 mode,
+                in_service,
                 address_lists: saved_lists.remove(name),
                 replaced: None,
             };
@@ -107,6 +113,8 @@ impl Instances {
             retiring: BTreeSet::new(),
             withheld: BTreeSet::new(),
             track_effects: BTreeMap::new(),
+            resource_reports: BTreeMap::new(),
+            in_service,
             notified_sync_states: BTreeMap::new(),
             notifications_muted: false,
             save_at: Some(cx.now()),
@@ -151,7 +159,7 @@ impl Instances {
     }
 
     pub(super) fn with_vip(&self, interface: &str, address: IpAddr) -> Option<&Instance> {
-        self.get(self.index.find(interface, Key::Vip(address))?)
+        self.get(self.index.find(interface, Key::Vip(address)).last()?)
     }
 
     /// The anycast groups with `quorum_loss = "serve"`.
@@ -163,6 +171,15 @@ impl Instances {
     pub(super) fn min_pass_interval(&self) -> Duration {
         let count = u32::try_from(self.instances.len()).unwrap_or(u32::MAX);
         MIN_PASS_INTERVAL.max(PASS_INTERVAL_PER_INSTANCE * count)
+    }
+
+    pub(super) fn is_in_service(&self) -> bool {
+        self.in_service
+    }
+
+    pub(super) fn resource_report(&self, name: &str) -> ResourceReport {
+        let report = self.resource_reports.get(name);
+        report.copied().unwrap_or_default()
     }
 
     pub(super) fn failovers(&self) -> FailoverDurations {
@@ -195,18 +212,26 @@ impl Instances {
         }
     }
 
-    /// Passes a packet to the instance with its interface, family and VRID, if there is one.
+    /// Passes a packet to the instance that it is for, if there is one.
     pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, peers: &PeerLinks) {
-        let source = packet.header.source;
         let vrid = if packet.ah_ip_header.is_some() {
             ah::vrid(&packet.payload)
         } else {
             advert::vrid(&packet.payload)
         };
-        let name = vrid.and_then(|vrid| {
-            self.index
-                .find(&packet.interface, Key::Vrid(Family::of(source), vrid))
-        });
+        let Some(vrid) = vrid else {
+            return;
+        };
+
+        let source = packet.header.source;
+        let key = Key::Vrid(Family::of(source), vrid);
+        let names = self.index.find(&packet.interface, key);
+        let is_recipient = |name: &&InstanceName| {
+            let instance = self.instances.get(*name);
+            instance.is_some_and(|instance| instance.config().is_recipient(&packet.header))
+        };
+        // Another instance still validates the packet, and reports why it is discarded.
+        let name = names.iter().rfind(is_recipient).or(names.last());
         let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else {
             return;
         };
@@ -331,7 +356,10 @@ impl Instances {
         let Some(definition) = lease_definition(&self.config, group) else {
             return;
         };
-        let Some(priority) = self.in_group(group).map(Instance::candidate_priority).min() else {
+        let priorities = self
+            .in_group(group)
+            .map(|instance| instance.candidate_priority(self.resource_report(instance.name())));
+        let Some(priority) = priorities.min() else {
             return;
         };
         let candidate = Candidate {
@@ -367,11 +395,21 @@ impl Instances {
     /// Sets the longest time for which the holder of `group` keeps serving after its successor has
     /// been named.
     pub(super) fn update_withdrawal_delay(&self, cx: &mut Context, group: &str) {
-        let mut delay = self.configured_withdrawal_delay(group);
-        if delay.is_zero() && !self.synchronised_services(group).is_empty() {
-            delay = REPLAY_TIMEOUT;
-        }
+        let delay = self
+            .in_group(group)
+            .map(|instance| instance.config().resource_stop_limit())
+            .fold(self.network_withdrawal_delay(group), Duration::max);
         cx.push_holder_event(holder::Event::SetWithdrawalDelay(group.to_owned(), delay));
+    }
+
+    /// How long a planned move of `group` waits for the routers, or else for the replay of its IPVS
+    /// connections.
+    pub(super) fn network_withdrawal_delay(&self, group: &str) -> Duration {
+        let delay = self.configured_withdrawal_delay(group);
+        if delay.is_zero() && !self.synchronised_services(group).is_empty() {
+            return REPLAY_TIMEOUT;
+        }
+        delay
     }
 
     pub(super) fn configured_withdrawal_delay(&self, group: &str) -> Duration {
@@ -512,11 +550,8 @@ impl Instances {
         update(instance, cx);
         self.update_group(cx, &group);
 
-        if was_pending && !self.in_group(&group).any(Instance::is_available) {
-            // The routers are already in FAULT, so no state change will trigger the notification.
-            for name in self.names_in_group(&group) {
-                self.notify_state(cx, &name, &group);
-            }
+        if was_pending {
+            self.notify_lasting_fault(cx, &group);
         }
     }
 
@@ -525,6 +560,56 @@ impl Instances {
             instance.set_path_degraded(cx, degraded);
             let group = instance.group().to_owned();
             self.update_group(cx, &group);
+        }
+    }
+
+    pub(super) fn set_resource_report(
+        &mut self,
+        cx: &mut Context,
+        name: &InstanceName,
+        report: ResourceReport,
+    ) {
+        let had_failed = self.resource_report(name).has_failed;
+        if report == ResourceReport::default() {
+            self.resource_reports.remove(name);
+        } else {
+            self.resource_reports.insert(name.clone(), report);
+        }
+
+        if report.has_failed != had_failed {
+            self.update_groups_of(cx, [name]);
+        }
+    }
+
+    /// Puts all instances into FAULT, or lets them start again with new tracking results.
+    pub(super) fn set_in_service(&mut self, cx: &mut Context, in_service: bool) {
+        if in_service == self.in_service {
+            return;
+        }
+        self.in_service = in_service;
+        self.track_effects.clear();
+
+        let mut groups = BTreeSet::new();
+        for instance in self.instances.values_mut() {
+            instance.set_in_service(in_service);
+            groups.insert(instance.group().to_owned());
+        }
+
+        for group in &groups {
+            self.update_group(cx, group);
+            self.notify_lasting_fault(cx, group);
+        }
+    }
+
+    /// Notifies the state of a group that is in FAULT, in case its routers have been there before.
+    /// No change of their state would then trigger the notification.
+    fn notify_lasting_fault(&mut self, cx: &mut Context, group: &str) {
+        if self.in_group(group).any(Instance::is_available) {
+            return;
+        }
+
+        for name in self.names_in_group(group) {
+            self.notify_state(cx, &name, group);
         }
     }
 
@@ -723,6 +808,7 @@ impl Instances {
         let inherited = Inherited {
             resumed: false,
             mode: StartMode::InPlace,
+            in_service: self.in_service,
             address_lists,
             replaced,
         };

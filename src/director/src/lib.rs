@@ -17,7 +17,6 @@ mod adverts;
 mod anycast_fallback;
 mod attachment;
 mod conflicts;
-mod connection_replay;
 mod context;
 mod event;
 mod failover_timer;
@@ -42,13 +41,14 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod timer_queue;
+mod withdrawals;
 
 pub use action::{
     Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec,
     LinkWatchSet, OffLanVerdicts, Operation, OperationId, Placement, ReloadError,
     SuspectedConflict, VmacSpec,
 };
-pub use event::{Event, KnownRevision, LanId, NeighbourPacket, VrrpPacket};
+pub use event::{Event, KnownRevision, LanId, NeighbourPacket, ResourceReport, VrrpPacket};
 pub use groups::{
     lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services,
 };
@@ -67,7 +67,6 @@ use activation::{Activations, ReleaseOutcome, bypasses_gate};
 use addresses::Addresses;
 use anycast_fallback::AnycastFallback;
 use conflicts::Conflicts;
-use connection_replay::{ConnectionReplays, replay_to_new_directors};
 use context::{Context, earliest};
 use gate_options::GateOptions;
 use hamesh_config::Config;
@@ -93,6 +92,7 @@ use standalone::StandaloneServices;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use withdrawals::{Withdrawals, replay_to_new_directors};
 
 /// The number of router events per round. This bounds how long VRRP traffic can delay a renewal.
 const ROUTER_BATCH: usize = 256;
@@ -121,6 +121,8 @@ pub struct Setup {
     pub off_lan: OffLanVerdicts,
     /// The reason for the start.
     pub mode: StartMode,
+    /// The initial value of [`Event::InService`].
+    pub in_service: bool,
 }
 
 /// The state machine of one director.
@@ -148,7 +150,7 @@ pub struct Director {
     standalone: StandaloneServices,
     addresses: Addresses,
     incoming_routes: IncomingRoutes,
-    replays: ConnectionReplays,
+    withdrawals: Withdrawals,
     links: Links,
     gate_options: GateOptions,
 
@@ -199,7 +201,7 @@ impl Director {
             .iter()
             .flat_map(|record| record.grants.clone())
             .collect();
-        let standalone = StandaloneServices::new(&config, resumed.is_some());
+        let standalone = StandaloneServices::new(&config, resumed.is_some(), setup.in_service);
         let holder = match resumed {
             Some(record) => Holder::resume(now, identity, timing, config.lease.damping, record),
             None => Holder::new(identity, timing, config.lease.damping),
@@ -213,6 +215,7 @@ impl Director {
             &links,
             is_resumed,
             setup.mode,
+            setup.in_service,
             setup.address_lists,
         );
 
@@ -242,7 +245,7 @@ impl Director {
             standalone,
             addresses,
             incoming_routes: IncomingRoutes::default(),
-            replays: ConnectionReplays::default(),
+            withdrawals: Withdrawals::default(),
             links,
             peers: Peers::new(identity.node, setup.off_lan),
             conflicts: Conflicts::default(),
@@ -333,6 +336,7 @@ impl Director {
             self.leases.holder_deadline(),
             self.leases.query_deadline(),
             self.addresses.next_deadline(),
+            self.withdrawals.next_deadline(),
             self.links.next_deadline(),
             self.peers.next_deadline(),
             self.gate_options.next_deadline(),
@@ -409,6 +413,7 @@ impl Director {
             session: lease.sid,
             lease_remaining: lease.remaining,
             instances: instances.collect(),
+            is_out_of_service: !self.instances.is_in_service(),
             failovers: self.instances.failovers(),
             problems,
         }
@@ -506,6 +511,11 @@ impl Director {
             Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
             Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
             Event::ServicesReady(name) => instances.set_services_ready(cx, &name),
+            Event::Resources(name, report) => instances.set_resource_report(cx, &name, report),
+            Event::InService(in_service) => {
+                instances.set_in_service(cx, in_service);
+                self.standalone.set_in_service(cx, in_service);
+            }
             Event::Reload(config) => self.reconfiguration.request(cx, config),
             Event::Revision(known) => {
                 self.outdated.set_known(known);
@@ -532,7 +542,7 @@ impl Director {
         } = self;
         activations.on_completed(cx, instances, addresses, id, result);
         addresses.on_completed(cx, id, result);
-        self.replays.on_completed(cx, id);
+        self.withdrawals.on_completed(cx, id);
         self.reconfiguration.on_completed(cx, id, result);
         if let Some(shutdown) = &mut self.shutdown {
             shutdown.on_completed(id);
@@ -611,6 +621,7 @@ impl Director {
             addresses,
             ..
         } = self;
+        self.withdrawals.on_released(&hold.group);
         let outcome = activations.on_closed(cx, instances, addresses, &hold, result);
         if bypasses_gate(&hold) {
             self.anycast_fallback.on_released(cx, &hold.group, outcome);
@@ -669,7 +680,7 @@ impl Director {
             }
             holder::Action::Withdraw(group) => {
                 host_routes::withdraw(cx, instances, addresses, &group);
-                self.replays.on_withdraw(cx, instances, &group);
+                self.withdrawals.start(cx, instances, &group);
             }
             holder::Action::Unclaim(group, token) => {
                 let mut groups = vec![(group, token)];
@@ -765,7 +776,7 @@ impl Director {
         Phase::Idle
     }
 
-    /// Advances the changes to host routes, addresses and interfaces.
+    /// Advances the planned moves, and the changes to addresses and interfaces.
     fn poll_host(&mut self) {
         let Self {
             cx,
@@ -787,6 +798,9 @@ impl Director {
             &self.cluster,
             session,
         );
+
+        self.withdrawals
+            .poll(cx, instances, self.shutdown.is_some());
 
         // Queued holder events may complete a handover, which is more urgent than removing
         // addresses.

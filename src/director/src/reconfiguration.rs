@@ -22,7 +22,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::Holder;
 use hamesh_model::InstanceName;
 use hamesh_model::address::format_addresses;
-use hamesh_state::command::{Family, GroupDefinition, may_share_addresses};
+use hamesh_state::command::{Family, GroupDefinition};
 use hamesh_state::state::State;
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -45,7 +45,8 @@ pub enum InstanceChange {
     /// Addresses are added or removed. The lease is kept, and the other addresses are not
     /// interrupted.
     Amend,
-    /// All addresses change, or one moves to another interface. The lease is released first.
+    /// All addresses change, or one moves to another interface or zone. The lease is released
+    /// first.
     Readdress,
     /// The mode, the virtual router, its virtual MAC or its group changes. The lease is released
     /// and the router restarts.
@@ -72,7 +73,7 @@ impl InstanceChange {
             .collect();
         let has_moved = |address: &IpAddr| old.interface_of(*address) != new.interface_of(*address);
 
-        if kept.iter().any(has_moved) {
+        if kept.iter().any(has_moved) || old.zoned_addresses != new.zoned_addresses {
             Self::Readdress
         } else if before == after {
             Self::InPlace
@@ -539,9 +540,11 @@ impl Reconfiguration {
                 continue;
             };
 
-            for address in instance.definition().addresses {
+            let group = config.group_of(name);
+            let definition = instance.definition();
+            for &address in &definition.addresses {
                 if let Some(&holder) = holders.get(&address)
-                    && !may_share_addresses(holder, config.group_of(name))
+                    && let Some(holder) = state.find_rival(group, &definition, address, holder)
                 {
                     problems.push(DirectorProblem::AddressInUse {
                         address,

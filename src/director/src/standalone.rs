@@ -15,6 +15,8 @@ pub(super) struct StandaloneServices {
     configured: bool,
     /// True from the first renewal of a session until its end.
     leased: bool,
+    /// See [`Event::InService`](super::Event::InService).
+    in_service: bool,
     /// See [`Config::needs_lease_without_vips`].
     needs_lease: bool,
     /// The value of `needs_lease` that the holder has.
@@ -24,10 +26,11 @@ pub(super) struct StandaloneServices {
 impl StandaloneServices {
     /// Creates the initial state. If the session is `resumed`, the services of the previous process
     /// are still programmed.
-    pub(super) fn new(config: &Config, resumed: bool) -> Self {
+    pub(super) fn new(config: &Config, resumed: bool, in_service: bool) -> Self {
         Self {
             configured: config.standalone_services().next().is_some(),
             leased: resumed,
+            in_service,
             needs_lease: config.needs_lease_without_vips(),
             holder_needs_lease: false,
         }
@@ -38,11 +41,21 @@ impl StandaloneServices {
         self.change_to(cx, Self { leased, ..*self });
     }
 
+    pub(super) fn set_in_service(&mut self, cx: &mut Context, in_service: bool) {
+        self.change_to(
+            cx,
+            Self {
+                in_service,
+                ..*self
+            },
+        );
+    }
+
     /// Follows a reload. Call this once the gate guards the services of `config`.
     pub(super) fn set_config(&mut self, cx: &mut Context, config: &Config) {
         let next = Self {
             holder_needs_lease: self.holder_needs_lease,
-            ..Self::new(config, self.leased)
+            ..Self::new(config, self.leased, self.in_service)
         };
         self.change_to(cx, next);
     }
@@ -73,6 +86,6 @@ impl StandaloneServices {
     }
 
     fn is_enabled(&self) -> bool {
-        self.configured && self.leased
+        self.configured && self.leased && self.in_service
     }
 }

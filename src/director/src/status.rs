@@ -26,6 +26,8 @@ pub struct DirectorStatus {
     pub lease_remaining: Option<Duration>,
     /// The VRRP instances that have a priority on this node.
     pub instances: BTreeMap<InstanceName, InstanceStatus>,
+    /// True while all instances are in FAULT because `keepalived.service` has been stopped.
+    pub is_out_of_service: bool,
     /// The durations of this node's takeovers. Each instance of a group counts separately.
     pub failovers: FailoverDurations,
     /// Problems that need an operator's attention.

@@ -5,7 +5,9 @@ mod connection_replay;
 mod host_routes;
 mod late_gossip;
 mod off_lan;
+mod out_of_service;
 mod outdated;
+mod resources;
 
 use super::*;
 use hamesh_config::{ClusterConfig, MemoryFiles, NodeConfig};
@@ -125,6 +127,7 @@ impl Fixture {
             address_lists: BTreeMap::new(),
             off_lan,
             mode: StartMode::Cold,
+            in_service: true,
         };
         let (now, address) = (
             LeaseInstant::default() + SECOND,
@@ -651,6 +654,7 @@ fn vrid_is_scoped_to_its_interface_and_family() {
     let found = lans.map(|(interface, family)| {
         index
             .find(interface, instance_index::Key::Vrid(family, 1))
+            .last()
             .map(String::as_str)
     });
     assert_eq!(found, [Some("a"), Some("b"), None, None]);

@@ -8,7 +8,11 @@ const CONNECTION_SYNC: &str = "[ipvs]\nsync = { interface = 'eth0' }\n";
 
 /// The director under test holds a VRRP group with a service, and lb2 has just started.
 fn with_standby(ipvs: &str) -> (Fixture, SessionId) {
-    let mut test = Fixture::running(&(with_service() + ipvs));
+    add_standby(Fixture::running(&(with_service() + ipvs)))
+}
+
+/// Adds lb2 as a candidate for the group `a`, which the director under test holds.
+pub(super) fn add_standby(mut test: Fixture) -> (Fixture, SessionId) {
     let sid = test.add_peer("other");
     let definition = test.state.holder("a").unwrap().definition.clone();
     test.commit(&Command::WithdrawCandidacy {
@@ -29,7 +33,7 @@ fn with_standby(ipvs: &str) -> (Fixture, SessionId) {
 }
 
 /// Names the successor, and runs the director without letting time pass.
-fn start_move(test: &mut Fixture, successor: SessionId) {
+pub(super) fn start_move(test: &mut Fixture, successor: SessionId) {
     test.actions.clear();
     test.commit(&Command::PrepareTransfer {
         sid: test.session(),

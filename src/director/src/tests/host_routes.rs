@@ -58,6 +58,7 @@ impl Fixture {
             family: Family::V4,
             vrid: 0,
             addresses: vec![address(1)],
+            zones: Vec::new(),
         };
         self.commit(&Command::DeclareCandidacy {
             sid,
