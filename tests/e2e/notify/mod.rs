@@ -1,5 +1,6 @@
 //! Notify scripts, FIFO lines and mail, compared with those of a real keepalived.
 
+mod resources;
 mod smtp;
 
 use crate::harness::{TestCase, report_latency};
@@ -35,7 +36,7 @@ echo "$line ${HAMESH_TOKEN:-none}" >>/run/calls
 const STATES: [&str; 6] = ["BACKUP", "MASTER", "FAULT", "BACKUP", "MASTER", "STOP"];
 
 pub fn cases() -> Vec<TestCase> {
-    vec![
+    let mut cases = vec![
         TestCase::new(
             "notify::scripts_fifo_and_mail_match_keepalived",
             scripts_fifo_and_mail_match_keepalived,
@@ -56,7 +57,9 @@ pub fn cases() -> Vec<TestCase> {
         .full()
         .needs(&["ip"])
         .needs_root(),
-    ]
+    ];
+    cases.extend(resources::cases());
+    cases
 }
 
 fn scripts_fifo_and_mail_match_keepalived(dir: &Path) -> Result<()> {

@@ -79,7 +79,7 @@ fn find_owner(config: &FifoConfig) -> io::Result<Option<u32>> {
         return Ok(None);
     };
 
-    let (uid, _) = find_user(user).map_err(io::Error::other)?;
+    let uid = find_user(user).map_err(io::Error::other)?.uid;
     Ok(Some(uid.as_raw()))
 }
 

@@ -112,6 +112,7 @@ impl LeaseTable {
                 self.tokens.insert(subject, token);
             }
             LeaseEvent::Renewed(deadline) => self.deadline = deadline,
+            LeaseEvent::HandingOver(..) => {}
             LeaseEvent::Released(subject) => {
                 self.tokens.remove(&subject);
             }

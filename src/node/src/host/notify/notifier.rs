@@ -229,6 +229,12 @@ impl Notifier {
             return;
         };
 
+        // A director that is out of service reports STOP at each start, and again when it stops.
+        let last_kind = state.last_event.as_ref().map(|last| last.kind);
+        if event.kind == EventKind::Stop && matches!(last_kind, None | Some(EventKind::Stop)) {
+            return;
+        }
+
         let trigger = script_trigger(event.kind);
 
         // Without `notify_deleted`, keepalived reports a removal as FAULT, but does not run
@@ -236,7 +242,6 @@ impl Notifier {
         if event.kind == EventKind::Deleted
             && !state.config.scripts.contains_key(&NotifyTrigger::Deleted)
         {
-            let last_kind = state.last_event.as_ref().map(|last| last.kind);
             if last_kind == Some(EventKind::Fault) {
                 return;
             }
@@ -255,7 +260,7 @@ impl Notifier {
             self.write_event(&event);
         }
         if should_mail {
-            self.send_mail(transition_mail(&event));
+            self.send_mail(transition_mail(&event, self.name_of(&event.subject)));
         }
         self.enqueue_scripts(&event, trigger, &config);
     }
@@ -287,7 +292,7 @@ impl Notifier {
 
         if is_transition && let Some(command) = config.scripts.get(&NotifyTrigger::Any) {
             let mut command = command.clone();
-            command.argv.extend(script_arguments(event));
+            command.argv.extend(self.script_arguments(event));
             self.enqueue(queue, script_run(command));
         }
     }
@@ -329,9 +334,32 @@ impl Notifier {
     }
 
     fn write_event(&mut self, event: &Event) {
-        let [subject_type, name, kind, priority] = script_arguments(event);
+        let [subject_type, name, kind, priority] = self.script_arguments(event);
         let line = format!("{subject_type} \"{name}\" {kind} {priority}\n");
         self.write_fifos(FifoTopic::Vips, line, required_lease(event));
+    }
+
+    /// The arguments that keepalived appends to the `notify` command.
+    fn script_arguments(&self, event: &Event) -> [String; 4] {
+        let subject_type = match event.subject {
+            Subject::Instance(_) => "INSTANCE",
+            Subject::SyncGroup(_) => "GROUP",
+        };
+
+        [
+            subject_type.to_owned(),
+            self.name_of(&event.subject).to_owned(),
+            event.kind.to_string(),
+            event.priority.to_string(),
+        ]
+    }
+
+    /// The name under which keepalived would report `subject`.
+    fn name_of<'a>(&'a self, subject: &'a Subject) -> &'a str {
+        let (Subject::Instance(name) | Subject::SyncGroup(name)) = subject;
+        let state = self.subjects.get(subject);
+        let original = state.and_then(|state| state.config.original_name.as_ref());
+        original.unwrap_or(name)
     }
 
     /// Emits `line` if any FIFO accepts `topic`. A FIFO without a topic accepts all.
@@ -418,23 +446,8 @@ fn required_lease(event: &Event) -> Option<RequiredLease> {
     }
 }
 
-/// The arguments that keepalived appends to the `notify` command.
-fn script_arguments(event: &Event) -> [String; 4] {
-    let (subject_type, name) = match &event.subject {
-        Subject::Instance(name) => ("INSTANCE", name),
-        Subject::SyncGroup(name) => ("GROUP", name),
-    };
-
-    [
-        subject_type.to_owned(),
-        name.clone(),
-        event.kind.to_string(),
-        event.priority.to_string(),
-    ]
-}
-
 /// The mail for a change of state, in keepalived's wording.
-fn transition_mail(Event { subject, kind, .. }: &Event) -> Mail {
+fn transition_mail(Event { subject, kind, .. }: &Event, name: &str) -> Mail {
     let body = match (subject, kind) {
         (Subject::Instance(_), EventKind::Deleted) => "VRRP Deleted at reload".to_owned(),
         (Subject::Instance(_), EventKind::Stop) => "VRRP Instance stopping".to_owned(),
@@ -456,8 +469,8 @@ fn transition_mail(Event { subject, kind, .. }: &Event) -> Mail {
         &format!("Entering {kind} state")
     };
     let title = match subject {
-        Subject::Instance(name) => format!("VRRP Instance {name} - {summary}"),
-        Subject::SyncGroup(name) => format!("VRRP Group {name} - {summary}"),
+        Subject::Instance(_) => format!("VRRP Instance {name} - {summary}"),
+        Subject::SyncGroup(_) => format!("VRRP Group {name} - {summary}"),
     };
 
     Mail {

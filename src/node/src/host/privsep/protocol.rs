@@ -58,6 +58,16 @@ pub enum Request {
     Run(Job),
     /// Returns the command lines of the processes with this name, as `Vec<Vec<u8>>`.
     CommandLines(String),
+    /// Returns whether keepalived runs in this network namespace, as `bool`.
+    FindKeepalived,
+    /// Has no reply. The connection then carries the [`Statuses`](crate::host::resources::Statuses)
+    /// of the resources, at once and after each change.
+    Resources,
+    /// Stops all resources for good, and replies when that is done.
+    StopResources,
+    /// Stops the resources that the files on disk have changed or removed, and replies when that is
+    /// done.
+    StopChangedResources,
     /// Passes a read-only descriptor for a configured file.
     OpenFile(PathBuf),
     /// Passes a descriptor for `node.watchdog`, which starts its timer.

@@ -65,6 +65,8 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     let code = runtime.block_on(async {
         let awake = Arc::new(Notify::new());
         tokio::spawn(systemd::feed_watchdog(awake.clone()));
+        tokio::spawn(run_resources(state.clone()));
+
         let predecessor = Arc::new(Predecessor::find());
         let supervisor = Supervisor {
             state,
@@ -81,6 +83,10 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
 
     runtime.shutdown_background();
     Ok(code)
+}
+
+async fn run_resources(state: Arc<State>) {
+    state.resources.run(|| state.process_reports()).await;
 }
 
 /// The state of the main loop.
@@ -137,6 +143,7 @@ impl Supervisor {
                 Some(Action::CleanUp) => self.clean_up().await,
                 Some(Action::Demote(events)) => self.demote(events).await,
                 Some(Action::Exit) => {
+                    self.state.resources.stop().await;
                     self.state.finish_notifier(FinishReason::Stop).await;
                     return match self.last_exit {
                         None | Some(RESTART_EXIT_CODE) => ExitCode::SUCCESS,
@@ -179,6 +186,9 @@ impl Supervisor {
             subjects = events.len(),
             "the previous daemon's lease has ended; notifying BACKUP"
         );
+        for event in &events {
+            self.state.resources.on_demotion(event);
+        }
         self.clean_up().await;
 
         if let Err(error) = self.state.start_notifier().await {

@@ -1,7 +1,7 @@
 //! Limits the daemon to the scripts and files that its configuration names.
 
 use crate::admin::status::host_check::FIREWALL_FILES;
-use hamesh_config::{Config, Probe, ScriptCommand, ScriptOrigin, TrackTarget};
+use hamesh_config::{Config, Probe, ScriptCommand, ScriptOrigin, ServiceConfig, TrackTarget};
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -43,6 +43,7 @@ impl Policy {
                 }
                 // The supervisor selects these itself, so the daemon never requests them.
                 ScriptOrigin::Instance(_)
+                | ScriptOrigin::Resource(_)
                 | ScriptOrigin::SyncGroup(_)
                 | ScriptOrigin::FifoReader => {}
             }
@@ -61,7 +62,7 @@ impl Policy {
         let servers = config
             .services
             .values()
-            .flat_map(|service| &service.servers);
+            .flat_map(ServiceConfig::server_settings);
         for check in servers.flat_map(|server| server.checks.iter()) {
             if let Probe::File { path, .. } = &check.probe {
                 self.files.insert(path.clone());

@@ -4,7 +4,7 @@
 //! that can block runs on tokio's blocking threads, so that it never delays the main loop.
 
 use super::state::{LoadedConfig, State};
-use super::{files, systemd, upgrade};
+use super::{STAND_IN_COMMAND, files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
@@ -113,6 +113,15 @@ impl Server {
             Request::CommandLines(name) => {
                 reply_blocking(connection, move || process::list_command_lines(&name)).await
             }
+            Request::FindKeepalived => reply_blocking(connection, is_keepalived_running).await,
+            Request::Resources => self.serve_resource_statuses(connection).await,
+            Request::StopResources => {
+                state.resources.stop().await;
+                connection.reply(Ok(())).await
+            }
+            Request::StopChangedResources => {
+                connection.reply(self.stop_changed_resources().await).await
+            }
             Request::OpenFile(path) => {
                 let permission = state.authorize_file(&path);
                 let open = move || permission.and_then(|()| open_regular(&path));
@@ -216,6 +225,28 @@ impl Server {
             () = connection.closed() => Ok(()),
             completion = process::run(job) => connection.reply(Ok(completion)).await,
         }
+    }
+
+    /// Sends the statuses of the resources, and each change of them.
+    async fn serve_resource_statuses(&self, mut connection: Connection) -> io::Result<()> {
+        let mut statuses = self.state.resources.statuses();
+        statuses.mark_changed();
+
+        while statuses.changed().await.is_ok() {
+            let current = statuses.borrow_and_update().clone();
+            connection.send(&current).await?;
+        }
+        Ok(())
+    }
+
+    async fn stop_changed_resources(&self) -> io::Result<()> {
+        let snapshot = ConfigSnapshot::new(&self.state.node_file, None);
+        let load = move || LoadedConfig::load(snapshot).map_err(|_| ErrorKind::InvalidInput.into());
+        let next = blocking(load).await?;
+
+        self.state.resources.configure(&next.config);
+        self.state.resources.wait_for_stops().await;
+        Ok(())
     }
 
     /// Binds the admin socket for the daemon, and removes it when the daemon closes `connection`.
@@ -393,6 +424,14 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
     }
 
     join_all(runs).await.into_iter().flatten().collect()
+}
+
+fn is_keepalived_running() -> io::Result<bool> {
+    let command_lines = process::list_command_lines_in_namespace("keepalived")?;
+    Ok(command_lines.iter().any(|line| {
+        let first_argument = line.split(|byte| *byte == 0).nth(1);
+        first_argument != Some(STAND_IN_COMMAND.as_bytes())
+    }))
 }
 
 fn open_watchdog(config: &Config) -> io::Result<File> {

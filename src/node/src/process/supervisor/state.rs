@@ -1,13 +1,14 @@
 //! The state that the supervisor's main loop shares with the handlers of the daemon's requests.
 //!
-//! It has three parts: the configuration in effect, the [`Monitor`] with the reports that feed it,
-//! and the notification thread. All of them outlive a daemon that crashes.
+//! It has four parts: the configuration in effect, the [`Monitor`] with the reports that feed it,
+//! the resources and the notification thread. All of them outlive a daemon that crashes.
 
 use super::inbox::Inbox;
 use super::monitor::{Delivery, Monitor};
 use super::policy::Policy;
 use crate::host::notify::{Fifo, FinishReason, LeaseTracker, Mail, NotifyHandle};
 use crate::host::privsep::Report;
+use crate::host::resources::Resources;
 use hamesh_config::{
     Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig, ScriptCommand,
 };
@@ -75,6 +76,8 @@ pub struct State {
     pub inbox: Arc<Inbox>,
     /// Owns the gate's tables. `None` on a witness, or if it could not be opened.
     pub gate_socket: Option<OwnerSocket>,
+    /// Runs the resources of the VIPs that this node holds.
+    pub resources: Resources,
     active: Mutex<ActiveConfig>,
     /// Lets the notification thread check that a lease is still valid before it notifies MASTER.
     leases: LeaseTracker,
@@ -103,7 +106,11 @@ impl State {
             tracker_inbox.read();
         });
 
+        let resources = Resources::default();
+        resources.configure(&loaded.config);
+
         Self {
+            resources,
             node_file: node_file.to_owned(),
             monitor: Mutex::new(monitor),
             inbox,
@@ -161,12 +168,13 @@ impl State {
             previous_policy,
         };
 
+        self.resources.configure(&config);
         if let Some(notifier) = self.notifier() {
             notifier.reload(&config, fifos).await;
         }
     }
 
-    /// Passes the daemon's pending reports to the monitor and the notification thread.
+    /// Passes the daemon's pending reports to the monitor, the resources and the notifications.
     pub fn process_reports(&self) {
         let reports = self.inbox.take();
         let runtime_heartbeat = self.inbox.take_runtime_heartbeat();
@@ -178,13 +186,20 @@ impl State {
         for report in reports {
             match report {
                 Report::Heartbeat(sent) => monitor.on_lease_heartbeat(sent),
-                Report::Lease(LeaseEvent::Renewed(lease_end)) => monitor.on_renewal(lease_end),
                 // The inbox has already passed these to the lease tracker.
-                Report::Lease(_) => {}
-                Report::Event(event) => match monitor.on_event(&event) {
-                    Delivery::Notify => self.notify(event),
-                    Delivery::Suppress => {}
-                },
+                Report::Lease(event) => {
+                    if let LeaseEvent::Renewed(lease_end) = event {
+                        monitor.on_renewal(lease_end);
+                    }
+                    self.resources.on_lease_event(&event);
+                }
+                Report::Event(event) => {
+                    self.resources.on_event(&event);
+                    match monitor.on_event(&event) {
+                        Delivery::Notify => self.notify(event),
+                        Delivery::Suppress => {}
+                    }
+                }
             }
         }
     }
