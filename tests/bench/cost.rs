@@ -12,6 +12,7 @@ mod figure;
 mod guest;
 mod idle;
 mod packets;
+mod pool;
 mod publish;
 mod routers;
 mod sharing;
@@ -84,6 +85,8 @@ enum Row {
     Clients,
     /// CPU time when one server changes its state, among 100 and among 37,205
     Change,
+    /// Time until an added server is in use on every director
+    Pool,
     /// CPU, advertisement spacing and failback time with many virtual routers
     Routers,
     /// Time until stable, CPU, memory and the time to remove a failed server, with many daemons
@@ -104,6 +107,7 @@ impl Row {
             Self::Table => table::measure(dir, options),
             Self::Clients => clients::measure(dir),
             Self::Change => change::measure(dir),
+            Self::Pool => pool::measure(dir),
             Self::Routers => routers::measure(dir, options),
             Self::Sharing => sharing::measure(dir, options),
         })

@@ -22,12 +22,13 @@ use hamesh_mesh::transport::{
 use hamesh_mesh::{peers, wall_now};
 use hamesh_model::digest::digest_of;
 use hamesh_node::cluster::rpc::{
-    self, Call, CheckText, GetStoredText, MAX_MESSAGE_BYTES, Propose, Reply, Request, Response,
-    RolloutReply, RotateCa, SignCertificate, StageText,
+    self, Call, CheckText, ExportConfig, GetStoredText, MAX_MESSAGE_BYTES, Propose, Reply, Request,
+    Response, RolloutReply, RotateCa, SignCertificate, StageText,
 };
 use hamesh_raft::{LogObserver, Raft, Store};
 use hamesh_state::codec::{FIRST_LEVEL, WIRE};
 use hamesh_state::command::{Command, NewMember, NewRevision, NodeId, Outcome, Role, Trial};
+use hamesh_state::pool::{Approval, ListedServer, PoolChange};
 use hamesh_state::state::State;
 use hamesh_state::{ClusterView, LogEntry};
 use std::net::SocketAddr;
@@ -116,6 +117,8 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
             GetStoredText(digest_of(text)).into_request()
         })?;
         attacker.expect_refusal(director, "not a director", || trust.clone())?;
+        attacker.expect_refusal(director, "not a director", || ExportConfig.into_request())?;
+        attacker.expect_refusal(director, "not authorised", || Propose(add_server()))?;
 
         let request = SignCertificate(attacker.identity.credentials().key.signing_request()?);
         let certificate = attacker.request(director, request)?;
@@ -238,6 +241,17 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
     })?;
     ensure_refused()?;
     attacker.commit(Command::Remove { node }).map(drop)
+}
+
+fn add_server() -> Command {
+    let entry = ListedServer {
+        weight: None,
+        approval: Approval::default(),
+    };
+    Command::ChangePool {
+        service: "web".to_owned(),
+        change: PoolChange::Add(([10, 9, 0, 1], 80).into(), entry),
+    }
 }
 
 fn start_trial(state: &State, text: &str) -> Command {

@@ -7,6 +7,7 @@
 mod checks;
 mod metrics;
 mod policy;
+mod pools;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{
@@ -97,6 +98,7 @@ pub fn cases() -> Vec<TestCase> {
     ];
     cases.extend(checks::cases());
     cases.extend(policy::cases());
+    cases.extend(pools::cases());
     cases
 }
 

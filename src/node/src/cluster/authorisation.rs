@@ -73,7 +73,10 @@ pub(super) fn is_authorised(
         // Any member can encounter another log of the cluster, and a later epoch
         // revokes no lease.
         Command::AdvanceEpoch { .. } => true,
-        Command::StartTrial(_) | Command::SetTieBreaker { .. } => is_director,
+        Command::StartTrial(_)
+        | Command::SetTieBreaker { .. }
+        | Command::ChangePool { .. }
+        | Command::AddSealedKey(_) => is_director,
         // The leader ends a trial, even if it is a witness.
         Command::EndTrial { .. } => origin == leader || is_director,
         Command::Bootstrap { .. } => origin == leader,
@@ -131,6 +134,7 @@ mod tests {
                 family: Family::V4,
                 vrid: 1,
                 addresses: Vec::new(),
+                zones: Vec::new(),
             },
         };
 

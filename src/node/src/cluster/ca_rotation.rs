@@ -3,13 +3,15 @@
 //! The steps bypass the Raft log, which a witness can write and read. A member accepts them only
 //! from a director.
 
+use super::approval::ApprovalKey;
 use super::certificate::{CertificateError, Certificates};
+use super::proposer::{ProposalError, Proposer};
 use super::rpc::{self, RotateCa};
 use futures_util::future::join_all;
 use hamesh_mesh::pki::authority::Authority;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
 use hamesh_mesh::wall_now;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{Command, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -34,10 +36,15 @@ pub enum CaRotationError {
          remove each such node, and run the command again"
     )]
     Incomplete(String),
+    #[error("cannot rotate the CA, because the added real servers would be lost: {0}")]
+    PoolsAtRisk(ProposalError),
 }
 
 /// Replaces the CA and the certificates of all members.
-pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> {
+pub async fn rotate(
+    certificates: &Certificates,
+    proposer: &Proposer,
+) -> Result<(), CaRotationError> {
     use CaRotationError::{Incomplete, NotStarted};
 
     certificates.ensure_director()?;
@@ -65,6 +72,7 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
         .broadcast(|_| Ok(RotationStep::Probe))
         .await
         .map_err(NotStarted)?;
+    pass_on_approval_key(certificates, proposer, &authority).await?;
 
     // Every member must trust the new CA before any member uses a certificate from it.
     rotation
@@ -95,6 +103,31 @@ pub async fn rotate(certificates: &Certificates) -> Result<(), CaRotationError> 
         .map_err(Incomplete)?;
 
     Ok(())
+}
+
+/// Stores the [`ApprovalKey`] for the holders of the `next` CA's key.
+///
+/// A cluster without pools has no approvals to keep, and so can rotate its CA without a quorum.
+async fn pass_on_approval_key(
+    certificates: &Certificates,
+    proposer: &Proposer,
+    next: &Authority,
+) -> Result<(), CaRotationError> {
+    let state = certificates.cluster.state();
+    let credentials = certificates.identity.credentials();
+    let current = credentials.authority.as_ref();
+    let Some(sealed) = current.and_then(|current| ApprovalKey::find(current, &state).seal(next))
+    else {
+        return Ok(());
+    };
+
+    match proposer
+        .propose(Command::AddSealedKey(sealed), STEP_TIMEOUT)
+        .await
+    {
+        Err(error) if !state.pools.is_empty() => Err(CaRotationError::PoolsAtRisk(error)),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// Applies and stores a step from a director, and returns a signing request for this node's key.

@@ -43,6 +43,8 @@ registry! {
     CONFIG_SECTIONS: FactMap<Settings> = "config/";
     /// A digest of each setting in a director's `cluster.toml`.
     CONFIG_DIGESTS: Fact<Settings> = "config-digests";
+    /// Whether a director's last lookup of each DNS name of its real servers has succeeded.
+    LOOKUPS: Fact<LookupResults> = "lookups";
 }
 
 pub type MemberSet = BTreeSet<NodeId>;
@@ -50,6 +52,8 @@ pub type AddressList = Vec<IpAddr>;
 /// Hosts by LAN. A LAN is identified by the name of one of its instances, because interface names
 /// can differ between nodes.
 pub type HostsByLan = BTreeMap<InstanceName, AddressList>;
+/// The keys are a DNS name and a service, separated by a space.
+pub type LookupResults = BTreeMap<String, bool>;
 /// The values or digests of settings, by name.
 pub type Settings = BTreeMap<String, String>;
 

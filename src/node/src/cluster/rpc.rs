@@ -123,6 +123,7 @@ requests! {
     Running(GetRunningText) -> RunningText,
     Stored(GetStoredText) -> Option<String>,
     Report(GetTrialReport) -> rollout::TrialReport,
+    Export(ExportConfig) -> ExportedConfig,
 }
 
 /// Proposes a command. A recipient that is not the leader forwards it.
@@ -221,6 +222,18 @@ pub struct GetStoredText(pub ConfigDigest);
 /// Requests the recipient's state while a new configuration is on trial.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GetTrialReport;
+
+/// Requests the running configuration as a `cluster.toml`. Only a director may send it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExportConfig;
+
+/// The reply to [`ExportConfig`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExportedConfig {
+    pub text: String,
+    /// Whether `text` was converted from a `keepalived.conf`, and so describes only one node.
+    pub is_converted: bool,
+}
 
 /// Why a request has no reply.
 #[derive(Debug, thiserror::Error)]

@@ -17,6 +17,8 @@ pub(super) struct CheckState {
     streak_state: Option<TargetState>,
     /// The number of consecutive results that differ from `streak_state`.
     streak: u8,
+    /// Whether a failure counts at once while there is no `streak_state`.
+    skips_first_retries: bool,
     /// When the running probe started, or `None` between probes.
     probe_started: Option<Duration>,
     next_probe: Duration,
@@ -47,6 +49,7 @@ impl CheckState {
             check,
             streak_state: None,
             streak: 0,
+            skips_first_retries: false,
             probe_started: None,
             next_probe: first_probe,
             last_error: None,
@@ -58,6 +61,10 @@ impl CheckState {
             history: 0,
             result_count: 0,
         }
+    }
+
+    pub(super) fn set_skips_first_retries(&mut self, skips: bool) {
+        self.skips_first_retries = skips;
     }
 
     /// Whether the target is up or down on this director.
@@ -274,7 +281,9 @@ impl CheckState {
             self.streak += 1;
         }
 
-        let required = if observed == TargetState::Down {
+        let required = if self.skips_first_retries && self.streak_state.is_none() {
+            1
+        } else if observed == TargetState::Down {
             self.check.fall
         } else if self.streak_state.is_none() {
             // The first success counts at once.

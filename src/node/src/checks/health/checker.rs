@@ -8,6 +8,7 @@ use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use super::target::{CheckReport, CheckResult, Target};
 use super::watchdog::{ARM_INTERVAL, STALL_TIMEOUT, Watchdog};
 use crate::checks::bfd::SessionStatus;
+use crate::checks::pools::EffectiveConfig;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::lvs::Lvs;
@@ -17,10 +18,12 @@ use hamesh_gate::lease_now;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, NodeFacts, live_facts};
 use hamesh_kernel::thread::{self, lock};
+use hamesh_mesh::pki::identity::Identity;
 use hamesh_model::InstanceName;
 use hamesh_model::histogram::Histogram;
 use hamesh_state::ClusterView;
 use hamesh_state::command::NodeId;
+use hamesh_state::state::State;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -34,6 +37,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many probes start before the thread polls for their replies. Thousands can be due at once,
 /// and starting them together would inflate their response times and the number of open sockets.
 const PROBE_BATCH_SIZE: usize = 32;
+
+type FactsReceiver = watch::Receiver<BTreeMap<NodeId, NodeFacts>>;
 
 /// The durations of all probes since the start.
 pub type CheckDurations = BTreeMap<CheckOutcome, Histogram>;
@@ -57,9 +62,13 @@ struct CompletedProbe {
 pub struct HealthHandles {
     /// This node.
     pub node: NodeId,
+    /// The start counter of this process.
+    pub incarnation: u64,
+    /// Verifies the servers that were added at run time.
+    pub identity: Arc<Identity>,
     /// The running configuration.
     pub config: watch::Receiver<Arc<Config>>,
-    /// Provides the lease holders and the administrator's overrides.
+    /// Provides the lease holders, the server pools and the administrator's overrides.
     pub view: watch::Receiver<ClusterView>,
     /// Exchanges results with the other directors.
     pub gossip: Gossip,
@@ -90,9 +99,16 @@ impl HealthChecker {
     /// Starts the thread. Call this on the runtime of gossip, and after [`Lvs::start`], so that
     /// resumed real servers keep their state.
     pub fn start(mut handles: HealthHandles) -> io::Result<Self> {
-        let config = handles.config.borrow_and_update().clone();
+        let resumed = handles.lvs.take_resumed_services();
+        let identity = handles.identity.clone();
+        let mut effective = EffectiveConfig::new(identity, handles.incarnation, resumed.clone());
+
+        let configured = handles.config.borrow_and_update().clone();
+        let state = handles.view.borrow().state.clone();
+        let config = effective.update(&configured, &state).unwrap_or(configured);
+
         let mut monitor = HealthMonitor::new(lease_now(), handles.node, config.clone());
-        monitor.resume(&handles.lvs.take_resumed_services());
+        monitor.resume(&resumed);
 
         let gossip = handles.gossip.clone();
         let watchdog = Watchdog::start(STALL_TIMEOUT, move |is_stalled| {
@@ -105,6 +121,7 @@ impl HealthChecker {
         let durations = Arc::new(Mutex::default());
         let driver = Driver {
             handles,
+            effective,
             config,
             monitor: monitor.clone(),
             durations: durations.clone(),
@@ -163,7 +180,8 @@ impl HealthChecker {
 /// The state of the thread: turns its inputs into events, and performs the monitor's actions.
 struct Driver {
     handles: HealthHandles,
-    /// The configuration that the monitor has.
+    effective: EffectiveConfig,
+    /// The configuration that the monitor has, with the changes of the pools.
     config: Arc<Config>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
@@ -183,7 +201,7 @@ impl Driver {
 
         self.handles.bfd.mark_changed();
         self.update_watchdog();
-        self.apply_cluster_state().await;
+        self.apply_cluster_state(&mut facts).await;
 
         loop {
             let delay = lock(&self.monitor)
@@ -203,8 +221,8 @@ impl Driver {
                 Ok(()) = facts.changed(), if !self.config.services.is_empty() => {
                     self.apply_facts(&mut facts).await;
                 }
-                Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
-                Ok(()) = self.handles.config.changed() => self.apply_config(&mut facts).await,
+                Ok(()) = self.handles.view.changed() => self.apply_cluster_state(&mut facts).await,
+                Ok(()) = self.handles.config.changed() => self.apply_cluster_state(&mut facts).await,
                 Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
                 _ = watchdog_timer.tick(), if !self.config.services.is_empty() => {
                     self.watchdog.arm();
@@ -270,27 +288,32 @@ impl Driver {
             .record(report.elapsed);
     }
 
-    /// Passes a new configuration to the monitor, and then the cluster state that depends on it.
-    async fn apply_config(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {
+    /// Passes the configuration to the monitor, if a reload or `state` has changed it.
+    async fn apply_config(&mut self, state: &State, facts: &mut FactsReceiver) {
+        let configured = self.handles.config.borrow_and_update().clone();
+        let Some(config) = self.effective.update(&configured, state) else {
+            return;
+        };
+
         // A monitor without services has not received the changes of the facts.
         self.apply_facts(facts).await;
 
-        self.config = self.handles.config.borrow_and_update().clone();
+        self.config = config;
         self.dispatch(Event::Configure(self.config.clone())).await;
         self.update_watchdog();
-        self.apply_cluster_state().await;
     }
 
-    async fn apply_facts(&mut self, facts: &mut watch::Receiver<BTreeMap<NodeId, NodeFacts>>) {
+    async fn apply_facts(&mut self, facts: &mut FactsReceiver) {
         let live = live_facts(&facts.borrow_and_update());
         self.dispatch(Event::Gossip(live)).await;
     }
 
-    /// Passes the overrides and this node's instances from the replicated state to the monitor.
-    async fn apply_cluster_state(&mut self) {
+    /// Passes the configuration, the overrides and this node's instances to the monitor.
+    async fn apply_cluster_state(&mut self, facts: &mut FactsReceiver) {
         // A borrow of the view blocks Raft, so it must end before this thread waits for the
         // monitor's lock.
         let state = self.handles.view.borrow_and_update().state.clone();
+        self.apply_config(&state, facts).await;
         let config = self.config.clone();
 
         let held = state

@@ -143,6 +143,10 @@ struct LocalChecks {
     schedule: BTreeSet<ScheduledProbe>,
     /// The latest result of each BFD session, by session name.
     bfd_sessions: BTreeMap<String, CheckResult>,
+    /// Whether the checks that start next take their target down after a failed first probe.
+    ///
+    /// keepalived skips the retries when it starts, so that a dead server soon leaves the pool.
+    skips_first_retries: bool,
 }
 
 impl LocalChecks {
@@ -317,6 +321,7 @@ impl Authority {
 impl HealthMonitor {
     /// Creates the monitor of `node`. Checks start with the first event.
     pub fn new(now: LeaseInstant, node: NodeId, config: Arc<Config>) -> Self {
+        let skips_first_retries = config.uses_keepalived_conf;
         let catalog = Catalog::new(config);
         let mut publication = Publication::default();
         publication.encoder.set_layout(catalog.layout());
@@ -327,6 +332,7 @@ impl HealthMonitor {
             policies: vec![ServicePolicy::default(); catalog.service_count()],
             local: LocalChecks {
                 states: vec![None; catalog.targets().len()],
+                skips_first_retries,
                 ..LocalChecks::default()
             },
             remote: RemoteResults {
@@ -350,6 +356,7 @@ impl HealthMonitor {
     /// Takes the initial server states from the IPVS table of the previous run. Call this before
     /// the first event.
     pub fn resume(&mut self, table: &Table) {
+        self.local.skips_first_retries &= table.is_empty();
         for (service, policy) in self.catalog.services().zip(&mut self.policies) {
             if let Some(programmed) = service.config.listen.iter().find_map(|key| table.get(key)) {
                 policy.resume(service.config, programmed);
@@ -744,13 +751,14 @@ impl HealthMonitor {
                 };
                 started_as_holder += u32::from(held);
 
-                let first_probe = now + delay;
-                self.local.states[index] =
-                    Some(CheckState::new(entry.target.check.clone(), first_probe));
+                let mut check = CheckState::new(entry.target.check.clone(), now + delay);
+                check.set_skips_first_retries(self.local.skips_first_retries);
+                self.local.states[index] = Some(check);
                 self.local.schedule_next(index);
             }
         }
 
+        self.local.skips_first_retries = false;
         stopped
     }
 
@@ -894,7 +902,7 @@ impl HealthMonitor {
         };
         let policy = &self.policies[index];
         for server in service.servers() {
-            if !changed_servers.contains(&server.index) {
+            if !changed_servers.contains(&server.index) || server.config.is_leaving {
                 continue;
             }
 
@@ -1033,6 +1041,11 @@ impl HealthMonitor {
             return;
         };
 
+        // One lost packet must not outweigh the results of the directors that already run.
+        if self.remote.tallies[target].total() > 0 {
+            check.set_skips_first_retries(false);
+        }
+
         let was_rising = check.is_rising();
         let was_skipped = matches!(report.result, CheckResult::Skipped(_));
         let started = check.probe_started();
@@ -1133,12 +1146,17 @@ impl HealthMonitor {
             .collect();
 
         let overrides = self.overrides.get(service.name);
+        let mut admin_override = overrides
+            .and_then(|overrides| overrides.get(&server.config.address))
+            .copied();
+        if server.config.is_leaving && admin_override != Some(RealServerOverride::Disable) {
+            admin_override = Some(RealServerOverride::Drain);
+        }
+
         ServerInput {
             state: self.combined_state(server, authority),
             weight: combine_weights(configured, &weights),
-            admin_override: overrides
-                .and_then(|overrides| overrides.get(&server.config.address))
-                .copied(),
+            admin_override,
         }
     }
 
@@ -1285,6 +1303,7 @@ impl HealthMonitor {
         } = service;
         let counts = service
             .servers()
+            .filter(|server| !server.config.is_leaving)
             .map(|server| self.server_state(service, server))
             .collect();
         let sorry_weight = config
@@ -1334,7 +1353,11 @@ impl HealthMonitor {
             weight: input.weight,
             state: self.server_state(service, server),
             effective_weight: self.effective_weight(service.config, address),
-            admin_override: input.admin_override.map(describe_override),
+            admin_override: if server.config.is_leaving {
+                Some("removed".to_owned())
+            } else {
+                input.admin_override.map(describe_override)
+            },
             explanation: match Authority::of(service.config) {
                 Authority::Majority => self.explain_majority(server),
                 Authority::Local => self.explain_local(server, &results),

@@ -23,6 +23,8 @@ use tokio::time::sleep;
 pub struct TrackInputs {
     /// The current configuration. The thread exits when the sender is dropped.
     pub config: watch::Receiver<Arc<Config>>,
+    /// Nothing is tracked while this is false, because a stopped keepalived runs no script.
+    pub in_service: watch::Receiver<bool>,
     /// Whether each interface is up, after debouncing. An interface without an entry has no known
     /// state yet.
     pub interfaces: watch::Receiver<BTreeMap<String, bool>>,
@@ -30,6 +32,18 @@ pub struct TrackInputs {
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
     /// Called when the effect on an instance changes, and again after each reload.
     pub report: Box<dyn Fn(InstanceName, TrackEffect) + Send>,
+}
+
+impl TrackInputs {
+    /// Creates a tracker without results.
+    fn create_tracker(&mut self) -> Tracker {
+        let config = self.config.borrow_and_update().clone();
+        if *self.in_service.borrow_and_update() {
+            Tracker::new(lease_now(), &config.instances, &config.scripts)
+        } else {
+            Tracker::default()
+        }
+    }
 }
 
 /// Reads the status of tracked objects. The default handle tracks nothing.
@@ -57,8 +71,7 @@ impl TrackHandle {
 
 /// Starts the tracking thread. It sets no timer while nothing is tracked.
 pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
-    let config = inputs.config.borrow_and_update().clone();
-    let tracker = Tracker::new(lease_now(), &config.instances, &config.scripts);
+    let tracker = inputs.create_tracker();
     let handle = TrackHandle {
         tracker: Arc::new(Mutex::new(tracker)),
         is_stopped: Arc::default(),
@@ -104,6 +117,11 @@ impl TrackTask {
                 }
                 Ok(()) = self.inputs.interfaces.changed() => self.update_interfaces(),
                 Ok(()) = self.inputs.bfd.changed() => self.update_bfd_sessions(),
+                Ok(()) = self.inputs.in_service.changed() => {
+                    self.restart();
+                    files = self.watch_targets();
+                    self.handle(Event::Tick);
+                }
                 changed = self.inputs.config.changed() => {
                     if changed.is_err() {
                         return;
@@ -150,8 +168,19 @@ impl TrackTask {
         }
     }
 
+    /// Forgets all results, and kills the running scripts.
+    fn restart(&mut self) {
+        self.tasks = JoinSet::new();
+        self.runs.clear();
+        *self.tracker.lock() = self.inputs.create_tracker();
+    }
+
     fn reconfigure(&mut self) {
         let config = self.inputs.config.borrow_and_update().clone();
+        if !*self.inputs.in_service.borrow() {
+            return;
+        }
+
         let actions =
             self.tracker
                 .lock()

@@ -48,6 +48,7 @@ fn tracked(target: TrackTarget, weight: i16, reverse: bool) -> Track {
         target,
         weight,
         reverse,
+        is_role: false,
     }
 }
 
@@ -263,10 +264,8 @@ fn init_fail_script_starts_down() {
         reported(&tracker.handle(start(), Event::Tick)),
         Some(TrackEffect::Fault)
     );
-    assert_eq!(
-        reported(&tracker.handle(start(), script_result(true))),
-        None
-    );
+
+    // As in keepalived, `rise` does not apply to the first result.
     assert_eq!(
         reported(&tracker.handle(start(), script_result(true))),
         Some(TrackEffect::Priority(100))
@@ -609,6 +608,7 @@ async fn thread_follows_objects_added_by_reload() {
     let report = Box::new(move |_, effect| sender.send(effect).unwrap());
     let bfd = watch::channel(Vec::new()).1;
     let handle = super::start(TrackInputs {
+        in_service: watch::channel(true).1,
         config: config.subscribe(),
         interfaces: interfaces.subscribe(),
         bfd,
@@ -672,6 +672,7 @@ async fn http_and_tcp_checks_follow_their_server() {
         watch::channel(Vec::new()).1,
     );
     let handle = super::start(TrackInputs {
+        in_service: watch::channel(true).1,
         config: config.subscribe(),
         interfaces,
         bfd,

@@ -99,6 +99,7 @@ pub struct TrackStatus {
     /// Whether the object puts the instance into FAULT.
     pub fault: bool,
     /// Whether the object causes FAULT, lowers the priority, or fails to add its positive weight.
+    /// Never true with `role`.
     pub failing: bool,
     /// The reason for the most recent failure.
     pub reason: Option<String>,
@@ -497,6 +498,7 @@ impl Tracker {
 
         let state = self.targets.entry(target).or_default();
         schedule.running = false;
+        let is_first = state.value.is_none() || state.assumed;
         state.assumed = false;
 
         let (value, threshold) = if result.is_ok() {
@@ -505,7 +507,7 @@ impl Tracker {
             (DOWN, schedule.fall)
         };
         schedule.streak += 1;
-        if state.value.is_none_or(|current| current == value) || schedule.streak >= threshold {
+        if is_first || state.value == Some(value) || schedule.streak >= threshold {
             state.value = Some(value);
             schedule.streak = 0;
         }
@@ -532,6 +534,7 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
         None => Some(0),
     };
     let failing = match delta {
+        _ if track.is_role => false,
         None | Some(..0) => true,
         Some(0) => would_gain_in_opposite_state(track, state),
         Some(1..) => false,

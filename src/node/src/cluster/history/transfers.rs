@@ -181,19 +181,14 @@ impl Release<'_> {
                 TransferCause::Preempted,
                 self.describe_preemption(low, high),
             ),
-            ReleaseCause::PriorityZero => match self.find_problem(Problem::PATH_DEGRADED) {
-                Some(path) => (
-                    TransferCause::PathDegraded,
-                    format!("{holder} {}", path.message),
-                ),
-                None => (
-                    TransferCause::Released,
-                    format!("{holder} lowered its priority to 0 to hand it over"),
-                ),
-            },
+            ReleaseCause::PriorityZero => self.describe_yield(),
             ReleaseCause::LanUnreachable => (
                 TransferCause::LanUnreachable,
                 format!("the other directors could not reach {holder} on the LAN"),
+            ),
+            ReleaseCause::Fault(Fault::OutOfService) => (
+                TransferCause::Stopped,
+                format!("keepalived.service was stopped on {holder}"),
             ),
             ReleaseCause::Fault(fault) => (TransferCause::Fault, self.describe_fault(fault)),
             ReleaseCause::ClaimFailed => match self.find_problem(Problem::CLAIM_FAILED) {
@@ -250,6 +245,22 @@ impl Release<'_> {
         }
     }
 
+    /// Why the holder has lowered its priority to 0.
+    fn describe_yield(&self) -> (TransferCause, String) {
+        let holder = self.holder;
+        if let Some(path) = self.find_problem(Problem::PATH_DEGRADED) {
+            let text = format!("{holder} {}", path.message);
+            return (TransferCause::PathDegraded, text);
+        }
+        if let Some(resource) = self.find_problem(Problem::RESOURCE_FAILED) {
+            let text = format!("on {holder}, {}", resource.message);
+            return (TransferCause::Fault, text);
+        }
+
+        let text = format!("{holder} lowered its priority to 0 to hand it over");
+        (TransferCause::Released, text)
+    }
+
     fn describe_preemption(&self, low: u8, high: u8) -> String {
         let holder = self.holder;
         let next = self.next.unwrap_or("another director");
@@ -269,6 +280,7 @@ impl Release<'_> {
             (None, Fault::OffLan) => "its interface is not on the LAN of the other directors",
             (None, Fault::Tracker) => "a tracker failed",
             (None, Fault::ServicesPending) => "its health checks have no result yet",
+            (None, Fault::OutOfService) => "it was taken out of service",
         };
 
         format!("{} entered FAULT: {detail}", self.holder)

@@ -151,6 +151,7 @@ impl Cluster {
             family: Family::V4,
             vrid: self.vrid,
             addresses: vec![[10, 0, 0, 100].into()],
+            zones: Vec::new(),
         };
         let sid = self.session(node);
         self.apply(Command::DeclareCandidacy {

@@ -1,0 +1,116 @@
+//! Looks up the servers that a DNS name stands for.
+
+use futures_util::future::try_join_all;
+use hamesh_config::ServerName;
+use hamesh_state::command::Family;
+use hickory_resolver::TokioResolver;
+use hickory_resolver::net::NetError;
+use hickory_resolver::proto::rr::rdata::SRV;
+use hickory_resolver::proto::rr::{IntoName, RData, Record, RecordType};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// The result of a lookup.
+#[derive(Debug)]
+pub(super) struct Answer {
+    /// The servers, each with the weight of its SRV record if that has one.
+    pub servers: BTreeMap<SocketAddr, Option<u32>>,
+    /// The shortest lifetime of the records.
+    pub ttl: Duration,
+}
+
+/// Looks up the addresses of `name` in `families`. A name without records has no servers.
+///
+/// Fails unless every query is answered, so that the result is never a part of the list.
+pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, NetError> {
+    // A new resolver follows changes of /etc/resolv.conf and /etc/hosts, and has no cached answers.
+    let resolver = TokioResolver::builder_tokio()?.build()?;
+    let mut answer = Answer {
+        servers: BTreeMap::new(),
+        ttl: Duration::MAX,
+    };
+
+    match name {
+        ServerName::Host { host, port } => {
+            let records = query_addresses(&resolver, host.as_str(), families).await?;
+            answer.add(&records, *port, None);
+        }
+        ServerName::Srv(name) => {
+            let records = query(&resolver, name.as_str(), RecordType::SRV).await?;
+            answer.limit_ttl(&records);
+
+            let targets = preferred_targets(&records);
+            let lookups = targets
+                .iter()
+                .map(|srv| query_addresses(&resolver, srv.target.clone(), families));
+            for (srv, records) in targets.iter().zip(try_join_all(lookups).await?) {
+                // In SRV, weight 0 is the default, and does not mean that a server is unused.
+                let weight = (srv.weight > 0).then_some(srv.weight.into());
+                answer.add(&records, srv.port, weight);
+            }
+        }
+    }
+
+    Ok(answer)
+}
+
+impl Answer {
+    /// Adds a server for each address in `records`.
+    fn add(&mut self, records: &[Record], port: u16, weight: Option<u32>) {
+        self.limit_ttl(records);
+        let addresses = records.iter().filter_map(|record| record.data.ip_addr());
+        let server = |ip: IpAddr| (SocketAddr::new(ip, port), weight);
+        self.servers.extend(addresses.map(server));
+    }
+
+    fn limit_ttl(&mut self, records: &[Record]) {
+        for record in records {
+            self.ttl = self.ttl.min(Duration::from_secs(record.ttl.into()));
+        }
+    }
+}
+
+/// Selects the SRV records with the lowest priority. The target `.` means that there is no service.
+fn preferred_targets(records: &[Record]) -> Vec<&SRV> {
+    let mut targets = Vec::new();
+    for record in records {
+        if let RData::SRV(srv) = &record.data
+            && !srv.target.is_root()
+        {
+            targets.push(srv);
+        }
+    }
+
+    let lowest = targets.iter().map(|srv| srv.priority).min();
+    targets.retain(|srv| Some(srv.priority) == lowest);
+    targets
+}
+
+async fn query_addresses(
+    resolver: &TokioResolver,
+    host: impl IntoName + Clone,
+    families: &[Family],
+) -> Result<Vec<Record>, NetError> {
+    let queries = families.iter().map(|family| {
+        let kind = match family {
+            Family::V4 => RecordType::A,
+            Family::V6 => RecordType::AAAA,
+        };
+        query(resolver, host.clone(), kind)
+    });
+
+    Ok(try_join_all(queries).await?.concat())
+}
+
+async fn query(
+    resolver: &TokioResolver,
+    name: impl IntoName,
+    kind: RecordType,
+) -> Result<Vec<Record>, NetError> {
+    match resolver.lookup(name, kind).await {
+        Ok(lookup) => Ok(lookup.answers().to_vec()),
+        Err(error) if error.is_no_records_found() => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,385 @@
+//! The thread that looks up DNS names, and proposes the changes to the pools that need no operator.
+//!
+//! Every director looks up every name, and gossips whether that works. Only the first of the
+//! working directors proposes its result, because resolvers can differ for a while. Each director
+//! ends a drain once it has seen it for long enough, which needs no common clock.
+
+use super::dns;
+use crate::cluster::approval::ApprovalKey;
+use crate::cluster::facts::{LOOKUPS, LookupResults};
+use crate::cluster::handle::ClusterHandle;
+use crate::cluster::proposer::Proposer;
+use futures_util::future::join_all;
+use hamesh_config::{Config, NamedServers, ServiceConfig};
+use hamesh_gossip::live_facts;
+use hamesh_kernel::thread;
+use hamesh_mesh::pki::identity::Identity;
+use hamesh_state::command::{Command, Family};
+use hamesh_state::pool::{
+    ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList, Source,
+};
+use hamesh_state::state::State;
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// A name is looked up again when its records expire, within these limits.
+const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+/// The pause after a failed lookup or proposal.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a removed server drains if its service has no `drain_timeout`.
+const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(300);
+
+/// The reason why each failed lookup has failed, by service and name.
+pub type LookupErrors = BTreeMap<(String, String), String>;
+
+/// The connections of the thread to the rest of the daemon.
+pub struct PoolInputs {
+    /// The current configuration. The thread exits when the sender is dropped.
+    pub config: watch::Receiver<Arc<Config>>,
+    pub cluster: ClusterHandle,
+    pub proposer: Proposer,
+    /// Has the CA key, from which the approvals derive.
+    pub identity: Arc<Identity>,
+}
+
+/// Starts the thread. It sets no timer without DNS names and draining servers.
+pub fn start(inputs: PoolInputs) -> io::Result<watch::Receiver<LookupErrors>> {
+    let (errors, receiver) = watch::channel(LookupErrors::new());
+    let task = PoolTask {
+        inputs,
+        results: watch::Sender::default(),
+        errors,
+    };
+
+    thread::spawn("pools", move || async move {
+        tokio::select! {
+            () = task.follow_names() => {}
+            () = task.finish_drains() => {}
+        }
+    })?;
+    Ok(receiver)
+}
+
+struct PoolTask {
+    inputs: PoolInputs,
+    /// The value of [`LOOKUPS`].
+    results: watch::Sender<LookupResults>,
+    errors: watch::Sender<LookupErrors>,
+}
+
+/// The key of `name` in the fact [`LOOKUPS`].
+fn fact_key(service: &str, name: &str) -> String {
+    format!("{name} {service}")
+}
+
+/// DNS names.
+impl PoolTask {
+    /// Follows the names of each configuration in turn.
+    async fn follow_names(&self) {
+        let mut configs = self.inputs.config.clone();
+        loop {
+            let config = configs.borrow_and_update().clone();
+            self.forget_removed_names(&config);
+
+            let mut lookups = Vec::new();
+            for (name, service) in &config.services {
+                for named in &service.named_servers {
+                    lookups.push(self.follow_name(name, service, named));
+                }
+            }
+            let work = async {
+                tokio::join!(join_all(lookups), self.empty_unused_lists(&config));
+                pending::<()>().await;
+            };
+
+            tokio::select! {
+                () = work => {}
+                changed = configs.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Announces the names of `config`, and drops the results of all others.
+    fn forget_removed_names(&self, config: &Config) {
+        let previous = self.results.borrow().clone();
+        let mut results = BTreeMap::new();
+        for (service, settings) in &config.services {
+            for named in &settings.named_servers {
+                let key = fact_key(service, &named.name.to_string());
+                let works = previous.get(&key) == Some(&true);
+                results.insert(key, works);
+            }
+        }
+
+        self.errors.send_modify(|errors| {
+            errors.retain(|(service, name), _| results.contains_key(&fact_key(service, name)));
+        });
+        if results != previous {
+            LOOKUPS.publish(&self.inputs.cluster.gossip, &results);
+            self.results.send_replace(results);
+        }
+    }
+
+    /// Keeps the list of one name up to date, and never returns.
+    async fn follow_name(&self, service: &str, settings: &ServiceConfig, named: &NamedServers) {
+        let name = named.name.to_string();
+        loop {
+            let result = self.look_up(service, settings, named).await;
+            self.record_result(service, &name, result.as_ref().err());
+
+            let mut pause = RETRY_INTERVAL;
+            if let Ok((servers, ttl)) = result
+                && self.publish_list(service, &name, servers).await
+            {
+                pause = ttl.clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL);
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Returns the usable servers of a name, of which there is at least one, and their lifetime.
+    async fn look_up(
+        &self,
+        service: &str,
+        settings: &ServiceConfig,
+        named: &NamedServers,
+    ) -> Result<(ServerList, Duration), String> {
+        let forwarding = named.settings.forwarding;
+        let mut families = Family::ALL.to_vec();
+        families.retain(|family| settings.reaches_family(*family, forwarding));
+
+        let lookup = dns::look_up(&named.name, &families);
+        let answer = lookup.await.map_err(|error| error.to_string())?;
+        if answer.servers.len() > MAX_LISTED_SERVERS {
+            return Err(PoolFull.to_string());
+        }
+
+        let credentials = self.inputs.identity.credentials();
+        let authority = credentials.authority.as_ref();
+        let authority = authority.ok_or("this director has lost its CA key")?;
+        let key = ApprovalKey::find(authority, &self.inputs.cluster.state());
+
+        let mut servers = ServerList::new();
+        let mut problem = "it has no addresses".to_owned();
+        for (address, weight) in answer.servers {
+            if let Err(cause) = settings.check_server(address, forwarding) {
+                problem = format!("{address} cannot be used: {cause}");
+                continue;
+            }
+
+            let approval = key.approve(service, address);
+            servers.insert(address, ListedServer { weight, approval });
+        }
+
+        if servers.is_empty() {
+            return Err(problem);
+        }
+        Ok((servers, answer.ttl))
+    }
+
+    fn record_result(&self, service: &str, name: &str, error: Option<&String>) {
+        let key = (service.to_owned(), name.to_owned());
+        self.errors.send_modify(|errors| match error {
+            Some(error) => drop(errors.insert(key, error.clone())),
+            None => drop(errors.remove(&key)),
+        });
+
+        let works = error.is_none();
+        let has_changed = self.results.send_if_modified(|results| {
+            results.insert(fact_key(service, name), works) != Some(works)
+        });
+        if has_changed {
+            LOOKUPS.publish(&self.inputs.cluster.gossip, &self.results.borrow());
+        }
+    }
+
+    /// Proposes `servers` if they are new, and if that falls to this director. Returns false if the
+    /// list in the replicated state still differs, so that the name is soon looked up again.
+    async fn publish_list(&self, service: &str, name: &str, servers: ServerList) -> bool {
+        let cluster = &self.inputs.cluster;
+        let state = cluster.state();
+        let source = Source::Dns(name.to_owned());
+        let current = state.pools.get(service);
+        if current.and_then(|pool| pool.lists.get(&source)) == Some(&servers) {
+            return true;
+        }
+
+        let key = fact_key(service, name);
+        let nodes = live_facts(&cluster.gossip.facts().borrow());
+        let is_left_to_another = nodes.range(..cluster.node).any(|(node, facts)| {
+            let results = LOOKUPS.read(facts);
+            cluster.mesh.is_director(*node)
+                && results.is_some_and(|results| results.get(&key) == Some(&true))
+        });
+        if is_left_to_another {
+            return false;
+        }
+
+        let name = name.to_owned();
+        self.propose(service, PoolChange::Resolve { name, servers })
+            .await
+    }
+
+    /// Drains the servers of the names that no director has any more, and returns when none is
+    /// left. This waits until the names that replace them have servers.
+    async fn empty_unused_lists(&self, config: &Config) {
+        loop {
+            // The state and the facts of the other directors take a moment to arrive after a start.
+            sleep(RETRY_INTERVAL).await;
+
+            let state = self.inputs.cluster.state();
+            let unused = find_unused_lists(config, &state);
+            if unused.is_empty() {
+                return;
+            }
+
+            for (service, name) in unused {
+                let settings = &config.services[service];
+                if has_all_lists(settings, &state.pools[service]) && !self.is_wanted(service, name)
+                {
+                    let name = name.to_owned();
+                    let servers = ServerList::new();
+                    self.propose(service, PoolChange::Resolve { name, servers })
+                        .await;
+                }
+            }
+        }
+    }
+
+    /// Whether any live director has `name` in its configuration of `service`.
+    fn is_wanted(&self, service: &str, name: &str) -> bool {
+        let key = fact_key(service, name);
+        let nodes = live_facts(&self.inputs.cluster.gossip.facts().borrow());
+        let mut results = nodes.values().filter_map(|facts| LOOKUPS.read(facts));
+        results.any(|results| results.contains_key(&key))
+    }
+
+    /// Returns whether `change` has been committed.
+    async fn propose(&self, service: &str, change: PoolChange) -> bool {
+        let command = Command::ChangePool {
+            service: service.to_owned(),
+            change,
+        };
+
+        let result = self
+            .inputs
+            .proposer
+            .propose(command, PROPOSAL_TIMEOUT)
+            .await;
+        if let Err(error) = &result {
+            tracing::debug!(service, %error, "cannot change the server pool");
+        }
+        result.is_ok()
+    }
+}
+
+/// Lists the services of `config` and the DNS names that they have a list for, but no longer use.
+fn find_unused_lists<'a>(config: &Config, state: &'a State) -> Vec<(&'a str, &'a str)> {
+    let mut unused = Vec::new();
+    for (service, pool) in &state.pools {
+        let Some(settings) = config.services.get(service) else {
+            continue;
+        };
+
+        for source in pool.lists.keys() {
+            let mut configured = settings.named_servers.iter();
+            if let Source::Dns(name) = source
+                && !configured.any(|named| named.name.to_string() == *name)
+            {
+                unused.push((service.as_str(), name.as_str()));
+            }
+        }
+    }
+
+    unused
+}
+
+fn has_all_lists(settings: &ServiceConfig, pool: &Pool) -> bool {
+    let mut names = settings.named_servers.iter();
+    names.all(|named| {
+        pool.lists
+            .contains_key(&Source::Dns(named.name.to_string()))
+    })
+}
+
+/// Identifies one drain of a server.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct DrainId {
+    service: String,
+    server: SocketAddr,
+    since: u64,
+}
+
+/// Drains.
+impl PoolTask {
+    /// Ends each drain when its time is over, and returns when the daemon stops.
+    async fn finish_drains(&self) {
+        let mut views = self.inputs.cluster.raft.view();
+        let mut deadlines = BTreeMap::new();
+        loop {
+            let state = views.borrow_and_update().state.clone();
+            deadlines = self.update_deadlines(&state, &deadlines);
+            drop(state);
+
+            let next = deadlines.iter_mut().min_by_key(|(_, deadline)| **deadline);
+            let due = next.as_ref().map(|(_, deadline)| **deadline);
+            tokio::select! {
+                changed = views.changed() => if changed.is_err() { return },
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    if let Some((drain, deadline)) = next {
+                        self.finish_drain(drain).await;
+                        *deadline = Instant::now() + RETRY_INTERVAL;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the end of each drain in `state`. A drain that is not in `known` begins now.
+    fn update_deadlines(
+        &self,
+        state: &State,
+        known: &BTreeMap<DrainId, Instant>,
+    ) -> BTreeMap<DrainId, Instant> {
+        let config = self.inputs.config.borrow().clone();
+        let mut deadlines = BTreeMap::new();
+        for (service, pool) in &state.pools {
+            let timeout = config.services.get(service).and_then(|it| it.drain);
+            // A timeout that the clock cannot represent never ends.
+            let new_deadline = Instant::now().checked_add(timeout.unwrap_or(DEFAULT_DRAIN_TIME));
+
+            for (server, drain) in &pool.draining {
+                let id = DrainId {
+                    service: service.clone(),
+                    server: *server,
+                    since: drain.since,
+                };
+                if let Some(deadline) = known.get(&id).copied().or(new_deadline) {
+                    deadlines.insert(id, deadline);
+                }
+            }
+        }
+
+        deadlines
+    }
+
+    async fn finish_drain(&self, drain: &DrainId) {
+        let config = self.inputs.config.borrow().clone();
+        let service = config.services.get(&drain.service);
+        let change = PoolChange::FinishDrain {
+            server: drain.server,
+            since: drain.since,
+            is_configured: service.is_some_and(|service| service.has_server(drain.server)),
+        };
+
+        self.propose(&drain.service, change).await;
+    }
+}

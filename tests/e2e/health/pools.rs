@@ -1,0 +1,198 @@
+//! Servers that are added and removed at run time, by command and by DNS.
+
+use crate::harness::TestCase;
+use crate::testbed::{
+    DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network,
+};
+use anyhow::{Result, anyhow};
+use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::host::{Host, Process, find_program};
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::wait::wait_for;
+use hamesh_node::checks::health::ServiceStatus;
+use nix::mount::{MsFlags, mount};
+use std::ffi::OsString;
+use std::path::Path;
+use std::{fs, thread};
+
+/// The servers need not exist, because the service has no check.
+const SERVICE: &str = r#"
+[service.web]
+vip = "web"
+listen = "10.77.0.100:80"
+forwarding = "nat"
+"#;
+const ONE_SERVER: &str = "server = [{ address = '10.9.0.1:80' }]\n";
+
+pub fn cases() -> Vec<TestCase> {
+    vec![
+        TestCase::new(
+            "health::pool_changes_reach_all_directors_and_last",
+            pool_changes_reach_all_directors_and_last,
+        ),
+        TestCase::new(
+            "health::pool_is_replaced_through_the_api",
+            pool_is_replaced_through_the_api,
+        )
+        .full()
+        .needs(&["curl"]),
+        TestCase::new("health::pool_follows_dns", pool_follows_dns)
+            .full()
+            .needs(&["dnsmasq"])
+            .needs_root(),
+    ]
+}
+
+fn config(lines: &str) -> String {
+    base_config(VrrpVariant::V3) + SERVICE + lines
+}
+
+/// Describes each server by the last byte of its address and its IPVS weight, such as `1=5`.
+fn table(service: &ServiceStatus) -> String {
+    let entries = service.servers.iter().filter_map(|server| {
+        let address = server.address.to_string().replace("10.9.0.", "");
+        let weight = server.effective_weight?;
+        Some(format!("{}={weight}", address.trim_end_matches(":80")))
+    });
+    entries.collect::<Vec<_>>().join(" ")
+}
+
+fn wait_table(bed: &Testbed, expected: &str) -> Result<()> {
+    bed.wait_service(&DIRECTORS, "web", expected, |service| {
+        table(service) == expected
+    })
+}
+
+/// Runs `hamesh service` with space-separated `arguments`.
+fn service(bed: &Testbed, node: usize, arguments: &str) -> Result<String> {
+    let words: Vec<_> = ["service"]
+        .into_iter()
+        .chain(arguments.split(' '))
+        .collect();
+    bed.cluster.command(node, &words)
+}
+
+fn pool_changes_reach_all_directors_and_last(dir: &Path) -> Result<()> {
+    let mut bed = Testbed::form_without_ipvs(network(dir)?, &config(ONE_SERVER))?;
+
+    thread::scope(|scope| {
+        let bed = &bed;
+        let additions = [
+            (LB1, "add web 10.9.0.2:80"),
+            (LB2, "add web 10.9.0.3:80 --weight 5"),
+            (LB3, "add web 10.9.0.4:80"),
+        ];
+        let threads = additions.map(|(node, words)| scope.spawn(move || service(bed, node, words)));
+        for thread in threads {
+            thread.join().map_err(|_| anyhow!("a thread panicked"))??;
+        }
+        anyhow::Ok(())
+    })?;
+    wait_table(&bed, "1=1 2=1 3=5 4=1")?;
+
+    ensure_fails(service(&bed, WITNESS, "add web 10.9.0.5:80"), &["witness"])?;
+    ensure_fails(service(&bed, LB1, "add web [fd00::1]:80"), &["family"])?;
+    ensure_fails(service(&bed, LB1, "remove web 10.9.0.5:80"), &["no server"])?;
+
+    // Removed servers drain, whether they were configured or added.
+    service(&bed, LB1, "remove web 10.9.0.1:80")?;
+    service(&bed, LB2, "remove web 10.9.0.2:80")?;
+    service(&bed, LB3, "weight web 10.9.0.4:80 7")?;
+    wait_table(&bed, "1=0 2=0 3=5 4=7")?;
+
+    // The approvals of the servers depend on the CA, which must not take them along.
+    bed.cluster.command(LB1, &["ca", "rotate"])?;
+    for node in DIRECTORS {
+        bed.cluster.kill(node)?;
+    }
+    for node in DIRECTORS {
+        fs::write(
+            bed.cluster.cluster_file(node),
+            config(&format!("drain_timeout = '1s'\n{ONE_SERVER}")),
+        )?;
+        bed.cluster.start(node, &[])?;
+    }
+    bed.cluster.wait_all_connected()?;
+    wait_table(&bed, "3=5 4=7")?;
+
+    service(&bed, LB2, "add web 10.9.0.1:80")?;
+    wait_table(&bed, "1=1 3=5 4=7")
+}
+
+fn pool_is_replaced_through_the_api(dir: &Path) -> Result<()> {
+    let bed = Testbed::form_without_ipvs(network(dir)?, &config(ONE_SERVER))?;
+    let replace = |servers: &str| {
+        let body =
+            format!(r#"{{"replace_servers": {{"service": "web", "servers": [{servers}]}}}}"#);
+        let socket = bed.cluster.socket(LB2);
+        bed.host(LB2).bash(&format!(
+            "curl --silent --unix-socket {socket:?} --json '{body}' http://localhost/v1/commands"
+        ))
+    };
+
+    replace(r#"{"address": "10.9.0.2:80"}, {"address": "10.9.0.3:80", "weight": 4}"#)?;
+    wait_table(&bed, "1=0 2=1 3=4")?;
+
+    let refusal = replace(r#"{"address": "10.9.0.4:80"}, {"address": "10.9.0.4:80"}"#)?;
+    ensure_contains(&refusal, &["listed twice"])?;
+
+    replace(r#"{"address": "10.9.0.1:80"}, {"address": "10.9.0.3:80"}"#)?;
+    wait_table(&bed, "1=1 2=0 3=1")
+}
+
+/// Starts a name server for the domain `test`, with the space-separated `records` as options.
+fn start_dns(host: &Host, records: &str) -> Result<Process> {
+    let options = "-d -C /dev/null --no-resolv --no-hosts --pid-file= --user=root --local=/test/";
+    let words = options.split(' ').chain(records.split_whitespace());
+    let arguments: Vec<_> = words.map(OsString::from).collect();
+
+    let program = find_program("dnsmasq").ok_or(anyhow!("dnsmasq is missing"))?;
+    host.start("dnsmasq", &program, &arguments, &[])
+}
+
+fn pool_follows_dns(dir: &Path) -> Result<()> {
+    // The test has a mount namespace of its own.
+    let resolver = dir.join("resolv.conf");
+    fs::write(
+        &resolver,
+        "nameserver 10.77.0.15\noptions timeout:1 attempts:1\n",
+    )?;
+    let none = None::<&str>;
+    mount(
+        Some(&resolver),
+        "/etc/resolv.conf",
+        none,
+        MsFlags::MS_BIND,
+        none,
+    )?;
+
+    let topology = network(dir)?;
+    let srv = "--srv-host=_web._tcp.test,big.test,80,0,9 --host-record=big.test,10.9.0.9";
+    let hosts = "--host-record=web.test,10.9.0.1 --host-record=web.test,10.9.0.2";
+    let dns = start_dns(&topology.peer, &format!("{srv} {hosts}"))?;
+
+    let servers = "server = [{ address = 'web.test:80' }, { address = '_web._tcp.test' }]\n";
+    let mut bed = Testbed::form_without_ipvs(topology, &config(servers))?;
+    wait_table(&bed, "1=1 2=1 9=9")?;
+
+    let wait_failure = |bed: &Testbed, name: &str| {
+        wait_for("a failed lookup", || {
+            let status = bed.cluster.status_text(LB1, &[])?;
+            ensure_contains(&status, &["keeps its servers", name])
+        })
+    };
+
+    // Neither a missing name server nor a missing name changes the pool, even across a restart.
+    drop(dns);
+    wait_failure(&bed, "_web._tcp.test")?;
+    bed.cluster.stop(LB1)?;
+    bed.cluster.start(LB1, &[])?;
+    let dns = start_dns(&bed.topology.peer, &srv.replace(",0,9", ",0,8"))?;
+    wait_table(&bed, "1=1 2=1 9=8")?;
+    wait_failure(&bed, "web.test:80")?;
+
+    drop(dns);
+    let hosts = hosts.replace("10.9.0.1", "10.9.0.3");
+    let _dns = start_dns(&bed.topology.peer, &format!("{srv} {hosts}"))?;
+    wait_table(&bed, "1=0 2=1 3=1 9=9")
+}
