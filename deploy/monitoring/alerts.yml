@@ -30,7 +30,10 @@ groups:
           description: Run `hamesh explain {{ $labels.vip }}`.
 
       - alert: HameshVipFault
-        expr: hamesh_vrrp_state{state="FAULT"} == 1
+        # A tracker with `role` causes FAULT without failing.
+        expr: >
+          hamesh_vrrp_state{state="FAULT"} == 1
+          unless ignoring (state, tracker) (hamesh_tracker_fault == 1 and hamesh_tracker_up == 1)
         for: 1m
         labels:
           severity: warning

@@ -104,6 +104,7 @@ impl Executor {
         host: PreparedHost,
         config: Arc<Config>,
         mode: StartMode,
+        in_service: bool,
         inputs: &LeaseInputs,
         outputs: Outputs,
     ) -> Result<Self, FailoverError> {
@@ -130,6 +131,7 @@ impl Executor {
             address_lists: host.address_list_file.read(),
             off_lan: off_lan.borrow().clone(),
             mode,
+            in_service,
         };
 
         let mut executor = Self {

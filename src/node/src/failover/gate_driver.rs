@@ -407,6 +407,7 @@ mod tests {
             family: Family::V4,
             vrid: 1,
             addresses: vec![vip],
+            zones: Vec::new(),
         }];
         let now = LeaseInstant::default();
         let deadline = now + Duration::from_secs(1);

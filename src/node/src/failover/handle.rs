@@ -11,7 +11,7 @@ use crate::cluster::facts::{LINK_STATES, peer_links};
 use crate::host::lvs::Lvs;
 use crate::host::privsep::{self, ReportWriter};
 use hamesh_config::Config;
-use hamesh_director::{Event, KnownRevision, PeerLinks, StartMode};
+use hamesh_director::{Event, KnownRevision, PeerLinks, ResourceReport, StartMode};
 use hamesh_gate::{Gate, lease_now};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_kernel::realtime;
@@ -47,6 +47,7 @@ pub async fn recover(
     lvs: Lvs,
     reports: ReportWriter,
     mode: StartMode,
+    in_service: bool,
 ) -> Result<Recovered, FailoverError> {
     let (commands, urgent) = mpsc::unbounded_channel();
     let (deferred_commands, deferred) = mpsc::unbounded_channel();
@@ -75,6 +76,7 @@ pub async fn recover(
     let thread = LeaseThread {
         config,
         mode,
+        in_service,
         outputs,
         reports,
         commands: Commands { urgent, deferred },
@@ -101,6 +103,7 @@ pub async fn recover(
 struct LeaseThread {
     config: Arc<Config>,
     mode: StartMode,
+    in_service: bool,
     outputs: Outputs,
     reports: ReportWriter,
     commands: Commands,
@@ -118,6 +121,7 @@ impl LeaseThread {
         let Self {
             config,
             mode,
+            in_service,
             outputs,
             reports,
             commands,
@@ -137,7 +141,7 @@ impl LeaseThread {
         };
 
         let executor = host
-            .map(|host| Executor::new(host, config, mode, &inputs, outputs))
+            .map(|host| Executor::new(host, config, mode, in_service, &inputs, outputs))
             .transpose()?;
         let event_loop = EventLoop::new(inputs, executor, reports, commands, lease_peers)?;
         event_loop.run().await;
@@ -321,6 +325,13 @@ impl Failover {
         self.refresh_status().await.status
     }
 
+    /// Whether the gate is open for any instance.
+    pub async fn serves_any_vip(&self) -> bool {
+        let status = self.status().await;
+        let mut instances = status.director.instances.values();
+        instances.any(|instance| instance.gate_open)
+    }
+
     /// Like [`Self::status`], but returns `None` instead of an old snapshot.
     pub async fn current_status(&self) -> Option<Arc<FailoverStatus>> {
         let StatusReply { status, is_current } = self.refresh_status().await;
@@ -387,6 +398,16 @@ impl Failover {
     /// Reports that the services of an anycast instance equal those of the other directors.
     pub fn set_services_ready(&self, instance: InstanceName) {
         self.send_event(Event::ServicesReady(instance));
+    }
+
+    /// Reports the state of an instance's resources.
+    pub fn set_resource_report(&self, instance: InstanceName, report: ResourceReport) {
+        self.send_event(Event::Resources(instance, report));
+    }
+
+    /// Puts this director into service, or takes it out.
+    pub fn set_in_service(&self, in_service: bool) {
+        self.send_event(Event::InService(in_service));
     }
 
     /// Reports the newest revision of `cluster.toml` whose text this node knows.

@@ -101,6 +101,34 @@ pub enum AdminCommand {
         #[schema(required, value_type = Option<OverrideSchema>)]
         setting: Option<RealServerOverride>,
     },
+    /// Adds a real server to a service, or returns a removed one. Needs a director.
+    AddServer { service: String, server: PoolServer },
+    /// Drains a real server, and then removes it from a service. Needs a director.
+    RemoveServer {
+        service: String,
+        #[schema(value_type = String, example = "10.0.5.11:80")]
+        server: SocketAddr,
+    },
+    /// Makes `servers` the real servers of a service, in one step. All others drain. Needs a
+    /// director.
+    ReplaceServers {
+        service: String,
+        servers: Vec<PoolServer>,
+    },
+    /// Starts or stops this director's VIPs and services on behalf of `keepalived.service`. Not
+    /// permitted over TCP.
+    SetInService { in_service: bool },
+}
+
+/// A real server to add. Its other settings are those of the service.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PoolServer {
+    /// The address and port.
+    #[schema(value_type = String, example = "10.0.5.11:80")]
+    pub address: SocketAddr,
+    /// Replaces the configured weight.
+    pub weight: Option<u32>,
 }
 
 impl AdminCommand {
@@ -123,6 +151,7 @@ impl AdminCommand {
                 | Self::ConnectNode { .. }
                 | Self::SetTieBreaker { .. }
                 | Self::RemoveTieBreaker { .. }
+                | Self::SetInService { .. }
         )
     }
 }
@@ -209,6 +238,19 @@ impl fmt::Display for AdminCommand {
                 }
                 None => write!(f, "service enable {service} {server}"),
             },
+            Self::AddServer { service, server } => {
+                write!(f, "service add {service} {}", server.address)?;
+                if let Some(weight) = server.weight {
+                    write!(f, " --weight {weight}")?;
+                }
+                Ok(())
+            }
+            Self::RemoveServer { service, server } => {
+                write!(f, "service remove {service} {server}")
+            }
+            Self::ReplaceServers { service, .. } => write!(f, "replace_servers {service}"),
+            Self::SetInService { in_service: true } => write!(f, "systemctl start keepalived"),
+            Self::SetInService { in_service: false } => write!(f, "systemctl stop keepalived"),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Most commands validate their arguments, propose a change to the Raft log, and then wait until
 //! the local state shows the result. Reloads and restarts are passed to the daemon instead.
 
-use super::command::AdminCommand;
+use super::command::{AdminCommand, PoolServer};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
@@ -12,6 +12,7 @@ use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::admission::Admission;
+use crate::cluster::approval::ApprovalKey;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
 use crate::cluster::handle::ClusterHandle;
@@ -20,7 +21,7 @@ use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
 use axum::http::StatusCode;
-use hamesh_config::{Config, VipMode};
+use hamesh_config::{Config, InstanceConfig, ServiceConfig, UnusableServer, VipMode};
 use hamesh_mesh::wall_now;
 use hamesh_model::ipvs::MAX_WEIGHT;
 use hamesh_raft::RaftStatus;
@@ -29,20 +30,28 @@ use hamesh_state::codec::LEVELS;
 use hamesh_state::command::{
     Command, GroupName, InvitationId, NodeId, RealServerOverride, Role, public_name,
 };
+use hamesh_state::pool::{
+    ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList,
+};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::mem;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// How long a proposal may take to be committed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a committed command may take to have its effect, in addition to two lease durations.
 /// This allows for a leadership transfer, which can be deferred for five seconds.
 const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a committed change of a pool may take to reach this node.
+const POOL_CHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a director that leaves service is checked for VIPs that it still serves.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest lifetime of a join token.
 const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
 /// The fewest voters that keep their quorum when one of them stops.
@@ -77,6 +86,21 @@ pub enum AdminError {
     TtlOutOfRange(Duration),
     #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
     WeightOutOfRange(u32),
+    #[error("cannot add {0}: {1}")]
+    UnusableServer(SocketAddr, UnusableServer),
+    #[error("{0} is listed twice")]
+    RepeatedServer(SocketAddr),
+    #[error(transparent)]
+    PoolFull(#[from] PoolFull),
+    #[error("a witness cannot change the servers of a service; run this on a director")]
+    PoolOnWitness,
+    #[error(
+        "the servers of a keepalived.conf cannot be changed at run time. Edit the file and \
+         reload, or switch to cluster.toml with `hamesh config merge`"
+    )]
+    FixedPool,
+    #[error("this node is out of service, but has not released its VIPs yet. See `hamesh status`")]
+    ReleaseTimedOut,
     #[error("cannot create a join token: {0}")]
     Token(CertificateError),
     #[error(transparent)]
@@ -129,12 +153,17 @@ impl AdminError {
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::TtlOutOfRange(_)
             | Self::WeightOutOfRange(_)
+            | Self::UnusableServer(..)
+            | Self::RepeatedServer(_)
+            | Self::PoolFull(_)
             | Self::ReloadRejected(_)
             | Self::RestartRejected(_) => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Proposal(ProposalError::Refused(_))
             | Self::TokenUsed { .. }
             | Self::Unsafe { .. }
             | Self::NotMovable(_)
+            | Self::PoolOnWitness
+            | Self::FixedPool
             | Self::Recovery(_)
             | Self::TieBreaker(_)
             | Self::PeerUnreachable(_)
@@ -146,6 +175,7 @@ impl AdminError {
             Self::Relocation(_)
             | Self::MoveTimedOut { .. }
             | Self::DrainTimedOut { .. }
+            | Self::ReleaseTimedOut
             | Self::RemovalTimedOut(_) => StatusCode::GATEWAY_TIMEOUT,
         }
     }
@@ -159,6 +189,8 @@ pub struct CommandHandler {
     pub admission: Admission,
     pub relocations: Relocations,
     pub collector: Arc<StatusCollector>,
+    /// Pauses the trackers while it is false.
+    pub in_service: watch::Sender<bool>,
     pub reloads: mpsc::Sender<ReloadRequest>,
     pub restarts: mpsc::Sender<RestartRequest>,
     pub rollout: Arc<Rollout>,
@@ -204,6 +236,15 @@ impl CommandHandler {
                 server,
                 setting,
             } => self.override_server(service, server, setting).await,
+            AdminCommand::AddServer { service, server } => self.add_server(&service, server).await,
+            AdminCommand::RemoveServer { service, server } => {
+                self.remove_server(&service, server).await
+            }
+            AdminCommand::ReplaceServers { service, servers } => {
+                self.replace_servers(&service, &servers).await
+            }
+            AdminCommand::SetInService { in_service: true } => Ok(self.enter_service()),
+            AdminCommand::SetInService { in_service: false } => self.leave_service().await,
         }
     }
 }
@@ -291,7 +332,7 @@ impl CommandHandler {
     }
 
     async fn rotate_ca(&self) -> Result<String, AdminError> {
-        ca_rotation::rotate(&self.admission.certificates).await?;
+        ca_rotation::rotate(&self.admission.certificates, &self.proposer).await?;
 
         // The secrets of director tokens are derived from the old CA key.
         let open: Vec<_> = self
@@ -452,18 +493,7 @@ impl CommandHandler {
             None => "is enabled",
         };
 
-        let config = self.config.borrow().clone();
-        let Some(servers) = config
-            .services
-            .get(&service)
-            .map(|service| &service.servers)
-        else {
-            return Err(NotFound::new("service", service, config.services.keys()).into());
-        };
-        if !servers.iter().any(|known| known.address == server) {
-            let addresses = servers.iter().map(|known| known.address);
-            return Err(NotFound::new("server", server, addresses).into());
-        }
+        self.ensure_has_server(&service, server)?;
 
         let output = format!("server {server} of {service} {effect}");
         self.propose(Command::OverrideRealServer {
@@ -473,6 +503,179 @@ impl CommandHandler {
         })
         .await?;
         Ok(output)
+    }
+
+    /// Fails unless the configuration or the pool gives the service `name` this `server`.
+    fn ensure_has_server(&self, name: &str, server: SocketAddr) -> Result<(), NotFound> {
+        let config = self.collector.effective_config(&self.cluster.state());
+        let service = find_service(&config, name)?;
+        if service.has_server(server) {
+            return Ok(());
+        }
+
+        let addresses = service.servers.iter().map(|known| known.address);
+        Err(NotFound::new("server", server, addresses))
+    }
+}
+
+/// Server pools.
+impl CommandHandler {
+    async fn add_server(&self, name: &str, server: PoolServer) -> Result<String, AdminError> {
+        let config = self.config.borrow().clone();
+        let service = find_service(&config, name)?;
+        let entry = approve_server(&self.approval_key()?, name, service, server)?;
+
+        let address = server.address;
+        self.change_pool(name, PoolChange::Add(address, entry))
+            .await?;
+        Ok(format!("server {address} was added to {name}"))
+    }
+
+    async fn remove_server(&self, name: &str, server: SocketAddr) -> Result<String, AdminError> {
+        let config = self.config.borrow().clone();
+        let service = find_service(&config, name)?;
+        self.approval_key()?;
+        if service.server_defaults.is_none() {
+            return Err(AdminError::FixedPool);
+        }
+
+        // A server that the directors ignore can be removed too, and so can a removed one.
+        let state = self.cluster.state();
+        let pool = state.pools.get(name);
+        if !service.has_server(server) && !pool.is_some_and(|pool| pool.is_listed(server)) {
+            self.ensure_has_server(name, server)?;
+        }
+
+        let change = PoolChange::Remove {
+            server,
+            is_configured: service.has_server(server),
+        };
+        self.change_pool(name, change).await?;
+        Ok(format!(
+            "server {server} was removed from {name}; its connections may finish"
+        ))
+    }
+
+    async fn replace_servers(
+        &self,
+        name: &str,
+        servers: &[PoolServer],
+    ) -> Result<String, AdminError> {
+        let config = self.config.borrow().clone();
+        let service = find_service(&config, name)?;
+        let key = self.approval_key()?;
+        if service.server_defaults.is_none() {
+            return Err(AdminError::FixedPool);
+        }
+        if servers.len() > MAX_LISTED_SERVERS {
+            return Err(PoolFull.into());
+        }
+
+        let mut list = ServerList::new();
+        for &server in servers {
+            let entry = approve_server(&key, name, service, server)?;
+            let previous = list.insert(server.address, entry);
+            if previous.is_some() {
+                return Err(AdminError::RepeatedServer(server.address));
+            }
+        }
+
+        let change = PoolChange::Replace {
+            servers: list,
+            configured: service
+                .servers
+                .iter()
+                .map(|server| server.address)
+                .collect(),
+        };
+        self.change_pool(name, change).await?;
+        Ok(format!("servers of {name}: {}", servers.len()))
+    }
+
+    fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
+        let credentials = self.admission.identity.credentials();
+        let authority = credentials.authority.as_ref();
+        let authority = authority.ok_or(AdminError::PoolOnWitness)?;
+        Ok(ApprovalKey::find(authority, &self.cluster.state()))
+    }
+
+    /// Commits `change`, and waits until this node has applied it.
+    async fn change_pool(&self, service: &str, change: PoolChange) -> Result<(), ProposalError> {
+        let command = Command::ChangePool {
+            service: service.to_owned(),
+            change: change.clone(),
+        };
+        self.propose(command).await?;
+
+        // A change that is in effect changes nothing, unless another has overtaken it.
+        let is_applied = |view: &ClusterView, _: &RaftStatus| {
+            let pool = view.state.pools.get(service).cloned().unwrap_or_default();
+            let mut changed = Pool::clone(&pool);
+            changed.apply(&change, view.applied).is_ok() && changed == *pool
+        };
+        timeout(POOL_CHANGE_TIMEOUT, self.wait_until(is_applied))
+            .await
+            .ok();
+        Ok(())
+    }
+}
+
+fn find_service<'a>(config: &'a Config, name: &str) -> Result<&'a ServiceConfig, NotFound> {
+    let service = config.services.get(name);
+    service.ok_or_else(|| NotFound::new("service", name, config.services.keys()))
+}
+
+/// Checks that the `service` called `name` can use `server`, and returns its entry for the pool.
+fn approve_server(
+    key: &ApprovalKey,
+    name: &str,
+    service: &ServiceConfig,
+    PoolServer { address, weight }: PoolServer,
+) -> Result<ListedServer, AdminError> {
+    let defaults = service.server_defaults.as_ref();
+    let forwarding = defaults.ok_or(AdminError::FixedPool)?.forwarding;
+
+    // A configured server keeps its own settings.
+    if !service.has_server(address)
+        && let Err(cause) = service.check_server(address, forwarding)
+    {
+        return Err(AdminError::UnusableServer(address, cause));
+    }
+    if let Some(weight) = weight
+        && weight > MAX_WEIGHT
+    {
+        return Err(AdminError::WeightOutOfRange(weight));
+    }
+
+    let approval = key.approve(name, address);
+    Ok(ListedServer { weight, approval })
+}
+
+/// The start and the stop of `keepalived.service`.
+impl CommandHandler {
+    fn enter_service(&self) -> String {
+        // The director discards its tracking results first, so that it misses no new one.
+        self.collector.failover.set_in_service(true);
+        self.in_service
+            .send_if_modified(|in_service| !mem::replace(in_service, true));
+        "this node is in service".to_owned()
+    }
+
+    /// Waits until no VIP is served here. That needs no quorum.
+    async fn leave_service(&self) -> Result<String, AdminError> {
+        let failover = &self.collector.failover;
+        self.in_service.send_replace(false);
+        failover.set_in_service(false);
+
+        let released = async {
+            while failover.serves_any_vip().await {
+                sleep(RELEASE_POLL_INTERVAL).await;
+            }
+        };
+        timeout(BASE_COMPLETION_TIMEOUT, released)
+            .await
+            .map_err(|_| AdminError::ReleaseTimedOut)?;
+        Ok("this node is out of service, and keeps its vote".to_owned())
     }
 }
 
@@ -690,8 +893,15 @@ impl CommandHandler {
         let leases = state.sessions.values().map(|session| session.ttl);
         let longest_lease = leases.max().unwrap_or_default();
 
+        let config = self.config.borrow().clone();
+        let stop_limits = config
+            .instances
+            .values()
+            .map(InstanceConfig::resource_stop_limit);
+        let longest_stop = stop_limits.max().unwrap_or_default();
+
         // Replacing a holder that cannot follow the log takes up to two lease durations.
-        BASE_COMPLETION_TIMEOUT + longest_lease * 2
+        BASE_COMPLETION_TIMEOUT + longest_lease * 2 + longest_stop
     }
 
     async fn propose(&self, command: Command) -> Result<(), ProposalError> {

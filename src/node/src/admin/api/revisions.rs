@@ -3,6 +3,7 @@
 use chrono::{DateTime, Utc};
 use hamesh_state::state::{Revision, RevisionStatus};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 use utoipa::ToSchema;
 
@@ -84,4 +85,13 @@ impl From<&Revision> for RevisionEntry {
                 .is_some_and(|trial| trial.confirm_within.is_some()),
         }
     }
+}
+
+/// The configuration of each director, by node name.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct MemberConfigs {
+    /// The directors that use a `cluster.toml`, with its text.
+    pub cluster_files: BTreeMap<String, String>,
+    /// The directors that use a `keepalived.conf`, with its conversion.
+    pub conversions: BTreeMap<String, String>,
 }

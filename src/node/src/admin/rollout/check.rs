@@ -295,7 +295,11 @@ fn takeover_time(old: &Config, new: &Config) -> Duration {
     let withdrawal = old
         .instances
         .values()
-        .map(|instance| instance.withdrawal_delay)
+        .map(|instance| {
+            instance
+                .withdrawal_delay
+                .max(instance.resource_stop_limit())
+        })
         .max()
         .unwrap_or_default();
 

@@ -1,12 +1,14 @@
 //! [`Rollout`], the state that the rollout tasks share, and its requests to and from other nodes.
 
+use super::RolloutError;
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
 use super::store::{Store, check_writable};
 use crate::cluster::history::{EventKind, NewEvent, Severity};
 use crate::cluster::rpc::{
-    self, Call, CheckText, GetRunningText, GetStoredText, RolloutReply, RolloutRequest, StageText,
+    self, Call, CheckText, ExportConfig, ExportedConfig, GetRunningText, GetStoredText,
+    RolloutReply, RolloutRequest, StageText,
 };
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
@@ -16,6 +18,7 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::State;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -23,6 +26,7 @@ use tokio::task::spawn_blocking;
 
 /// A node that has no quorum for this long undoes a pending revision by itself.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's part in the replicated configuration.
 pub struct Rollout {
@@ -88,7 +92,10 @@ impl Rollout {
     ) -> Result<RolloutReply, HandlerError> {
         let is_for_directors = matches!(
             request,
-            RolloutRequest::Check(_) | RolloutRequest::Stage(_) | RolloutRequest::Stored(_)
+            RolloutRequest::Check(_)
+                | RolloutRequest::Stage(_)
+                | RolloutRequest::Stored(_)
+                | RolloutRequest::Export(_)
         );
         if is_for_directors && !self.is_director(from) {
             return Err(format!("{} is not a director", self.state().node_name(from)).into());
@@ -109,7 +116,43 @@ impl Rollout {
                 RolloutReply::Stored(self.store().text(digest).cloned())
             }
             RolloutRequest::Report(_) => RolloutReply::Report(self.report().await),
+            RolloutRequest::Export(_) => RolloutReply::Export(self.export()),
         })
+    }
+
+    fn export(&self) -> ExportedConfig {
+        let config = self.config();
+        let is_converted = config.uses_keepalived_conf;
+        let text = if is_converted {
+            hamesh_config::convert_loaded(Config::clone(&config))
+        } else {
+            self.running_text()
+        };
+
+        ExportedConfig { text, is_converted }
+    }
+
+    /// Fetches the running configuration of every director, by node name.
+    pub async fn export_all(&self) -> Result<BTreeMap<String, ExportedConfig>, RolloutError> {
+        if !self.is_director(self.inputs.cluster.node) {
+            return Err(RolloutError::Witness);
+        }
+
+        let state = self.state();
+        let mut configs = BTreeMap::new();
+        for (&node, member) in &state.members {
+            if member.role != Role::Director {
+                continue;
+            }
+
+            let name = member.name.clone();
+            match self.call(node, ExportConfig, EXPORT_TIMEOUT).await {
+                Ok(config) => configs.insert(name, config),
+                Err(cause) => return Err(RolloutError::ExportFailed(name, cause)),
+            };
+        }
+
+        Ok(configs)
     }
 
     /// Validates `text`, and predicts its effect on this director without installing it.

@@ -13,6 +13,7 @@ use crate::cluster::rpc::{
 use futures_util::future::join_all;
 use hamesh_config::sections::priority_names;
 use hamesh_director::rollout::trial::{Condition, Reports};
+use hamesh_mesh::transport::HandlerError;
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Trial};
@@ -53,6 +54,8 @@ pub struct Change {
 /// The reason why an operator's command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RolloutError {
+    #[error("cannot get the configuration of {0}: {1}. Start or remove that node")]
+    ExportFailed(String, HandlerError),
     #[error("this node is a witness. Run the command on a director")]
     Witness,
     #[error(

@@ -186,7 +186,7 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
         .collect()
 }
 
-/// Whether `target` is a script with `init_fail`, which is down until it has run often enough.
+/// Whether `target` is a script with `init_fail`, which is down until it has run.
 fn tracker_starts_down(config: &Config, target: &TrackTarget) -> bool {
     let TrackTarget::Script(name) = target else {
         return false;

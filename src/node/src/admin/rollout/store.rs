@@ -24,7 +24,7 @@ const FILE_MODE: u32 = 0o600;
 /// The reason why the [`Store`] or `cluster.toml` cannot be written.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("hamesh.toml names no cluster.toml; set node.cluster")]
+    #[error("hamesh.toml names no cluster.toml; set node.cluster, or use `hamesh config merge`")]
     NoClusterFile,
     #[error("cannot replace {0}: {1}")]
     Replace(PathBuf, io::Error),

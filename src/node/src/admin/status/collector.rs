@@ -18,7 +18,9 @@ use crate::checks::bfd::SessionStatus;
 use crate::checks::health::{
     HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
 };
+use crate::checks::pools::{LookupErrors, apply_pools};
 use crate::checks::track::TrackHandle;
+use crate::cluster::approval::ApprovalKey;
 use crate::cluster::facts::{LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{History, Problem, Severity};
@@ -26,6 +28,7 @@ use crate::cluster::power_fencing::task::PowerHandle;
 use crate::failover::{Failover, FailoverStatus, GateStatus};
 use crate::host::lvs::Lvs;
 use crate::host::privsep;
+use crate::host::resources::Statuses;
 use chrono::{DateTime, Utc};
 use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_director::{InstanceStatus, PeerLinkState};
@@ -34,7 +37,7 @@ use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{GroupDefinition, NodeId};
-use hamesh_state::state::{Grant, Member};
+use hamesh_state::state::{Grant, Member, State};
 use hamesh_state::voters;
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -55,6 +58,8 @@ pub struct StatusCollector {
     pub trackers: TrackHandle,
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
     pub host_findings: watch::Receiver<BTreeSet<HostFinding>>,
+    pub resources: watch::Receiver<Statuses>,
+    pub lookup_errors: watch::Receiver<LookupErrors>,
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
     pub rollout: watch::Receiver<LocalStatus>,
@@ -219,8 +224,22 @@ impl StatusCollector {
     /// A health monitor in its initial state. A witness runs no checks, and lists the services
     /// from this instead.
     fn idle_monitor(&self) -> HealthMonitor {
-        let config = self.config.borrow().clone();
+        let config = self.effective_config(&self.cluster.state());
         HealthMonitor::new(lease_now(), self.cluster.node, config)
+    }
+
+    /// The configuration with the servers that the pools in `state` add and remove. A witness
+    /// cannot verify their approvals, and so lists them all.
+    pub fn effective_config(&self, state: &State) -> Arc<Config> {
+        let config = self.config.borrow().clone();
+        if state.pools.is_empty() {
+            return config;
+        }
+
+        let credentials = self.identity.credentials();
+        let authority = credentials.authority.as_ref();
+        let key = authority.map(|authority| ApprovalKey::find(authority, state));
+        apply_pools(&config, &state.pools, key.as_slice())
     }
 
     fn node_names(&self) -> NodeNames {
@@ -244,6 +263,11 @@ impl StatusCollector {
         local::check_tie_breaker(snapshot, &mut problems);
         local::check_identity(snapshot, &self.identity, &mut problems);
         local::check_director(snapshot, &self.trackers, &mut problems);
+        local::check_resources(&self.resources.borrow(), &mut problems);
+
+        let effective = self.effective_config(&snapshot.state);
+        let lookup_errors = self.lookup_errors.borrow().clone();
+        local::check_pools(snapshot, &effective, &lookup_errors, &mut problems);
 
         for (node, address) in self.cluster.mesh.recent_clones() {
             problems.add(ProblemKind::CloneRefused {
@@ -556,6 +580,10 @@ impl<'a> StatusBuilder<'a> {
                 .collect(),
             vrid,
             track: self.collector.trackers.status(name),
+            resources: match self.collector.resources.borrow().get(name) {
+                Some(status) => status.resources.clone(),
+                None => Vec::new(),
+            },
             candidates,
             health: if snapshot.quorum {
                 Health::of(self.problems_of(name))

@@ -282,7 +282,12 @@ impl Explainer<'_> {
 }
 
 fn lowers_priority(problem: &Problem) -> bool {
-    !problem.fault && [Problem::TRACKER_DOWN, Problem::PATH_DEGRADED].contains(&&*problem.code)
+    let codes = [
+        Problem::TRACKER_DOWN,
+        Problem::PATH_DEGRADED,
+        Problem::RESOURCE_FAILED,
+    ];
+    !problem.fault && codes.contains(&&*problem.code)
 }
 
 #[cfg(test)]
@@ -310,6 +315,7 @@ mod tests {
             addresses: Vec::new(),
             vrid: None,
             track: Vec::new(),
+            resources: Vec::new(),
             candidates: Vec::new(),
             health: Health::Ok,
             standbys: Vec::new(),

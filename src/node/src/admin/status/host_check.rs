@@ -1,8 +1,8 @@
 //! Detects host settings that bypass the gate or conflict with it.
 
-use crate::host::privsep;
+use crate::host::privsep::{self, Request};
 use hamesh_config::{Config, InstanceConfig};
-use hamesh_gate::{TABLE_NAME, is_mesh_untracked, unfenced_flowtables};
+use hamesh_gate::{TABLE_NAME, find_service_addresses, is_mesh_untracked, unfenced_flowtables};
 use hamesh_kernel::address::Addresses;
 use hamesh_kernel::timer::Timer;
 use hamesh_kernel::{link, thread};
@@ -58,6 +58,13 @@ pub enum HostFinding {
     SavedGate { file: &'static str },
     #[error("source NAT to a VIP has matched mesh packets, so they now bypass connection tracking")]
     MeshTranslated { port: u16 },
+    #[error(
+        "a Kubernetes Service has the VIP {vip}, so this host and its pods cannot reach that \
+         Service while another node holds it"
+    )]
+    KubernetesService { vip: IpAddr },
+    #[error("keepalived runs beside hamesh, so a VIP can have two owners")]
+    KeepalivedRunning,
     #[error("cannot check this host for settings that bypass fencing: {cause}")]
     CheckFailed { cause: String },
 }
@@ -94,6 +101,16 @@ impl HostFinding {
                  directions and in any state",
                 port.saturating_add(1)
             ),
+            Self::KubernetesService { .. } => {
+                "Remove the VIP from the Service. The manual's page on Kubernetes shows how to \
+                 serve an ingress on a VIP"
+                    .to_owned()
+            }
+            Self::KeepalivedRunning => {
+                "Stop that process, and run `hamesh migrate` so that keepalived.service controls \
+                 hamesh instead"
+                    .to_owned()
+            }
             Self::CheckFailed { .. } => "See the manual's page on firewalls".to_owned(),
         }
     }
@@ -118,6 +135,9 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
                 cause: error.to_string(),
             });
         }
+        if has_replaced_keepalived(&current) && is_keepalived_running().await {
+            findings.insert(HostFinding::KeepalivedRunning);
+        }
         // A reload must be able to free the configuration during the sleep.
         drop(current);
 
@@ -129,6 +149,16 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
         let pause = (start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL);
         timer.sleep(pause).await;
     }
+}
+
+/// Whether a keepalived on this host would probably run the same instances as hamesh.
+fn has_replaced_keepalived(config: &Config) -> bool {
+    config.uses_keepalived_conf && !config.node.guard
+}
+
+async fn is_keepalived_running() -> bool {
+    let reply = privsep::call(&Request::FindKeepalived).await;
+    reply.unwrap_or(false)
 }
 
 /// Inspects the firewall, the interfaces and the addresses, and adds the results to `findings`.
@@ -151,6 +181,10 @@ pub async fn check(
 
     for name in unfenced_flowtables()? {
         findings.insert(HostFinding::Flowtable { name });
+    }
+
+    for vip in find_service_addresses(&config.vips())? {
+        findings.insert(HostFinding::KubernetesService { vip });
     }
 
     if is_mesh_untracked()? {

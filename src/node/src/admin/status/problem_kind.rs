@@ -6,6 +6,7 @@
 use super::host_check::HostFinding;
 use crate::checks::track::{TrackState, TrackStatus};
 use crate::cluster::history::{Problem, Severity, summarize_names};
+use crate::host::resources::ResourceFailure;
 use hamesh_config::{Config, Diagnostic};
 use hamesh_director::{ClaimError, DirectorProblem};
 use hamesh_kernel::{KernelError, sysctl};
@@ -15,7 +16,7 @@ use hamesh_model::address::Mac;
 use hamesh_model::text::list_first;
 use hamesh_state::LogFault;
 use hamesh_state::codec::{FormatLevel, LevelRange};
-use hamesh_state::command::{Family, GroupDefinition, GroupName, Role, WallTime};
+use hamesh_state::command::{Family, GroupDefinition, GroupName, Role, WallTime, Zone};
 use hamesh_state::disk::DiskFault;
 use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::neighbour::format_mac;
@@ -38,6 +39,8 @@ pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
 pub(super) const LEASE_EXPIRED: &str = "lease_expired";
 /// The code of a node whose last reload failed.
 pub(super) const RELOAD_REJECTED: &str = "reload_rejected";
+/// The code of a healthy node that a tracker with `role` keeps in FAULT.
+pub(super) const OTHER_ROLE: &str = "other_role";
 /// The code of a node without a quorum.
 pub(super) const NO_QUORUM: &str = "no_quorum";
 /// The code of a VIP that nobody serves.
@@ -147,6 +150,16 @@ pub enum ProblemKind {
         down: usize,
         total: usize,
     },
+
+    // One node's server pools.
+    #[error("service.{service} keeps its servers, because the lookup of {name} fails: {cause}")]
+    LookupFailed {
+        service: String,
+        name: String,
+        cause: String,
+    },
+    #[error("service.{service} ignores {servers}, which no director has added or it cannot use")]
+    ServersIgnored { service: String, servers: String },
 
     // One node's connections and identity.
     #[error("has no quorum: no leader has been elected")]
@@ -278,10 +291,20 @@ pub enum ProblemKind {
     SecondaryInterfaceDown(String),
     #[error("{}", format_tracker(.0))]
     Tracker(TrackStatus),
+    #[error("does not have the role that {0} tests")]
+    OtherRole(String),
     #[error("{0} has no result yet")]
     TrackerPending(String),
     #[error("{}", Problem::PATH_DEGRADED_MESSAGE)]
     PathDegraded,
+    #[error("is out of service, because keepalived.service is stopped")]
+    OutOfService,
+    #[error("can hold no VIP, because no `priority` table lists it")]
+    NoPriority,
+    #[error("{0}")]
+    ResourceError(ResourceFailure),
+    #[error("{0}. It has failed repeatedly, so other directors are preferred")]
+    ResourceFailed(ResourceFailure),
     #[error("receives no advertisements from the holder {0}")]
     NoAdverts(String),
     #[error("could not bring the VIP up: {0}")]
@@ -424,8 +447,15 @@ impl ProblemKind {
             | Self::SecondaryInterfaceDown(_) => ("interface_down", Warning),
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
+            Self::OtherRole(_) => (OTHER_ROLE, Info),
             Self::TrackerPending(_) => ("tracker_pending", Info),
             Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
+            Self::OutOfService => ("out_of_service", Info),
+            Self::NoPriority => ("no_priority", Warning),
+            Self::ResourceError(_) => ("resource_error", Warning),
+            Self::ResourceFailed(_) => (Problem::RESOURCE_FAILED, Warning),
+            Self::LookupFailed { .. } => ("lookup_failed", Warning),
+            Self::ServersIgnored { .. } => ("servers_ignored", Warning),
             Self::ClaimFailed(_) => (Problem::CLAIM_FAILED, Warning),
             Self::RemovalFailed | Self::Director(_) => ("director_error", Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
@@ -443,6 +473,8 @@ impl ProblemKind {
             Self::Ipvs(_) => ("ipvs_error", Warning),
             Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
             Self::Config(_) => ("config_warning", Info),
+            Self::Host(HostFinding::KeepalivedRunning) => ("keepalived_running", Warning),
+            Self::Host(HostFinding::KubernetesService { .. }) => ("kubernetes_service", Warning),
             Self::Host(_) => ("host_setting", Info),
         }
     }
@@ -610,6 +642,15 @@ impl ProblemKind {
             Self::PeerWithoutPowerFencing(peer) => {
                 &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload")
             }
+            Self::OutOfService => "Run `systemctl start keepalived` there",
+            Self::NoPriority => "Give it a priority, or let it join as a witness instead",
+            Self::ResourceError(_) | Self::ResourceFailed(_) => {
+                "hamesh keeps retrying. See `journalctl -u hamesh` there"
+            }
+            Self::LookupFailed { .. } => "Check the name's records, and /etc/resolv.conf there",
+            Self::ServersIgnored { service, .. } => {
+                &format!("Run `hamesh service remove {service} SERVER` or `add` on a director")
+            }
             Self::PathDegraded => "Check its network path to the real servers",
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
             Self::AddressConflict { .. } => {
@@ -635,6 +676,8 @@ impl ProblemKind {
                 | InterfaceMissing(_)
                 | OffLan { .. }
                 | SecondaryInterfaceDown(_)
+                | OutOfService
+                | OtherRole(_)
                 | TrackerPending(_)
                 | Tracker(TrackStatus { fault: true, .. })
         )
@@ -682,6 +725,7 @@ impl ProblemKind {
             Self::PathDegraded => {
                 "no longer counts its path to the real servers as degraded".to_owned()
             }
+            Self::OutOfService => "is back in service".to_owned(),
             _ => format!("no longer has this problem: {}", self.summary()),
         }
     }
@@ -708,6 +752,13 @@ impl ProblemKind {
                 format!("{object} has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
+            Self::ResourceError(failure) => format!("resource {} fails", failure.resource),
+            Self::ResourceFailed(failure) => {
+                format!("yields because of resource {}", failure.resource)
+            }
+            Self::LookupFailed { service, name, .. } => {
+                format!("cannot look up {name} for service.{service}")
+            }
             Self::AdvertsDiscarded { .. } => "discarding advertisements".to_owned(),
             Self::ExternalMaster {
                 has_holder: true, ..
@@ -848,7 +899,13 @@ fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
 
 /// Describes the addresses of a group. A routed group has VRID 0.
 fn format_definition(definition: &GroupDefinition) -> String {
-    let addresses: Vec<_> = definition.addresses.iter().map(IpAddr::to_string).collect();
+    let mut addresses: Vec<_> = definition.zones.iter().map(Zone::to_string).collect();
+    for &address in &definition.addresses {
+        if !definition.is_zoned(address) {
+            addresses.push(address.to_string());
+        }
+    }
+
     match definition.vrid {
         0 => format!("host routes for {}", addresses.join(" ")),
         vrid => format!("VRID {vrid} with {}", addresses.join(" ")),

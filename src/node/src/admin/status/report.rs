@@ -6,6 +6,7 @@ use crate::checks::health::{CheckDurations, ServiceStatus};
 use crate::checks::track::TrackStatus;
 use crate::cluster::history::{Problem, Severity};
 use crate::failover::FailoverStatus;
+use crate::host::resources::ResourceStatus;
 use chrono::{DateTime, Utc};
 use derive_more::Display;
 use hamesh_config::VipMode;
@@ -214,6 +215,9 @@ pub struct VipStatus {
     pub vrid: Option<u8>,
     /// The trackers on the local node.
     pub track: Vec<TrackStatus>,
+    /// The resources on the local node, in the order in which they start.
+    #[serde(default)]
+    pub resources: Vec<ResourceStatus>,
     /// Highest priority first.
     pub candidates: Vec<CandidateStatus>,
     pub health: Health,

@@ -58,6 +58,8 @@ pub(super) enum Marker {
     /// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that
     /// succeeds.
     Leave,
+    /// Exists while `keepalived.service` is stopped on a migrated host.
+    OutOfService,
 }
 
 impl Marker {
@@ -68,6 +70,7 @@ impl Marker {
             Self::Takeover => "takeover",
             Self::Refused => "refused",
             Self::Leave => "leave",
+            Self::OutOfService => "out-of-service",
         }
     }
 }
@@ -186,6 +189,22 @@ impl DataDir {
     /// A node that has joined ignores the marker of an interrupted `hamesh init`.
     pub(super) fn needs_bootstrap(&self, node: NodeId) -> bool {
         node == FIRST_MEMBER && self.has(Marker::Bootstrap)
+    }
+
+    /// Whether the next daemon may serve.
+    pub fn is_in_service(&self) -> bool {
+        !self.has(Marker::OutOfService)
+    }
+
+    /// Sets the value of [`Self::is_in_service`], durably.
+    pub fn set_in_service(&self, in_service: bool) -> Result<()> {
+        if in_service == self.is_in_service() {
+            Ok(())
+        } else if in_service {
+            self.remove_durably(Marker::OutOfService)
+        } else {
+            Ok(self.write(Marker::OutOfService, "")?)
+        }
     }
 
     /// Calls `stop_daemon` while the `leave` marker exists, which makes the stopping daemon remove

@@ -22,6 +22,7 @@ use crate::admin::status::host_check::HostFinding;
 use crate::admin::status::{counters, host_check, monitor, survey};
 use crate::checks::bfd::Bfd;
 use crate::checks::health::{HealthChecker, HealthHandles};
+use crate::checks::pools::{self, LookupErrors, PoolInputs};
 use crate::checks::track::{self, TrackHandle, TrackInputs};
 use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::handle::ClusterHandle;
@@ -33,6 +34,7 @@ use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::host::lvs::{IpvsMode, Lvs};
 use crate::host::notify::{self, NotifyClient};
 use crate::host::privsep::{self, Confinement, ReportWriter, Request, Startup};
+use crate::host::resources::{self, Statuses};
 use anyhow::{Context, Result, anyhow};
 use hamesh_config::Config;
 use hamesh_director::StartMode;
@@ -311,7 +313,9 @@ impl Daemon {
         // Recovery comes before any slow step, because a killed process may have left addresses and
         // an open gate.
         let mode = start_mode(new_log.as_ref());
-        let recovered = failover::recover(initial.clone(), lvs.clone(), reports, mode).await?;
+        let in_service = DataDir::new(&initial.node.data_dir).is_in_service();
+        let recovered =
+            failover::recover(initial.clone(), lvs.clone(), reports, mode, in_service).await?;
         let could_restore_vip = vip_check(recovered.handle(), config.clone());
 
         let store = match &new_log {
@@ -337,9 +341,10 @@ impl Daemon {
             failover: &failover,
             lvs: &lvs,
             history: &history,
+            in_service: watch::Sender::new(in_service),
         };
         let checks = if is_director {
-            wiring.start_checks(&bfd, &notify)?
+            wiring.start_checks(&bfd, &notify).await?
         } else {
             Checks::for_witness()
         };
@@ -461,6 +466,9 @@ impl Daemon {
                 if let Some(mut static_network) = static_network {
                     self.remove_deleted_objects(&mut static_network).await;
                 }
+
+                let config = self.config.borrow().clone();
+                resources::stop_changed_resources(&config).await;
                 self.notify.finish().await;
             }
             Restart::Daemon => drop(static_network),
@@ -492,6 +500,9 @@ impl Daemon {
 
         // The VIPs stay up here while the successor starts.
         self.membership.wait_for_successor().await;
+
+        let config = self.config.borrow().clone();
+        resources::stop_resources(&config).await;
         self.stop().await;
     }
 
@@ -569,16 +580,19 @@ struct Checks {
     health: Option<HealthChecker>,
     trackers: TrackHandle,
     host_findings: watch::Receiver<BTreeSet<HostFinding>>,
+    resources: watch::Receiver<Statuses>,
+    lookup_errors: watch::Receiver<LookupErrors>,
 }
 
 impl Checks {
     /// Returns handles that run no check.
     fn for_witness() -> Self {
-        let (_, host_findings) = watch::channel(BTreeSet::new());
         Self {
             health: None,
             trackers: TrackHandle::default(),
-            host_findings,
+            host_findings: watch::Sender::default().subscribe(),
+            resources: watch::Sender::default().subscribe(),
+            lookup_errors: watch::Sender::default().subscribe(),
         }
     }
 }
@@ -590,10 +604,12 @@ struct Wiring<'a> {
     failover: &'a Failover,
     lvs: &'a Lvs,
     history: &'a History,
+    /// False while `keepalived.service` is stopped.
+    in_service: watch::Sender<bool>,
 }
 
 impl Wiring<'_> {
-    fn start_checks(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<Checks> {
+    async fn start_checks(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<Checks> {
         let health = self.start_health_checker(bfd, notify)?;
         let trackers = self.start_trackers(bfd)?;
 
@@ -601,10 +617,24 @@ impl Wiring<'_> {
         host_check::start(self.config.clone(), findings_sender)
             .context("cannot start the host-check thread")?;
 
+        let director = self.failover.clone();
+        let report = move |instance, report| director.set_resource_report(instance, report);
+        let resources = resources::follow_resources(report).await?;
+
+        let pool_inputs = PoolInputs {
+            config: self.config.clone(),
+            cluster: self.cluster.handle.clone(),
+            proposer: self.cluster.proposer.clone(),
+            identity: self.cluster.identity.clone(),
+        };
+        let lookup_errors = pools::start(pool_inputs).context("cannot start the pools thread")?;
+
         Ok(Checks {
             health: Some(health),
             trackers,
             host_findings,
+            resources,
+            lookup_errors,
         })
     }
 
@@ -613,6 +643,8 @@ impl Wiring<'_> {
         let anycast_director = self.failover.clone();
         let handles = HealthHandles {
             node: self.cluster.handle.node,
+            incarnation: self.cluster.handle.incarnation,
+            identity: self.cluster.identity.clone(),
             config: self.config.clone(),
             view: self.cluster.handle.raft.view(),
             gossip: self.cluster.handle.gossip.clone(),
@@ -635,6 +667,7 @@ impl Wiring<'_> {
         let director = self.failover.clone();
         let inputs = TrackInputs {
             config: self.config.clone(),
+            in_service: self.in_service.subscribe(),
             interfaces: self.failover.interface_states(),
             bfd: bfd.status(),
             report: Box::new(move |instance, effect| director.set_track_effect(instance, effect)),
@@ -661,6 +694,8 @@ impl Wiring<'_> {
             trackers: checks.trackers.clone(),
             bfd: bfd.status(),
             host_findings: checks.host_findings.clone(),
+            resources: checks.resources.clone(),
+            lookup_errors: checks.lookup_errors.clone(),
             reload_rejected,
             rollout,
             power: cluster.power.clone(),
@@ -712,6 +747,7 @@ impl Wiring<'_> {
             admission: cluster.admission.clone(),
             relocations: cluster.relocations.clone(),
             collector: collector.clone(),
+            in_service: self.in_service.clone(),
             reloads,
             restarts,
             rollout: rollout.clone(),
@@ -810,17 +846,11 @@ async fn wait_for_raft_failure(cluster: &ClusterHandle, failover: &Failover) -> 
         "Raft has stopped; this node keeps its VIPs but cannot vote. Restart it"
     );
 
-    while serves_any_vip(failover).await {
+    while failover.serves_any_vip().await {
         sleep(HELD_VIP_POLL_INTERVAL).await;
     }
 
     cause
-}
-
-async fn serves_any_vip(failover: &Failover) -> bool {
-    let status = failover.status().await;
-    let mut instances = status.director.instances.values();
-    instances.any(|instance| instance.gate_open)
 }
 
 /// Makes the supervisor open the watchdog `device`, which starts its timer.

@@ -8,6 +8,7 @@ mod exposition;
 use crate::admin::status::report::{GateState, Health, NodeStatus, Status, VipState, VipStatus};
 use crate::checks::health::{ServerCounts, ServerState, ServerStatus, ServiceStatus};
 use crate::checks::track::TrackStatus;
+use crate::host::resources::ResourceState;
 use bytes::Bytes;
 use exposition::Page;
 use hamesh_config::VipMode;
@@ -32,6 +33,7 @@ pub(super) fn render(status: &Status, listings: impl Iterator<Item = ServiceStat
     add_vrrp_states(&mut page, status);
     add_vrrp_packets(&mut page, status);
     add_trackers(&mut page, status);
+    add_resources(&mut page, status);
     add_bfd_sessions(&mut page, status);
     add_services(&mut page, status);
     add_traffic(&mut page, status);
@@ -429,6 +431,20 @@ fn add_trackers(page: &mut Page, status: &Status) {
         "Amount that the tracker adds to the priority.",
         |tracks| tracks.iter().map(|track| track.priority_delta).sum(),
     );
+}
+
+fn add_resources(page: &mut Page, status: &Status) {
+    let mut started = page.gauge(
+        "hamesh_resource_started",
+        ["vip", "resource"],
+        "1 if the resource runs on this node.",
+    );
+    for vip in &status.vips {
+        for resource in &vip.resources {
+            let is_started = resource.state == ResourceState::Started;
+            started.add_flag([&vip.name, &resource.name], is_started);
+        }
+    }
 }
 
 fn add_bfd_sessions(page: &mut Page, status: &Status) {

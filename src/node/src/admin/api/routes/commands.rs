@@ -146,7 +146,10 @@ fn describe(
         AdminCommand::DrainNode { node, .. }
         | AdminCommand::UndrainNode { node }
         | AdminCommand::RemoveNode { node, .. } => (node, Vec::new()),
-        AdminCommand::OverrideServer { service, .. } => {
+        AdminCommand::OverrideServer { service, .. }
+        | AdminCommand::AddServer { service, .. }
+        | AdminCommand::RemoveServer { service, .. }
+        | AdminCommand::ReplaceServers { service, .. } => {
             let vip = config
                 .services
                 .get(service)
@@ -164,6 +167,7 @@ fn describe(
         | AdminCommand::ConnectNode { .. }
         | AdminCommand::SetTieBreaker { .. }
         | AdminCommand::RemoveTieBreaker { .. }
+        | AdminCommand::SetInService { .. }
         | AdminCommand::ExportState => (local, Vec::new()),
     };
 

@@ -10,7 +10,9 @@ use super::context::{Api, NoParameters};
 use crate::admin::api::access::Peer;
 use crate::admin::api::error::{ApiError, ErrorResponse};
 use crate::admin::api::http::Connection;
-use crate::admin::api::revisions::{ConfigText, Decision, RevisionEntry, RevisionList};
+use crate::admin::api::revisions::{
+    ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList,
+};
 use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, RolloutError};
 use crate::cluster::proposer::ProposalError;
 use axum::body::{Body, to_bytes};
@@ -62,9 +64,9 @@ impl From<RolloutError> for ApiError {
             RolloutError::UnknownRevision(_) | RolloutError::TextUnavailable(_) => {
                 StatusCode::NOT_FOUND
             }
-            RolloutError::Rejected(_) | RolloutError::Proposal(ProposalError::Refused(_)) => {
-                StatusCode::CONFLICT
-            }
+            RolloutError::Rejected(_)
+            | RolloutError::ExportFailed(..)
+            | RolloutError::Proposal(ProposalError::Refused(_)) => StatusCode::CONFLICT,
             RolloutError::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error)
@@ -172,4 +174,27 @@ pub(super) async fn decide_revision(
         .decide(decision.revision, decision.confirm, &operator.name().await)
         .await?;
     Ok(Json(decision))
+}
+
+/// Returns the configuration that each director runs, as TOML. Not permitted over TCP.
+#[utoipa::path(
+    get,
+    path = "/v1/config/members",
+    responses((status = OK, description = "The configurations", body = MemberConfigs))
+)]
+pub(super) async fn list_member_configs(
+    State(api): State<Api>,
+    _: LocalOperator,
+    _: Query<NoParameters>,
+) -> Result<Json<MemberConfigs>, ApiError> {
+    let mut members = MemberConfigs::default();
+    for (node, config) in api.commands.rollout.export_all().await? {
+        if config.is_converted {
+            members.conversions.insert(node, config.text);
+        } else {
+            members.cluster_files.insert(node, config.text);
+        }
+    }
+
+    Ok(Json(members))
 }

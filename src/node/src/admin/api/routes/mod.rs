@@ -7,6 +7,7 @@ mod config;
 mod context;
 mod events;
 mod probes;
+mod routers;
 mod status;
 mod survey;
 mod tokens;
@@ -14,6 +15,7 @@ mod traffic;
 
 pub(super) use context::Api;
 pub use events::EventList;
+pub use routers::{RouterList, RouterState};
 pub use tokens::TokenList;
 
 use super::access::check_host;
@@ -53,6 +55,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(status::get_service))
         .routes(routes!(traffic::get_traffic))
         .routes(routes!(status::get_vip))
+        .routes(routes!(routers::list_routers))
         .routes(routes!(status::get_metrics))
         .routes(routes!(survey::get_survey))
         .routes(routes!(events::list_events))
@@ -61,6 +64,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(commands::get_access))
         .routes(routes!(commands::send_command))
         .routes(routes!(config::get_config, config::apply_config))
+        .routes(routes!(config::list_member_configs))
         .routes(routes!(config::list_revisions))
         .routes(routes!(config::decide_revision))
         .routes(routes!(probes::check_liveness))

@@ -1,6 +1,6 @@
 //! Finds the problems of the cluster, its VIPs and its services. Every node derives them itself.
 
-use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
+use crate::admin::status::problem_kind::{OTHER_ROLE, ProblemKind, ProblemSet};
 use crate::admin::status::report::Guarantee;
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::{RankedMember, Standing, Standings};
@@ -151,8 +151,10 @@ pub fn check_vips(
         let ranking = standings.rank(vip);
 
         let has_external_master = served_externally.contains(vip);
-        if let Some(kind) = find_holder_problem(snapshot, vip, &ranking, has_external_master) {
-            add(kind);
+        match find_holder_problem(snapshot, vip, &ranking, has_external_master) {
+            Some(ProblemKind::NoStandby) if has_standby_in_other_role(vip, node_problems) => {}
+            Some(kind) => add(kind),
+            None => {}
         }
 
         let grant = snapshot.state.holder(&snapshot.group_of(vip));
@@ -168,6 +170,19 @@ pub fn check_vips(
             add(kind);
         }
     }
+}
+
+/// Whether some node could hold `vip` as soon as it gets the role that a tracker tests.
+fn has_standby_in_other_role(vip: &str, node_problems: &[Problem]) -> bool {
+    let faults = node_problems
+        .iter()
+        .filter(|problem| problem.fault && problem.concerns(vip));
+    let has_other_fault = |node: &Option<String>| {
+        let mut faults = faults.clone();
+        faults.any(|fault| fault.node == *node && fault.code != OTHER_ROLE)
+    };
+
+    faults.clone().any(|fault| !has_other_fault(&fault.node))
 }
 
 /// Reports that `vip` has no holder, cannot leave a failed holder, or depends on a single node.

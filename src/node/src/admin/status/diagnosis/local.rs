@@ -2,9 +2,11 @@
 
 use crate::admin::status::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle};
 use crate::admin::status::snapshot::Snapshot;
+use crate::checks::pools::LookupErrors;
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
-use hamesh_config::{NotifyTrigger, VipMode};
+use crate::host::resources::{ResourceFailure, Statuses};
+use hamesh_config::{Config, NotifyTrigger, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::power::Stage;
@@ -14,14 +16,19 @@ use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::lease_address;
 use hamesh_mesh::wall_now;
+use hamesh_model::text::list_first;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
+use hamesh_state::pool::ServerList;
 use hamesh_vrrp::router::StateKind;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 /// How long a packet from an external host is reported.
 const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
+/// The most real servers that one message names.
+const MAX_LISTED_SERVERS: usize = 3;
 /// How long before its expiry the node's certificate is reported.
 const CERTIFICATE_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
 
@@ -286,8 +293,19 @@ pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mu
         problems.add(ProblemKind::GateDisabled);
     }
     problems.extend(lengthened_lease(snapshot));
+    if has_no_priority(&snapshot.config) {
+        problems.add(ProblemKind::NoPriority);
+    }
 
-    for problem in &snapshot.failover.director.problems {
+    // A stopped keepalived has no problems with its instances either.
+    let director = &snapshot.failover.director;
+    if director.is_out_of_service {
+        let instances = director.instances.keys().cloned();
+        problems.add_for(instances, ProblemKind::OutOfService);
+        return;
+    }
+
+    for problem in &director.problems {
         match problem {
             DirectorProblem::ClaimFailed(group, error) => {
                 problems.add_for(
@@ -304,7 +322,7 @@ pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mu
         }
     }
 
-    for (name, instance) in &snapshot.failover.director.instances {
+    for (name, instance) in &director.instances {
         for kind in instance_problems(snapshot, trackers, name, instance) {
             // A fault of one instance affects its whole sync group.
             let affected = if kind.is_fault() {
@@ -313,6 +331,72 @@ pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mu
                 vec![name.clone()]
             };
             problems.add_for(affected, kind);
+        }
+    }
+}
+
+/// Whether this node is a director that takes part in none of the configured VIPs or services.
+fn has_no_priority(config: &Config) -> bool {
+    let mut instances = config.instances.values();
+    config.node.role == Role::Director
+        && !config.instances.is_empty()
+        && instances.all(|instance| instance.priority.is_none())
+        && config.standalone_services().next().is_none()
+}
+
+/// Adds the resources whose last command has failed, and those because of which the node yields.
+pub fn check_resources(statuses: &Statuses, problems: &mut ProblemSet) {
+    for (instance, status) in statuses {
+        let mut add = |kind| problems.add_for([instance.clone()], kind);
+        let yields_for = status.yields_for.as_ref();
+        if let Some(failure) = yields_for {
+            add(ProblemKind::ResourceFailed(failure.clone()));
+        }
+
+        for resource in &status.resources {
+            if let Some(error) = &resource.error
+                && yields_for.is_none_or(|failure| failure.resource != resource.name)
+            {
+                add(ProblemKind::ResourceError(ResourceFailure {
+                    resource: resource.name.clone(),
+                    error: error.clone(),
+                }));
+            }
+        }
+    }
+}
+
+/// Adds the failed lookups, and the servers in the pools that the `effective` configuration lacks.
+pub fn check_pools(
+    snapshot: &Snapshot,
+    effective: &Config,
+    lookup_errors: &LookupErrors,
+    problems: &mut ProblemSet,
+) {
+    for ((service, name), cause) in lookup_errors {
+        problems.add(ProblemKind::LookupFailed {
+            service: service.clone(),
+            name: name.clone(),
+            cause: cause.clone(),
+        });
+    }
+
+    for (name, pool) in &snapshot.state.pools {
+        let Some(service) = effective.services.get(name) else {
+            continue;
+        };
+
+        let mut ignored: BTreeSet<_> = pool.lists.values().flat_map(ServerList::keys).collect();
+        for server in &service.servers {
+            ignored.remove(&server.address);
+        }
+        ignored.retain(|server| !pool.excluded.contains(server));
+
+        if !ignored.is_empty() {
+            problems.add(ProblemKind::ServersIgnored {
+                service: name.clone(),
+                servers: list_first(MAX_LISTED_SERVERS, ignored),
+            });
         }
     }
 }
@@ -434,6 +518,8 @@ fn check_trackers(
     for track in trackers.status(name) {
         if track.failing {
             problems.push(ProblemKind::Tracker(track));
+        } else if track.fault {
+            problems.push(ProblemKind::OtherRole(track.object));
         } else if track.state == TrackState::Unknown
             && instance.vrrp.state.kind() == StateKind::Fault
         {
