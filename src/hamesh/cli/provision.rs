@@ -49,6 +49,18 @@ pub struct TokenOption {
 }
 
 impl TokenOption {
+    /// A `token` takes precedence over `token_file`, unless it is empty.
+    pub fn new(token: Option<String>, token_file: Option<PathBuf>) -> Self {
+        Self {
+            token: token.filter(|token| !token.is_empty()),
+            token_file,
+        }
+    }
+
+    pub fn is_given(&self) -> bool {
+        self.token.is_some() || self.token_file.is_some()
+    }
+
     /// Reads the token from the argument, standard input or a file. Returns `None` if
     /// none was given.
     ///

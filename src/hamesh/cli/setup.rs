@@ -1,7 +1,8 @@
 //! `hamesh init` and `hamesh join`: create a cluster and add nodes to it.
 //!
 //! Without `--config`, `init` and `join` also write the configuration and start the service. Each
-//! step is skipped if its result exists, so running a command again completes it.
+//! step is skipped if its result exists, so running a command again completes it. [`FirstStart`]
+//! lets `hamesh run` take the same steps in a container.
 
 use super::client::Client;
 use super::exit::Failure;
@@ -16,15 +17,20 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use hamesh_config::{ClusterConfig, Config, Disk, NodeConfig};
 use hamesh_mesh::join::JoinToken;
+use hamesh_mesh::pki::identity::ensure_not_member;
 use hamesh_node::admin::status::report::Status;
+use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
 use hamesh_vrrp::neighbour::format_mac;
 use ipnet::IpNet;
+use std::env;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// Stands in for the node's address in a configuration that is resolved only for its VIPs.
 const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 1);
+/// The environment variable with the token for a [`FirstStart`].
+const TOKEN_VARIABLE: &str = "HAMESH_JOIN_TOKEN";
 const ADD_NODE_ADVICE: &str =
     "to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node";
 
@@ -53,12 +59,15 @@ pub struct InitArgs {
     /// The display name of the cluster. Defaults to `hamesh`.
     #[arg(long, value_name = "CLUSTER")]
     name: Option<String>,
+    /// Prefer the nodes whose Kubernetes API server on this port is ready.
+    #[arg(long, value_name = "PORT", requires = "vips")]
+    kubernetes_port: Option<u16>,
     #[command(flatten)]
     node: NodeOptions,
 }
 
 /// Parses the value of `--vip`. An address without a prefix length gets /32 or /128.
-fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
+pub fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     let vip = text
         .parse()
         .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
@@ -98,26 +107,42 @@ fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
 
 impl InitArgs {
     pub fn run(self) -> Result<(), Failure> {
-        let name = self.name.as_deref();
         if let Some(path) = &self.node.config {
-            return init_with_config(path, name);
+            return init_with_config(path, self.name.as_deref());
         }
 
         provision::require_root()?;
         let host = Host::inspect(&[]);
-        let vips: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
         // With an existing configuration, the VIPs may be in use by this very cluster.
         if !Path::new(NODE_FILE).exists() {
-            for vip in &vips {
-                check_unused(&host, *vip)?;
-            }
+            self.check_vips_unused(&host)?;
         }
+
+        let config = self.create_files(&host)?;
+        match start_service(config.node.role)? {
+            Some(_) => print_join_command(&config)?,
+            None => println!("{ADD_NODE_ADVICE}"),
+        }
+        Ok(())
+    }
+
+    fn check_vips_unused(&self, host: &Host) -> anyhow::Result<()> {
+        for vip in &self.vips {
+            check_unused(host, vip.addr())?;
+        }
+        Ok(())
+    }
+
+    /// Writes the configuration files and creates the cluster, unless they exist.
+    fn create_files(&self, host: &Host) -> Result<Config, Failure> {
+        let name = self.name.as_deref();
+        let vips: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
 
         let file = match NodeFile::load(&self.node.overrides)? {
             Some(file) => file,
-            None => draft_node_file(&host, &self.node.overrides, None, &vips)?,
+            None => draft_node_file(host, &self.node.overrides, None, &vips)?,
         };
-        let cluster_file = self.draft_cluster_file(&host, &file.config)?;
+        let cluster_file = self.draft_cluster_file(host, &file.config)?;
         provision::print_node(&file.config.node);
 
         let is_member = check_membership(&file.config.node, None, name)?;
@@ -129,11 +154,7 @@ impl InitArgs {
             provision::create_cluster(&file.config.node, name)?;
         }
 
-        match start_service(file.config.node.role)? {
-            Some(_) => print_join_command(&file.config)?,
-            None => println!("{ADD_NODE_ADVICE}"),
-        }
-        Ok(())
+        Ok(file.config)
     }
 
     /// Drafts a `cluster.toml` for the requested VIPs, and returns its path and text.
@@ -155,7 +176,7 @@ impl InitArgs {
         );
 
         let addresses: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
-        let text = files::cluster_toml(&self.vips, self.vrid);
+        let text = files::cluster_toml(&self.vips, self.vrid, self.kubernetes_port);
         let interface = config
             .node
             .interface
@@ -247,27 +268,7 @@ impl JoinArgs {
             return join_as_instance(&instance, &host, overrides, &token);
         }
 
-        let load = || match NodeFile::load(overrides)? {
-            Some(file) => Ok(file),
-            None => draft_node_file(&host, overrides, Some(&token), &[]),
-        };
-        let mut file = load()?;
-        if !check_membership(&file.config.node, Some(&token), None)? {
-            check_cluster_file_available(&file.config, &token)?;
-            println!(
-                "joining as {} with the address {}",
-                file.config.node.name, file.config.node.address
-            );
-            provision::join_cluster(&file.config, &token, LeasePort::Probe)?;
-            // Load again, because the VIPs in the copied `cluster.toml` determine the interface.
-            // `start_service` reports any errors in that file.
-            file = load().unwrap_or(file);
-        }
-
-        provision::print_node(&file.config.node);
-        // Save only now, so that the values of a failed attempt do not affect the next one.
-        file.save()?;
-
+        let file = join_with_detection(&host, overrides, &token)?;
         match (start_service(file.config.node.role)?, self.pair) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
             (Some(status), None) => pair::offer_choices(&status),
@@ -280,6 +281,101 @@ impl JoinArgs {
         }
         Ok(())
     }
+}
+
+/// Joins the cluster and writes the configuration files, unless that has been done.
+fn join_with_detection(
+    host: &Host,
+    overrides: &Overrides,
+    token: &JoinToken,
+) -> Result<NodeFile, Failure> {
+    let load = || match NodeFile::load(overrides)? {
+        Some(file) => Ok(file),
+        None => draft_node_file(host, overrides, Some(token), &[]),
+    };
+    let mut file = load()?;
+    if !check_membership(&file.config.node, Some(token), None)? {
+        check_cluster_file_available(&file.config, token)?;
+        println!(
+            "joining as {} with the address {}",
+            file.config.node.name, file.config.node.address
+        );
+        provision::join_cluster(&file.config, token, LeasePort::Probe)?;
+        // Load again, because the VIPs in the copied `cluster.toml` determine the interface.
+        // `start_service` reports any errors in that file.
+        file = load().unwrap_or(file);
+    }
+
+    provision::print_node(&file.config.node);
+    // Save only now, so that the values of a failed attempt do not affect the next one.
+    file.save()?;
+
+    Ok(file)
+}
+
+/// The options of `hamesh run` that set up a node which is not a member yet, and are ignored later.
+#[derive(Args)]
+#[command(next_help_heading = "First start")]
+pub struct FirstStart {
+    /// Join with the token in this file. The variable HAMESH_JOIN_TOKEN can hold it instead.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Create a cluster for this virtual IP address. May be repeated.
+    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip)]
+    #[arg(conflicts_with_all = ["token_file", "path"])]
+    vips: Vec<IpNet>,
+    /// Prefer the nodes whose Kubernetes API server on this port is ready.
+    #[arg(long, value_name = "PORT", requires = "vips")]
+    kubernetes_port: Option<u16>,
+    #[command(flatten)]
+    overrides: Overrides,
+}
+
+impl FirstStart {
+    /// Creates or joins a cluster for the node with the file `node_file`, if the options say so.
+    pub fn set_up(self, node_file: &Path) -> Result<(), Failure> {
+        let token = TokenOption::new(env::var(TOKEN_VARIABLE).ok(), self.token_file);
+        let is_requested = token.is_given() || !self.vips.is_empty();
+        if !is_requested || is_member(node_file) {
+            return Ok(());
+        }
+
+        if !self.vips.is_empty() {
+            let init = InitArgs {
+                vips: self.vips,
+                vrid: None,
+                name: None,
+                kubernetes_port: self.kubernetes_port,
+                node: NodeOptions {
+                    overrides: self.overrides,
+                    config: None,
+                },
+            };
+
+            // A node that has lost its identity must not found a second cluster for the same VIP.
+            let host = Host::inspect(&[]);
+            init.check_vips_unused(&host)?;
+            return init.create_files(&host).map(drop);
+        }
+
+        let token = token.read()?.context("no join token was given")?;
+        if node_file != Path::new(NODE_FILE) {
+            return join_with_config(node_file, &token);
+        }
+
+        let host = Host::inspect(&token.addresses);
+        join_with_detection(&host, &self.overrides, &token).map(drop)
+    }
+}
+
+/// Whether `node_file` exists, and the node has an identity that its cluster has not refused.
+fn is_member(node_file: &Path) -> bool {
+    let Ok((node, _)) = hamesh_config::load_node_settings(node_file) else {
+        return false;
+    };
+
+    let is_refused = DataDir::new(&node.data_dir).read_refusal().is_some();
+    ensure_not_member(&node.data_dir).is_err() && !is_refused
 }
 
 /// Joins as a witness that has its own configuration file and systemd unit on this host.

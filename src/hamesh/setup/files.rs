@@ -79,7 +79,7 @@ impl NodeFile {
         })
     }
 
-    /// Loads the configuration again, and adds warnings about scripts that control keepalived.
+    /// Loads the configuration again, and adds warnings about scripts that would stop working.
     pub fn scan_scripts(&mut self) -> Result<()> {
         self.config = hamesh_config::load_for_migration(&self.path, self.draft.as_deref())?;
         Ok(())
@@ -168,8 +168,8 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
 /// Generates a `cluster.toml` in which every director can hold `vips`.
 ///
 /// A virtual router has one address family, so a mixed list becomes the two groups `main` and
-/// `main6`.
-pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>) -> String {
+/// `main6`. With `kubernetes_port`, each prefers the nodes whose API server is ready.
+pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>, kubernetes_port: Option<u16>) -> String {
     let (v4, v6): (Vec<&IpNet>, Vec<_>) = vips.iter().partition(|vip| vip.addr().is_ipv4());
     let families = [v4, v6]
         .into_iter()
@@ -186,6 +186,14 @@ pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>) -> String {
              vrid = {vrid}\n\
              addresses = {addresses}\n"
         );
+
+        // A weight instead of FAULT, because kubeadm needs the VIP before any API server is ready.
+        if let Some(port) = kubernetes_port {
+            text += &format!(
+                "track = [{{ check = {{ https = {{ path = \"/readyz\" }}, port = {port}, \
+                 interval = \"1s\", fall = 2 }}, weight = -60 }}]\n"
+            );
+        }
     }
 
     text
@@ -277,7 +285,7 @@ mod tests {
         };
         let files = [
             (NODE_FILE, node_toml(&node, VipSource::ClusterFile)),
-            (CLUSTER_FILE, cluster_toml(&nets(vips), vrid)),
+            (CLUSTER_FILE, cluster_toml(&nets(vips), vrid, Some(6443))),
         ];
         hamesh_config::load_from(MemoryFiles::from_iter(files), Path::new(NODE_FILE)).unwrap()
     }

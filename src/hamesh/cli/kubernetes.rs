@@ -1,0 +1,84 @@
+//! `hamesh static-pod`: prints the manifest that gives a Kubernetes control plane its VIP.
+
+use super::exit::Failure;
+use super::setup::parse_vip;
+use crate::setup::host::Overrides;
+use ipnet::IpNet;
+use std::path::PathBuf;
+
+/// The name under which `deploy/package/build` saves the image.
+const DEFAULT_IMAGE: &str = concat!("localhost/hamesh:", env!("CARGO_PKG_VERSION"));
+/// The directory of the host that the pod reads a token file from.
+const CONFIG_DIRECTORY: &str = "/etc/hamesh";
+
+#[derive(clap::Args)]
+#[command(after_help = "Examples:
+  hamesh static-pod --vip 192.0.2.10/24 > /etc/kubernetes/manifests/hamesh.yaml
+  hamesh static-pod --token-file /etc/hamesh/token > /etc/kubernetes/manifests/hamesh.yaml")]
+#[command(group = clap::ArgGroup::new("start").required(true))]
+pub struct StaticPodArgs {
+    /// On the first node: create a cluster for this address of the API.
+    #[arg(long, value_name = "IP/PREFIX", value_parser = parse_vip, group = "start")]
+    vip: Option<IpNet>,
+    /// The port of the API servers.
+    #[arg(long, default_value_t = 6443, conflicts_with = "token_file")]
+    port: u16,
+    /// On the other nodes: join with the token in this file, which must be in /etc/hamesh.
+    #[arg(long, value_name = "FILE", group = "start")]
+    token_file: Option<PathBuf>,
+    /// The container image.
+    #[arg(long, default_value = DEFAULT_IMAGE)]
+    image: String,
+    #[command(flatten)]
+    overrides: Overrides,
+}
+
+impl StaticPodArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        if let Some(file) = &self.token_file
+            && !file.starts_with(CONFIG_DIRECTORY)
+        {
+            let file = file.display();
+            return Err(
+                format!("the pod cannot read {file}. Move it to {CONFIG_DIRECTORY}").into(),
+            );
+        }
+
+        // JSON is valid YAML, and takes care of the quoting.
+        let manifest = include_str!("static_pod.yaml")
+            .replace("$IMAGE", &serde_json::to_string(&self.image)?)
+            .replace("$ARGS", &serde_json::to_string(&self.arguments())?);
+        print!("{manifest}");
+        Ok(())
+    }
+
+    /// The command line of the container.
+    fn arguments(&self) -> Vec<String> {
+        let Overrides {
+            node_name,
+            address,
+            interface,
+        } = self.overrides.clone();
+        let options = [
+            ("vip", self.vip.map(|vip| vip.to_string())),
+            ("kubernetes-port", self.vip.map(|_| self.port.to_string())),
+            (
+                "token-file",
+                self.token_file
+                    .as_ref()
+                    .map(|file| file.display().to_string()),
+            ),
+            ("node-name", node_name),
+            ("address", address.map(|address| address.to_string())),
+            ("interface", interface),
+        ];
+
+        let mut arguments = vec!["run".to_owned()];
+        for (option, value) in options {
+            if let Some(value) = value {
+                arguments.push(format!("--{option}={value}"));
+            }
+        }
+        arguments
+    }
+}
