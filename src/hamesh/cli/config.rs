@@ -3,8 +3,9 @@
 //! The subcommands that change the configuration of the cluster are in [`super::revisions`].
 
 use super::exit::Failure;
+use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
-use hamesh_config::{Config, Probe, ServiceConfig};
+use hamesh_config::{Config, ConvertOptions, Probe, ServiceConfig};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::admin::status::problem_kind::forwarding_problem;
@@ -37,7 +38,15 @@ pub enum ConfigCommand {
         /// The node that receives the file's priorities. Defaults to the short host name.
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
+        /// Keep the scripts that cannot run on this host, and that keepalived would ignore here.
+        #[arg(long)]
+        keep_scripts: bool,
     },
+    /// Print one cluster.toml for the keepalived.conf files of all directors, or switch to it.
+    #[command(after_help = "Examples:
+  hamesh config merge
+  hamesh config merge --install  # on each director")]
+    Merge(MergeArgs),
 }
 
 #[derive(clap::Args)]
@@ -55,11 +64,19 @@ impl ConfigCommand {
         match self {
             Self::Revision(command) => command.run()?,
             Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,
-            Self::Convert { input, node } => {
-                let converted =
-                    hamesh_config::convert(&input.file, node.as_deref(), input.id.as_deref())?;
-                print!("{converted}");
+            Self::Convert {
+                input,
+                node,
+                keep_scripts,
+            } => {
+                let options = ConvertOptions {
+                    node: node.as_deref(),
+                    config_id: input.id.as_deref(),
+                    keeps_scripts: keep_scripts,
+                };
+                print!("{}", hamesh_config::convert(&input.file, options)?);
             }
+            Self::Merge(args) => args.run()?,
         }
         Ok(())
     }
@@ -155,7 +172,7 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
 /// Returns the distinct reasons why the check scripts of `service` cannot run.
 fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
     let mut errors = BTreeSet::new();
-    for server in &service.servers {
+    for server in service.server_settings() {
         for check in server.checks.iter() {
             if let Probe::Script { command, .. } = &check.probe
                 && let Err(error) = check_runnable(command)

@@ -13,6 +13,7 @@ use hamesh_state::command::{
     Release, SessionId,
 };
 use hamesh_state::entry::{EntryPayload, LogEntry};
+use hamesh_state::pool::PoolChange;
 use hamesh_state::state::State;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -385,5 +386,27 @@ fn describe_command(state: &State, command: &Command) -> (&'static str, String) 
             };
             ("override", format!("{server} of {service} {effect}"))
         }
+        Command::ChangePool { service, change } => ("pool", describe_pool_change(service, change)),
+        Command::AddSealedKey(_) => (
+            "seal",
+            "the key for added servers was passed on to a new CA".to_owned(),
+        ),
+    }
+}
+
+fn describe_pool_change(service: &str, change: &PoolChange) -> String {
+    match change {
+        PoolChange::Add(server, _) => format!("{server} was added to {service}"),
+        PoolChange::Remove { server, .. } => format!("{server} was removed from {service}"),
+        PoolChange::Replace { servers, .. } => {
+            format!(
+                "the servers of {service} were replaced by {}",
+                servers.len()
+            )
+        }
+        PoolChange::Resolve { name, servers } => {
+            format!("{name} of {service} stands for {} servers", servers.len())
+        }
+        PoolChange::FinishDrain { server, .. } => format!("{server} of {service} has drained"),
     }
 }

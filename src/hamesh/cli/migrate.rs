@@ -13,6 +13,7 @@ use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
 use crate::setup::keepalived::Keepalived;
 use crate::setup::migration::{self, Departure, Record};
 use crate::setup::readiness::{Faults, election_time};
+use crate::setup::stand_in;
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
 use anyhow::{Context, ensure};
 use hamesh_config::{Config, NodeConfig};
@@ -39,7 +40,8 @@ const PLACEHOLDER_ADDRESS: SocketAddr =
   hamesh migrate              # on the first host; prints the command for the next
   hamesh migrate TOKEN --pair tie-breaker  # on the second of two hosts
   hamesh migrate TOKEN        # on any further host
-  hamesh migrate --rollback")]
+  hamesh migrate --rollback
+  hamesh migrate --finish     # before you uninstall keepalived")]
 pub struct MigrateArgs {
     #[command(flatten)]
     token: TokenOption,
@@ -49,6 +51,10 @@ pub struct MigrateArgs {
     /// Leave the cluster and return this host to keepalived.
     #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "pair", "Overrides"])]
     rollback: bool,
+    /// Stop keepalived.service from controlling hamesh, and mask it. keepalived can then be
+    /// uninstalled.
+    #[arg(long, exclusive = true)]
+    finish: bool,
     /// The display name of the cluster that the first host creates. Defaults to `hamesh`.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "join_token")]
     name: Option<String>,
@@ -68,6 +74,8 @@ impl MigrateArgs {
 
         if self.rollback {
             roll_back()
+        } else if self.finish {
+            retire_keepalived()
         } else {
             self.migrate()
         }
@@ -135,6 +143,10 @@ impl MigrateArgs {
         }
 
         HAMESH.start()?;
+        if KEEPALIVED.is_installed() {
+            stand_in::install()?;
+        }
+
         let status = provision::wait_until_ready(config, HAMESH, Faults::Allowed)?;
         self.finish(config, &status)
     }
@@ -168,6 +180,9 @@ impl MigrateArgs {
     /// Applies `--pair` on the running node, and prints the command for the next host.
     fn finish(&self, config: &Config, status: &Status) -> Result<(), Failure> {
         provision::print_ready(status);
+        if stand_in::is_installed() {
+            println!("{KEEPALIVED} now starts, stops and reloads this node");
+        }
         println!("`hamesh migrate --rollback` returns this host to keepalived");
 
         match self.pair {
@@ -445,6 +460,27 @@ fn defer_interruptions() -> nix::Result<()> {
     SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
 }
 
+/// Separates hamesh from keepalived's unit, whose stop would take the node out of service.
+fn retire_keepalived() -> Result<(), Failure> {
+    let node = super::stand_in::Node::load()?;
+    if Keepalived::find()?.pid.is_some() {
+        return Err("keepalived still runs on this host. Run `hamesh migrate` first".into());
+    }
+
+    stand_in::remove()?;
+    KEEPALIVED.mask()?;
+    node.set_in_service(true)?;
+
+    println!("{KEEPALIVED} is masked, and keepalived can be uninstalled");
+    if let Some(source) = files::configured_keepalived()? {
+        println!(
+            "warning: hamesh still reads {}. Keep that file, or run `hamesh config merge --install`",
+            source.path.display()
+        );
+    }
+    Ok(())
+}
+
 /// Hands over the VIPs if possible, leaves the cluster, and starts keepalived again.
 fn roll_back() -> Result<(), Failure> {
     let path = Path::new(NODE_FILE);
@@ -531,7 +567,7 @@ fn ensure_keepalived_installed() -> Result<(), Failure> {
     if !KEEPALIVED.is_installed() || !keepalived_file.exists() {
         let file = keepalived_file.display();
         return Err(format!(
-            "a rollback needs {KEEPALIVED} and {file}. Restore them; nothing was changed"
+            "a rollback needs {KEEPALIVED} and {file}. Restore or unmask them; nothing was changed"
         )
         .into());
     }

@@ -13,7 +13,9 @@ mod exit;
 mod explain;
 mod generate;
 mod guard;
+mod kubernetes;
 mod log;
+mod merge;
 mod migrate;
 mod node;
 mod options;
@@ -25,6 +27,8 @@ mod revisions;
 mod rotate;
 mod service;
 mod setup;
+mod snmp;
+mod stand_in;
 mod status;
 mod table;
 mod token;
@@ -64,11 +68,20 @@ enum Command {
     /// Run the daemon and its supervisor in the foreground.
     #[command(after_help = "Examples:
   hamesh run
-  hamesh run --config ./hamesh.toml --no-ipvs")]
+  hamesh run --config ./hamesh.toml --no-ipvs
+  hamesh run --token-file /etc/hamesh/token  # in a container")]
     Run(RunArgs),
     /// The child process of `hamesh run`.
     #[command(hide = true)]
     Daemon(IpvsOption),
+    /// The commands behind keepalived.service on a migrated host.
+    #[command(subcommand, hide = true, name = supervisor::STAND_IN_COMMAND)]
+    StandIn(stand_in::StandInCommand),
+    /// Print a static pod that gives a Kubernetes control plane its VIP.
+    StaticPod(kubernetes::StaticPodArgs),
+    /// Serve the states of KEEPALIVED-MIB to snmpd, which runs this for `pass_persist`.
+    #[command(after_help = "Examples:\n  hamesh snmp --socket /run/hamesh/hamesh.sock")]
+    Snmp(options::DaemonOptions),
     /// Run the daemon in guard mode, to fence an unmodified keepalived.
     ///
     /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their
@@ -190,6 +203,8 @@ struct RunArgs {
     config: options::ConfigOption,
     #[command(flatten)]
     ipvs: IpvsOption,
+    #[command(flatten)]
+    first_start: setup::FirstStart,
 }
 
 #[derive(clap::Args)]
@@ -227,10 +242,14 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Migrate(args) => args.run()?,
         Command::Pair(args) => args.run()?,
         Command::Run(args) => {
+            args.first_start.set_up(&args.config.path)?;
             return supervisor::run(&args.config.path, args.ipvs.mode())
                 .map_err(exit::Failure::from_daemon);
         }
         Command::Daemon(ipvs) => daemon::run(ipvs.mode()).map_err(exit::Failure::from_daemon)?,
+        Command::StandIn(command) => command.run()?,
+        Command::StaticPod(args) => args.run()?,
+        Command::Snmp(daemon) => snmp::run(&daemon)?,
         Command::Guard(args) => return args.run(),
         Command::Events(args) => args.run()?,
         Command::Status(args) => return args.run(),

@@ -1,10 +1,10 @@
-//! `hamesh service`: shows the virtual services, and overrides the settings of their real servers.
+//! `hamesh service`: shows the virtual services, and changes their real servers.
 
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::table::{new_table, or_dash, yes_no};
 use hamesh_model::ipvs::{MAX_WEIGHT, Traffic};
-use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::api::command::{AdminCommand, PoolServer};
 use hamesh_node::admin::api::error::NotFound;
 use hamesh_node::checks::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
 use hamesh_state::command::RealServerOverride;
@@ -25,6 +25,21 @@ pub enum ServiceCommand {
         #[command(flatten)]
         options: QueryOptions,
     },
+    /// Add a server on all directors. It gets the checks and settings of the service.
+    #[command(after_help = "Examples:
+  hamesh service add web 10.0.5.14:80
+  hamesh service add web 10.0.5.15:80 --weight 5")]
+    Add {
+        #[command(flatten)]
+        server: ServerArgs,
+        /// Defaults to the weight of the service.
+        #[arg(long, value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_WEIGHT)))]
+        weight: Option<u32>,
+    },
+    /// Remove a server on all directors. Its connections may finish within the service's
+    /// `drain_timeout`, or else five minutes.
+    #[command(after_help = "Examples:\n  hamesh service remove web 10.0.5.11:80")]
+    Remove(ServerArgs),
     /// Override the weight of a server.
     #[command(after_help = "Examples:\n  hamesh service weight web 10.0.5.11:80 5")]
     Weight {
@@ -38,7 +53,7 @@ pub enum ServiceCommand {
     /// `drain_timeout`.
     #[command(after_help = "Examples:\n  hamesh service drain web 10.0.5.11:80")]
     Drain(ServerArgs),
-    /// Remove a server from the pool immediately.
+    /// Take a server out of the pool immediately, until `enable`.
     #[command(after_help = "Examples:\n  hamesh service disable web 10.0.5.11:80")]
     Disable(ServerArgs),
     /// Undo `weight`, `drain` or `disable`.
@@ -58,21 +73,45 @@ pub struct ServerArgs {
 
 impl ServiceCommand {
     pub fn run(self) -> Result<(), Failure> {
-        let (target, setting) = match self {
-            Self::List(options) => return list(&options),
-            Self::Show { name, options } => return show(&name, &options),
-            Self::Weight { server, weight } => (server, Some(RealServerOverride::Weight(weight))),
-            Self::Drain(server) => (server, Some(RealServerOverride::Drain)),
-            Self::Disable(server) => (server, Some(RealServerOverride::Disable)),
-            Self::Enable(server) => (server, None),
-        };
+        match self {
+            Self::List(options) => list(&options),
+            Self::Show { name, options } => show(&name, &options),
+            Self::Add { server, weight } => server.add(weight),
+            Self::Remove(server) => server.remove(),
+            Self::Weight { server, weight } => {
+                server.set_override(Some(RealServerOverride::Weight(weight)))
+            }
+            Self::Drain(server) => server.set_override(Some(RealServerOverride::Drain)),
+            Self::Disable(server) => server.set_override(Some(RealServerOverride::Disable)),
+            Self::Enable(server) => server.set_override(None),
+        }
+    }
+}
 
-        let client = target.daemon.client()?;
-        client.execute(&AdminCommand::OverrideServer {
-            service: target.service,
-            server: target.server,
-            setting,
+impl ServerArgs {
+    fn add(self, weight: Option<u32>) -> Result<(), Failure> {
+        let address = self.server;
+        self.daemon.client()?.execute(&AdminCommand::AddServer {
+            service: self.service,
+            server: PoolServer { address, weight },
         })
+    }
+
+    fn remove(self) -> Result<(), Failure> {
+        self.daemon.client()?.execute(&AdminCommand::RemoveServer {
+            service: self.service,
+            server: self.server,
+        })
+    }
+
+    fn set_override(self, setting: Option<RealServerOverride>) -> Result<(), Failure> {
+        self.daemon
+            .client()?
+            .execute(&AdminCommand::OverrideServer {
+                service: self.service,
+                server: self.server,
+                setting,
+            })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::setup::keepalived::Keepalived;
+use crate::setup::stand_in;
 use crate::setup::systemd::KEEPALIVED;
 use hamesh_config::Config;
 use hamesh_gate::Gate;
@@ -273,6 +274,7 @@ fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
     }
 
     if running.is_empty()
+        && !stand_in::is_installed()
         && KEEPALIVED.is_installed()
         && KEEPALIVED.is_enabled()
         && let Ok(stopped) = Keepalived::find()

@@ -74,7 +74,7 @@ fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
             ScriptOrigin::Tracked(name) => format!("track_script.{name}"),
             // This node never runs the scripts of an instance for which it has no priority.
             ScriptOrigin::Instance(name) if config.local_instance(name).is_none() => continue,
-            ScriptOrigin::Instance(name) => format!("vip.{name}"),
+            ScriptOrigin::Instance(name) | ScriptOrigin::Resource(name) => format!("vip.{name}"),
             ScriptOrigin::SyncGroup(name) => format!("sync.{name}"),
             ScriptOrigin::Service(name) => format!("service.{name}"),
             ScriptOrigin::Lifecycle | ScriptOrigin::FifoReader => "notify".to_owned(),

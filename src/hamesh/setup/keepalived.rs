@@ -1,8 +1,9 @@
 //! Finds the keepalived on this host, and the options that it runs with.
 
 use anyhow::{Result, bail};
+use hamesh_kernel::process::network_namespace;
+use hamesh_node::process::supervisor::STAND_IN_COMMAND;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The default file of the distributions' packages, and that of a build from source.
@@ -65,13 +66,7 @@ impl Keepalived {
 
     /// Lists the running daemons in the network namespace of the calling thread.
     pub fn running_in_this_namespace() -> Vec<Self> {
-        // The files in /proc/PID/net have one inode per namespace, and unlike /proc/PID/ns/net they
-        // need no privileges.
-        let namespace = |process: &str| {
-            fs::metadata(format!("/proc/{process}/net/dev"))
-                .ok()
-                .map(|file| file.ino())
-        };
+        let namespace = |process: &str| network_namespace(&Path::new("/proc").join(process));
 
         let mut processes = main_processes();
         processes.retain(|process| namespace(&process.pid.to_string()) == namespace("thread-self"));
@@ -214,7 +209,10 @@ fn read_keepalived_process(entry: &fs::DirEntry) -> Option<Process> {
         .split_terminator('\0')
         .map(str::to_owned)
         .collect();
-    if Path::new(arguments.first()?).file_name()? != "keepalived" {
+    let is_stand_in = arguments
+        .get(1)
+        .is_some_and(|word| word == STAND_IN_COMMAND);
+    if Path::new(arguments.first()?).file_name()? != "keepalived" || is_stand_in {
         return None;
     }
 

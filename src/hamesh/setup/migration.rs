@@ -8,6 +8,7 @@
 use super::files::{self, NODE_FILE};
 use super::keepalived::Keepalived;
 use super::readiness::election_time;
+use super::stand_in;
 use super::systemd::{HAMESH, KEEPALIVED};
 use anyhow::{Context, Result};
 use hamesh_config::{Config, Diagnostic, NodeConfig};
@@ -61,10 +62,7 @@ pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> 
     let mut reasons = Vec::new();
 
     if config.warnings.iter().any(Diagnostic::blocks_migration) {
-        reasons.push(
-            "a script controls keepalived and would stop working under hamesh. Replace the line \
-             as shown above, and reload keepalived",
-        );
+        reasons.push("a script would stop working under hamesh. Change it as shown above");
     }
     if config.node.guard {
         reasons.push(
@@ -162,9 +160,9 @@ pub fn switch_to_hamesh(keepalived: &Keepalived, config: &Config) -> Result<()> 
     HAMESH.start()
 }
 
-/// Makes hamesh start at boot instead of keepalived.
+/// Makes hamesh start at boot, and puts it behind keepalived's unit.
 pub fn commit() -> Result<()> {
-    KEEPALIVED.set_enabled(false)?;
+    stand_in::install()?;
     HAMESH.set_enabled(true)
 }
 
@@ -183,6 +181,7 @@ pub struct Departure {
 /// member's address.
 pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Departure> {
     HAMESH.set_enabled(false)?;
+    stand_in::remove()?;
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;
 
     let data_dir = DataDir::new(&node.data_dir);

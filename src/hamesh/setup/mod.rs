@@ -8,5 +8,6 @@ pub mod lan;
 pub mod migration;
 pub mod power_fencing;
 pub mod readiness;
+pub mod stand_in;
 pub mod systemd;
 pub mod witness;

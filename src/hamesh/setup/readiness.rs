@@ -20,11 +20,7 @@ pub enum Faults {
 /// Returns the time after which a VRRP daemon that has just started has run its scripts and
 /// finished its elections.
 pub fn election_time(config: &Config) -> Duration {
-    let scripts = config.scripts.values().map(|script| {
-        // A script that starts as failed needs `rise` successes.
-        let runs = if script.init_fail { script.rise } else { 1 };
-        script.interval * runs
-    });
+    let scripts = config.scripts.values().map(|script| script.interval);
     let election = |instance: &InstanceConfig| {
         // One more interval covers Skew_Time.
         instance.timing.startup_delay

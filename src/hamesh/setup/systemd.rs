@@ -42,6 +42,22 @@ impl Unit<'_> {
         (pid != 0).then_some(pid)
     }
 
+    /// Whether the unit neither runs nor is about to.
+    pub fn is_stopped(self) -> bool {
+        self.property("ActiveState")
+            .is_ok_and(|state| state == "inactive" || state == "failed")
+    }
+
+    /// Prevents any start of the unit.
+    pub fn mask(self) -> Result<()> {
+        systemctl(&["mask", self.0]).map(drop)
+    }
+
+    /// Requests a start of the unit, without waiting for it.
+    pub fn start_later(self) -> Result<()> {
+        systemctl(&["start", "--no-block", self.0]).map(drop)
+    }
+
     /// Sets whether the unit starts at boot.
     pub fn set_enabled(self, enabled: bool) -> Result<()> {
         let verb = if enabled { "enable" } else { "disable" };
@@ -96,6 +112,11 @@ pub fn apply_role(role: Role) -> Result<()> {
     };
     changed.with_context(|| format!("cannot change {}", link.display()))?;
 
+    reload_units()
+}
+
+/// Makes systemd read the unit files again.
+pub fn reload_units() -> Result<()> {
     systemctl(&["daemon-reload"]).map(drop)
 }
 

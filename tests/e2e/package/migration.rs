@@ -13,7 +13,7 @@ use std::time::Instant;
 /// The client sends 50 requests per second. Skew_Time is below 1 s, and every VRRP timeout is above
 /// it.
 const MAX_UNANSWERED_REQUESTS: u64 = 50;
-const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";
+pub const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";
 const ROLLBACK: &str = "hamesh migrate --rollback";
 
 pub fn cases() -> Vec<TestCase> {
@@ -40,7 +40,7 @@ pub fn cases() -> Vec<TestCase> {
         .into()
 }
 
-fn keepalived_conf(election: &str) -> String {
+pub fn keepalived_conf(election: &str) -> String {
     format!(
         r#"vrrp_script chk_haproxy {{
     script "/usr/local/bin/check-haproxy"
@@ -66,7 +66,7 @@ vrrp_instance VI_1 {{
     )
 }
 
-fn write_check(node: &Container, body: &str) -> Result<()> {
+pub fn write_check(node: &Container, body: &str) -> Result<()> {
     node.write(
         "/usr/local/bin/check-haproxy",
         format!("#!/bin/sh\n{body}\n"),
@@ -90,7 +90,7 @@ fn start_services(node: &Container) -> Result<()> {
 }
 
 /// Starts a pair in which lb1 is MASTER, and a client.
-fn start_pair(lab: &Fixture, pair: [(&Container, &str); 2]) -> Result<TcpClient> {
+pub fn start_pair(lab: &Fixture, pair: [(&Container, &str); 2]) -> Result<TcpClient> {
     let client = TcpClient::http(lab.client(), (VIP, 80).into(), "/")?;
     for (node, conf) in pair {
         node.write(KEEPALIVED_CONF, conf)?;
@@ -105,7 +105,7 @@ fn start_pair(lab: &Fixture, pair: [(&Container, &str); 2]) -> Result<TcpClient>
 
 /// Runs `step`, and requires that requests succeed throughout and that `server` answers them
 /// afterwards.
-fn under_traffic<T>(
+pub fn under_traffic<T>(
     client: &TcpClient,
     label: &str,
     server: &str,
@@ -124,7 +124,7 @@ fn under_traffic<T>(
 }
 
 /// Requires the state of `unit` and its enablement, such as `active enabled`.
-fn ensure_unit(node: &Container, unit: &str, expected: &str) -> Result<()> {
+pub fn ensure_unit(node: &Container, unit: &str, expected: &str) -> Result<()> {
     let state = node.bash(&format!(
         "echo $(systemctl is-active {unit}) $(systemctl show {unit} -P UnitFileState)"
     ))?;
@@ -140,6 +140,7 @@ fn ensure_only_keepalived(node: &Container, enablement: &str) -> Result<()> {
     ensure_unit(node, "keepalived", &format!("active {enablement}"))?;
     let remains = node.bash(
         "nft list tables | grep hamesh || true; ip address | grep 'proto 0x70' || true; ls /etc/hamesh
+         find /etc/systemd/system -name zz-hamesh.conf -o -name keepalived.conf
          find /var/lib -path /var/lib/hamesh/node.toml -maxdepth 2
          systemctl is-active --quiet hamesh && echo active; systemctl is-enabled --quiet hamesh && echo enabled; true",
     )?;
@@ -186,7 +187,7 @@ fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
         ensure_exit(&lb1, &migrate, 0, &["has been migrated"])
     })?;
     for node in [&lb1, &lb2] {
-        ensure_unit(node, "keepalived", "inactive disabled")?;
+        ensure_unit(node, "keepalived", "active enabled")?;
         ensure_unit(node, "hamesh", "active enabled")?;
     }
 
@@ -273,19 +274,12 @@ fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
 
     let keepalived_pid = || lb1.bash("systemctl show keepalived --property MainPID");
     let before = keepalived_pid()?;
-    write_check(
-        &lb1,
-        "pidof haproxy > /dev/null || systemctl stop keepalived",
-    )?;
+    write_check(&lb1, "pidof keepalived > /dev/null || /usr/sbin/keepalived")?;
     ensure_exit(
         &lb1,
         &migrate,
         7,
-        &[
-            "systemctl stop keepalived",
-            "track_file",
-            "nothing was changed",
-        ],
+        &["runs keepalived itself", "nothing was changed"],
     )?;
     // This check succeeds only under keepalived.
     write_check(&lb1, "grep -q keepalived /proc/self/cgroup")?;
@@ -350,7 +344,7 @@ fn interrupted_migration_and_crash_are_recovered(lab: &Fixture) -> Result<()> {
             &["already a member", "lb1 is ready"],
         )
     })?;
-    ensure_unit(&lb1, "keepalived", "inactive disabled")?;
+    ensure_unit(&lb1, "keepalived", "active enabled")?;
 
     lb1.write(
         "/run/systemd/system/hamesh.service.d/crash.conf",

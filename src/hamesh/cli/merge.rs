@@ -1,0 +1,146 @@
+//! `hamesh config merge`: turns the directors' keepalived.conf files into one cluster.toml.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use super::options::ConfigOption;
+use crate::setup::files;
+use anyhow::Context;
+use hamesh_config::{Config, Merged};
+use hamesh_kernel::files::write_atomically;
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::api::revisions::MemberConfigs;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use toml_edit::DocumentMut;
+
+/// The name of the new file, which is placed beside `hamesh.toml`.
+const CLUSTER_FILE_NAME: &str = "cluster.toml";
+const SECRET_MODE: u32 = 0o600;
+
+#[derive(clap::Args)]
+pub struct MergeArgs {
+    /// Make this director use the result, while its VIPs stay up. An existing cluster.toml is used
+    /// as it is. Repeat this on each director.
+    #[arg(long)]
+    install: bool,
+    #[command(flatten)]
+    config: ConfigOption,
+}
+
+impl MergeArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let client = self.config.client()?;
+        if self.install {
+            return install(&client, &self.config.path);
+        }
+
+        let merged = fetch_merged(&client)?;
+        print!("{}", merged.text);
+        for difference in merged.differences {
+            eprintln!("warning: {difference}");
+        }
+        Ok(())
+    }
+}
+
+/// Merges the configurations that the directors run. If one of them has already switched to a
+/// `cluster.toml`, that file is the result.
+fn fetch_merged(client: &Client) -> Result<Merged, Failure> {
+    let members: MemberConfigs = client.get("/v1/config/members")?;
+    match members.cluster_files.into_values().next() {
+        Some(text) => Ok(Merged {
+            text,
+            differences: Vec::new(),
+        }),
+        None => Ok(hamesh_config::merge(&members.conversions)?),
+    }
+}
+
+/// Switches the node with the file `node_file` from its keepalived.conf to a `cluster.toml`.
+fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
+    let config = hamesh_config::load(node_file)?;
+    let cluster_file = node_file.with_file_name(CLUSTER_FILE_NAME);
+    if !config.uses_keepalived_conf {
+        println!("this node does not use a keepalived.conf; nothing was changed");
+        return Ok(());
+    }
+    ensure_convertible(&config)?;
+
+    let is_new = !cluster_file.exists();
+    if is_new {
+        let merged = fetch_merged(client)?;
+        ensure_no_differences(&merged, &cluster_file)?;
+        files::write(&cluster_file, &merged.text)?;
+    }
+    for (name, secret) in hamesh_config::secret_files(&config) {
+        write_atomically(&node_file.with_file_name(name), &secret, SECRET_MODE)?;
+    }
+
+    let original = fs::read_to_string(node_file)
+        .with_context(|| format!("cannot read {}", node_file.display()))?;
+    rewrite(node_file, &use_cluster_file(&original)?)?;
+    if let Err(failure) = client.execute(&AdminCommand::Reload) {
+        rewrite(node_file, &original)?;
+        // This clears the warning about the rejected reload.
+        client.call(&AdminCommand::Reload).ok();
+        return Err(failure.with_advice(&format!(
+            "This node still uses keepalived.conf. Correct {}, and run the command again",
+            cluster_file.display()
+        )));
+    }
+
+    println!(
+        "this node now uses {}, and no longer reads keepalived.conf",
+        cluster_file.display()
+    );
+    println!("Once all directors do, change it with `hamesh config apply`.");
+    Ok(())
+}
+
+fn ensure_convertible(config: &Config) -> Result<(), Failure> {
+    let obstacle = if config.node.guard {
+        "it runs in guard mode"
+    } else if config.cluster_file.is_some() {
+        "it has a cluster.toml too. Add the output of `hamesh config merge` to that file"
+    } else if config.net_namespace.is_some() {
+        "cluster.toml has no `net_namespace`. Set NetworkNamespacePath= in the unit instead"
+    } else {
+        return Ok(());
+    };
+
+    let message = format!("cannot switch this node, because {obstacle}");
+    Err(Failure::new(ErrorCode::Refused, message))
+}
+
+fn ensure_no_differences(merged: &Merged, cluster_file: &Path) -> Result<(), Failure> {
+    if merged.differences.is_empty() {
+        return Ok(());
+    }
+
+    let message = format!(
+        "the directors' files differ, and nothing was changed:\n  {}\nRun `hamesh config merge > \
+         {}`, edit that file, and run this command again",
+        merged.differences.join("\n  "),
+        cluster_file.display()
+    );
+    Err(Failure::new(ErrorCode::Refused, message))
+}
+
+/// Returns the `text` of a `hamesh.toml` with `cluster` in place of the keys for keepalived.
+fn use_cluster_file(text: &str) -> anyhow::Result<String> {
+    let mut document: DocumentMut = text.parse()?;
+    let node = document["node"].as_table_like_mut();
+    let node = node.context("hamesh.toml has no [node] section")?;
+
+    node.remove("keepalived_config");
+    node.remove("keepalived_id");
+    node.insert("cluster", toml_edit::value(CLUSTER_FILE_NAME));
+    Ok(document.to_string())
+}
+
+/// Replaces the contents of the file at `path`, and keeps its mode.
+fn rewrite(path: &Path, text: &str) -> anyhow::Result<()> {
+    let mode = fs::metadata(path)?.permissions().mode();
+    Ok(write_atomically(path, text.as_bytes(), mode)?)
+}

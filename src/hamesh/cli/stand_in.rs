@@ -1,0 +1,132 @@
+//! `hamesh stand-in`: the commands behind `keepalived.service` on a migrated host.
+//!
+//! The unit is active exactly while this node is in service. Its main process only represents the
+//! daemon, which keeps running and voting while the unit is stopped. A marker in the data directory
+//! carries that state across restarts of hamesh.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use crate::setup::files::{self, NODE_FILE};
+use crate::setup::systemd::{HAMESH, KEEPALIVED};
+use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::process::daemon::data_dir::DataDir;
+use nix::sys::signal::{SigSet, Signal};
+use sd_notify::NotifyState;
+use std::path::Path;
+use std::time::Duration;
+use std::{env, fs, process, thread};
+
+const PID_FILE: &str = "/run/keepalived.pid";
+/// How often the main process checks that hamesh still runs.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The unit's exit code if hamesh is gone. Only this end of the unit leaves the node in service.
+const HAMESH_GONE: ErrorCode = ErrorCode::DaemonUnreachable;
+
+#[derive(clap::Subcommand)]
+pub enum StandInCommand {
+    /// The main process: loads the configuration, and puts the node into service.
+    Run,
+    /// Takes the node out of service after the main process has ended.
+    Stopped,
+    /// Starts the unit after hamesh has started, unless the node is out of service.
+    Resume,
+}
+
+impl StandInCommand {
+    pub fn run(self) -> Result<(), Failure> {
+        let node = Node::load()?;
+        match self {
+            Self::Run => run(&node),
+            Self::Stopped => on_stopped(&node),
+            Self::Resume if node.data_dir.is_in_service() => Ok(KEEPALIVED.start_later()?),
+            Self::Resume => Ok(()),
+        }
+    }
+}
+
+/// The local node.
+pub struct Node {
+    client: Client,
+    data_dir: DataDir,
+}
+
+impl Node {
+    pub fn load() -> Result<Self, Failure> {
+        let (node, admin) = hamesh_config::load_node_settings(NODE_FILE.as_ref())?;
+        Ok(Self {
+            client: Client::new(admin.socket).wait_for_startup(),
+            data_dir: DataDir::new(&node.data_dir),
+        })
+    }
+
+    /// Changes the state of the running daemon, if there is one, and of the next ones.
+    pub fn set_in_service(&self, in_service: bool) -> Result<(), Failure> {
+        let command = AdminCommand::SetInService { in_service };
+        let first_attempt = self.client.execute(&command);
+        self.data_dir.set_in_service(in_service)?;
+
+        // A daemon that was just starting may have read the previous marker.
+        let result = first_attempt.or_else(|_| self.client.execute(&command));
+        match result {
+            Err(failure) if failure.code() == HAMESH_GONE && HAMESH.is_stopped() => Ok(()),
+            result => result,
+        }
+    }
+}
+
+/// Represents the daemon until a signal ends this process, or until hamesh has stopped.
+fn run(node: &Node) -> Result<(), Failure> {
+    // The thread for the signals must inherit this mask.
+    let signals = SigSet::from_iter([Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2]);
+    signals.thread_block()?;
+    rustix::thread::set_name(c"keepalived")?;
+
+    node.client.execute(&AdminCommand::Reload)?;
+    node.set_in_service(true)?;
+    files::write(PID_FILE.as_ref(), &format!("{}\n", process::id()))?;
+    sd_notify::notify(&[NotifyState::Ready])?;
+
+    thread::spawn(move || handle_signals(signals));
+    wait_until_hamesh_stops();
+    Err(Failure::new(HAMESH_GONE, "hamesh.service has stopped"))
+}
+
+fn handle_signals(signals: SigSet) {
+    while let Ok(signal) = signals.wait() {
+        if signal != Signal::SIGHUP {
+            eprintln!("hamesh writes no state dump; use `hamesh status --json`");
+            continue;
+        }
+
+        let reload = Node::load().and_then(|node| node.client.execute(&AdminCommand::Reload));
+        if let Err(failure) = reload {
+            failure.report();
+        }
+    }
+}
+
+/// Returns once `hamesh.service` is inactive. A crash or a restart of it does not count.
+fn wait_until_hamesh_stops() {
+    while !HAMESH.is_stopped() {
+        thread::sleep(POLL_INTERVAL);
+
+        if let Some(pid) = HAMESH.main_pid() {
+            let process = Path::new("/proc").join(pid.to_string());
+            while process.exists() {
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
+    }
+}
+
+fn on_stopped(node: &Node) -> Result<(), Failure> {
+    fs::remove_file(PID_FILE).ok();
+
+    // systemd passes the exit code, or the name of a signal; see systemd.exec(5).
+    let status = env::var("EXIT_STATUS").unwrap_or_default();
+    if status.parse() == Ok(HAMESH_GONE as u8) {
+        return Ok(());
+    }
+
+    node.set_in_service(false)
+}

@@ -1,0 +1,55 @@
+//! The systemd drop-ins that make `keepalived.service` control hamesh.
+//!
+//! [`crate::cli`] has the commands that they run.
+
+use super::files;
+use super::systemd::{self, KEEPALIVED};
+use anyhow::{Context, Result};
+use std::path::Path;
+use std::{fs, io};
+
+/// The name sorts last, so that the drop-in overrides those of the site.
+const KEEPALIVED_DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/zz-hamesh.conf";
+const HAMESH_DROP_IN: &str = "/etc/systemd/system/hamesh.service.d/keepalived.conf";
+const HAMESH_SETTINGS: &str = "\
+# Starts keepalived.service again after hamesh has been stopped. See the drop-in of that unit.
+[Service]
+ExecStartPost=-+/usr/bin/hamesh stand-in resume
+";
+
+/// Whether `keepalived.service` controls hamesh instead of running keepalived.
+pub fn is_installed() -> bool {
+    Path::new(KEEPALIVED_DROP_IN).exists()
+}
+
+/// Installs the drop-ins, and starts the unit. keepalived must not be running.
+pub fn install() -> Result<()> {
+    files::write(KEEPALIVED_DROP_IN.as_ref(), include_str!("stand_in.conf"))?;
+    files::write(HAMESH_DROP_IN.as_ref(), HAMESH_SETTINGS)?;
+    systemd::reload_units()?;
+
+    // A stop of the machine takes the node out of service, so the unit must start at boot.
+    KEEPALIVED.set_enabled(true)?;
+    KEEPALIVED.start()
+}
+
+/// Removes the drop-ins, and leaves the unit stopped and disabled. A node that is in service stays
+/// so.
+pub fn remove() -> Result<()> {
+    if !is_installed() {
+        return Ok(());
+    }
+
+    // Without the drop-in, the next boot would otherwise start keepalived itself.
+    KEEPALIVED.set_enabled(false)?;
+    for path in [HAMESH_DROP_IN, KEEPALIVED_DROP_IN] {
+        match fs::remove_file(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result.with_context(|| format!("cannot remove {path}"))?,
+        }
+    }
+
+    // After the reload, the stop no longer runs the command that takes the node out of service.
+    systemd::reload_units()?;
+    KEEPALIVED.stop()
+}

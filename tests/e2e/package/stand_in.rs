@@ -1,0 +1,312 @@
+//! A migrated pair with the tools that surround keepalived: its unit, a role, a check script and
+//! snmpd.
+
+use super::fixture::{Fixture, case};
+use super::migration::{
+    KEEPALIVED_CONF, ensure_unit, keepalived_conf, start_pair, under_traffic, write_check,
+};
+use super::setup::{ensure_exit, next_command};
+use crate::harness::TestCase;
+use crate::testbed::ensure_contains;
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::container::Container;
+use hamesh_lab::tcp_client::TcpClient;
+use hamesh_lab::wait::wait_for;
+
+/// The usual shape of a public role: write the file, and restart the unit if that has changed it.
+const ROLE: &str = "
+- hosts: localhost
+  gather_facts: false
+  tasks:
+    - ansible.builtin.copy:
+        src: /root/new.conf
+        dest: /etc/keepalived/keepalived.conf
+        validate: keepalived --config-test --use-file %s
+      notify: restart keepalived
+    - ansible.builtin.systemd: { name: keepalived, state: started, enabled: true }
+  handlers:
+    - name: restart keepalived
+      ansible.builtin.systemd: { name: keepalived, state: restarted }
+";
+const SNMPD_CONF: &str = "agentaddress 127.0.0.1\nrocommunity public 127.0.0.1\n";
+const SNMP_INSTANCES: &str = "
+vrrp_sync_group pair {
+    group {
+        second
+        first
+    }
+}
+vrrp_instance second {
+    interface eth0
+    virtual_router_id 52
+    virtual_ipaddress {
+        10.77.0.101/24
+    }
+}
+vrrp_instance first {
+    interface eth0
+    virtual_router_id 53
+    virtual_ipaddress {
+        10.77.0.102/24
+    }
+}
+";
+
+pub fn cases() -> Vec<TestCase> {
+    let pair_programs = ["keepalived", "haproxy", "nft"];
+    vec![
+        case(
+            "keepalived_unit_controls_a_migrated_node",
+            unit_controls_node,
+        )
+        .needs(&pair_programs),
+        case("unchanged_role_and_check_script_work", role_and_script_work)
+            .needs(&pair_programs)
+            .needs(&["ansible-playbook"]),
+        case("members_files_are_merged_under_traffic", files_are_merged).needs(&pair_programs),
+        case("snmpwalk_shows_the_states_of_keepalived", snmpwalk_matches).needs(&[
+            "keepalived",
+            "snmpd",
+            "snmpwalk",
+        ]),
+    ]
+}
+
+/// A pair that has been migrated and has a witness. lb1 holds the VIP.
+struct Site {
+    lb1: Container,
+    lb2: Container,
+    _witness: Container,
+    client: TcpClient,
+}
+
+impl Site {
+    /// `elections` are the lines in which the two files differ.
+    fn migrate(lab: &Fixture, elections: [&str; 2]) -> Result<Self> {
+        let [lb1, lb2, witness] = lab.install(["lb1", "lb2", "witness"])?;
+        let [master, backup] = elections.map(keepalived_conf);
+        let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
+
+        let migrate = next_command(&lb2, "hamesh migrate")?;
+        let output = lb1.bash(&format!("{migrate} --pair witness"))?;
+        let join = output.lines().find(|line| line.contains("hamesh join "));
+        witness.bash(join.context("no command for the witness")?)?;
+        lb1.bash("hamesh status --wait=50s --check")?;
+        client.wait_reply_from("lb1")?;
+
+        Ok(Self {
+            lb1,
+            lb2,
+            _witness: witness,
+            client,
+        })
+    }
+}
+
+fn wait_output(node: &Container, script: &str, phrases: &[&str]) -> Result<()> {
+    wait_for(&format!("`{script}` on {}", node.name()), || {
+        ensure_contains(&node.try_bash(script)?.stdout, phrases)
+    })
+}
+
+fn wait_unit(node: &Container, expected: &str) -> Result<()> {
+    wait_for(&format!("keepalived.service to be {expected}"), || {
+        ensure_unit(node, "keepalived", expected)
+    })
+}
+
+fn unit_controls_node(lab: &Fixture) -> Result<()> {
+    let mut site = Site::migrate(lab, ["priority 150", "priority 100"])?;
+    let Site {
+        lb1, lb2, client, ..
+    } = &mut site;
+
+    under_traffic(client, "stop the unit", "lb2", || {
+        lb1.bash("systemctl stop keepalived")
+    })?;
+    ensure_unit(lb1, "keepalived", "inactive enabled")?;
+    wait_output(lb2, "hamesh status", &["keepalived.service is stopped"])?;
+
+    // The node keeps its vote, and a restart of hamesh does not put it back into service.
+    lb1.bash("systemctl restart hamesh")?;
+    wait_output(lb1, "hamesh status", &["keepalived.service is stopped"])?;
+    ensure_unit(lb1, "keepalived", "inactive enabled")?;
+    let nodes = lb2.status()?.nodes;
+    ensure!(nodes.iter().all(|node| node.voter), "{nodes:?}");
+
+    // As with keepalived, a broken file prevents a start, but does not end a running service.
+    let conf = lb1.read(KEEPALIVED_CONF)?;
+    let broken = conf.replace("virtual_router_id 51", "");
+    lb1.write(KEEPALIVED_CONF, &broken)?;
+    ensure_exit(lb1, "systemctl start keepalived", 1, &[])?;
+    lb1.write(KEEPALIVED_CONF, &conf)?;
+    under_traffic(client, "start the unit", "lb1", || {
+        lb1.bash("systemctl start keepalived")
+    })?;
+    lb1.write(KEEPALIVED_CONF, &broken)?;
+    ensure_exit(lb1, "systemctl reload keepalived", 1, &[])?;
+    ensure_unit(lb1, "keepalived", "active enabled")?;
+
+    for (priority, reload) in [
+        ("151", "systemctl reload keepalived"),
+        ("152", "kill -HUP $(cat /run/keepalived.pid)"),
+    ] {
+        lb1.write(KEEPALIVED_CONF, conf.replace("150", priority))?;
+        lb1.bash(reload)?;
+        wait_output(lb1, "hamesh status", &[&format!("lb1 {priority}")])?;
+    }
+
+    // The unit follows hamesh, and both return after a reboot.
+    lb1.bash("systemctl stop hamesh")?;
+    wait_unit(lb1, "failed enabled")?;
+    lb1.bash("systemctl start hamesh")?;
+    wait_unit(lb1, "active enabled")?;
+    client.wait_reply_from("lb1")?;
+    lb1.bash("systemctl stop keepalived")?;
+    lb1.power_off()?;
+    lb1.power_on()?;
+    lb1.bash("systemctl start haproxy")?;
+    client.wait_reply_from("lb1")?;
+
+    lb2.bash("systemd-run --unit by-hand keepalived --dont-fork --pid /run/by-hand.pid")?;
+    wait_output(lb1, "hamesh status", &["keepalived runs beside hamesh"])?;
+    lb2.bash("systemctl stop by-hand")?;
+
+    under_traffic(client, "finish the migration", "lb1", || {
+        lb1.bash("hamesh migrate --finish")
+    })?;
+    ensure_exit(lb1, "systemctl start keepalived", 1, &["masked"])?;
+    lb1.bash("systemctl restart hamesh; hamesh status --wait=50s --check")?;
+    lab.wait_owner("lb1")
+}
+
+fn role_and_script_work(lab: &Fixture) -> Result<()> {
+    let site = Site::migrate(lab, ["priority 150", "priority 100"])?;
+    let Site {
+        lb1, lb2, client, ..
+    } = &site;
+
+    for node in [lb1, lb2] {
+        let addresses = "10.77.0.100/24\n10.77.0.101/24";
+        let conf = node
+            .read(KEEPALIVED_CONF)?
+            .replace("10.77.0.100/24", addresses);
+        node.write(
+            "/root/new.conf",
+            format!("global_defs {{\nenable_script_security\nscript_user root\n}}\n{conf}"),
+        )?;
+        node.write("/root/role.yml", ROLE)?;
+        ensure_exit(
+            node,
+            "LC_ALL=C.UTF-8 ansible-playbook /root/role.yml",
+            0,
+            &["changed=2"],
+        )?;
+    }
+    client.wait_reply_from("lb1")?;
+    wait_output(lb1, "ip address", &["10.77.0.101"])?;
+    lb2.bash("! ip address | grep 10.77.0.101")?;
+
+    for stop in ["systemctl stop keepalived", "killall keepalived"] {
+        write_check(lb1, &format!("pidof haproxy || {stop}"))?;
+        lb1.bash("systemctl stop haproxy")?;
+        client.wait_reply_from("lb2")?;
+        wait_unit(lb1, "inactive enabled")?;
+
+        lb1.bash("systemctl start haproxy keepalived")?;
+        client.wait_reply_from("lb1")?;
+    }
+    Ok(())
+}
+
+fn files_are_merged(lab: &Fixture) -> Result<()> {
+    let unicast = |priority, source, peer| {
+        format!("priority {priority}\nunicast_src_ip {source}\nunicast_peer {{\n{peer}\n}}")
+    };
+    let master = unicast(150, "10.77.0.11", "10.77.0.12");
+    let backup = unicast(100, "10.77.0.12", "10.77.0.11");
+    let site = Site::migrate(lab, [&master, &backup])?;
+    let Site {
+        lb1, lb2, client, ..
+    } = &site;
+
+    let conf = lb2.read(KEEPALIVED_CONF)?;
+    lb2.write(KEEPALIVED_CONF, conf.replace("interval 1", "interval 2"))?;
+    lb2.bash("systemctl reload keepalived")?;
+    let install = "hamesh config merge --install";
+    ensure_exit(
+        lb1,
+        install,
+        7,
+        &["chk_haproxy.interval", "nothing was changed"],
+    )?;
+    lb2.write(KEEPALIVED_CONF, conf)?;
+    lb2.bash("systemctl reload keepalived")?;
+
+    let token = |node: &Container| anyhow::Ok(node.status()?.vips[0].token);
+    let before = token(lb1)?;
+    under_traffic(client, "merge the files", "lb1", || {
+        lb1.bash(install)?;
+        lb2.bash(install)
+    })?;
+    ensure!(token(lb1)? == before, "the VIP has moved");
+
+    let merged = lb1.read("/etc/hamesh/cluster.toml")?;
+    ensure_contains(&merged, &["lb1 = 150, lb2 = 100", "VI_1.pass"])?;
+    ensure!(
+        lb2.read("/etc/hamesh/cluster.toml")? == merged,
+        "the files differ"
+    );
+
+    lb2.write("/root/new.toml", merged.replace("lb2 = 100", "lb2 = 200"))?;
+    lb2.bash("hamesh config apply /root/new.toml")?;
+    client.wait_reply_from("lb2")
+}
+
+/// The names, VRIDs and states of all instances and sync groups.
+fn walk(node: &Container) -> Result<String> {
+    node.bash(
+        "for column in 1.1.2 1.1.3 3.1.2 3.1.3 3.1.4; do
+             snmpwalk -v2c -c public -On -m '' 127.0.0.1 .1.3.6.1.4.1.9586.100.5.2.$column
+         done",
+    )
+}
+
+fn snmpwalk_matches(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    let globals = "global_defs {\nenable_snmp_vrrp\n}\n";
+    lb1.write(KEEPALIVED_CONF, [globals, SNMP_INSTANCES].concat())?;
+    lb1.write(
+        "/etc/snmp/snmpd.conf",
+        format!("{SNMPD_CONF}master agentx\n"),
+    )?;
+    lb1.bash("systemctl start snmpd; systemctl start keepalived")?;
+    let expected = wait_for("keepalived to be MASTER", || {
+        let objects = walk(&lb1)?;
+        ensure!(objects.matches("INTEGER: 2").count() == 3, "{objects}");
+        Ok(objects)
+    })?;
+
+    // These lines are in the manual's page on monitoring.
+    lb1.bash(
+        "hamesh migrate
+         usermod --append --groups hamesh Debian-snmp
+         echo 'pass_persist .1.3.6.1.4.1.9586.100.5 /usr/bin/hamesh snmp' >>/etc/snmp/snmpd.conf
+         systemctl restart snmpd",
+    )?;
+    wait_for("the same objects as from keepalived", || {
+        let objects = walk(&lb1)?;
+        ensure!(
+            objects == expected,
+            "hamesh has\n{objects}\nnot\n{expected}"
+        );
+        Ok(())
+    })?;
+
+    lb1.bash("systemctl stop keepalived")?;
+    wait_for("empty tables", || {
+        let objects = walk(&lb1)?;
+        ensure!(!objects.contains("INTEGER"), "{objects}");
+        Ok(())
+    })
+}
