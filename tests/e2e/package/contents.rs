@@ -89,7 +89,7 @@ fn deb_is_complete_and_passes_lintian(dir: &Path) -> Result<()> {
 fn image_serves_a_vip(dir: &Path) -> Result<()> {
     let archive = build_package("oci", &dir.join("oci"))?;
     let unpack = concat!(
-        "mkdir layout; tar -C layout -xf \"$0\"; umoci unpack --image layout:hamesh:",
+        "mkdir layout; tar -C layout -xf \"$0\"; umoci unpack --image layout:localhost/hamesh:",
         env!("CARGO_PKG_VERSION"),
         " bundle"
     );

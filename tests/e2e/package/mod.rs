@@ -5,7 +5,9 @@ mod fixture;
 mod maintenance;
 mod migration;
 mod recipes;
+mod resources;
 mod setup;
+mod stand_in;
 mod unit;
 
 use crate::harness::TestCase;
@@ -17,6 +19,8 @@ pub fn cases() -> Vec<TestCase> {
         migration::cases(),
         setup::cases(),
         recipes::cases(),
+        resources::cases(),
+        stand_in::cases(),
         unit::cases(),
     ];
     modules.into_iter().flatten().collect()

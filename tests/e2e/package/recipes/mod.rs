@@ -2,7 +2,10 @@
 //! installs. The recipe for LVS needs IPVS, and is tested in `vm`.
 
 mod ansible;
+mod elastic_ip;
+mod firewall;
 mod mariadb;
+mod patroni;
 mod proxies;
 
 use super::fixture::{Fixture, case};
@@ -31,6 +34,21 @@ pub fn cases() -> Vec<TestCase> {
             mariadb::primary_switch,
         )
         .needs(&["mariadbd"]),
+        case(
+            "recipe_elastic_ip_survives_failed_and_late_calls",
+            elastic_ip::follows_the_holder,
+        )
+        .needs(&["moto_server", "/usr/bin/aws", "curl"]),
+        case(
+            "recipe_patroni_replica_is_a_healthy_standby",
+            patroni::switchover,
+        )
+        .needs(&["patroni", "etcd", "psql", "curl"]),
+        case(
+            "recipe_firewall_keeps_its_connections",
+            firewall::connection_survives,
+        )
+        .needs(&["conntrackd", "conntrack", "busybox"]),
         case("recipe_ansible_second_run_changes_nothing", ansible::role)
             .needs(&["ansible-playbook", ansible::PYTHON_APT]),
     ]

@@ -1,0 +1,82 @@
+//! The recipe for PostgreSQL with Patroni.
+
+use super::{Fixture, create_cluster, renumber, run_section};
+use crate::recipe::VIP;
+use crate::testbed::ensure_contains;
+use anyhow::{Result, ensure};
+use hamesh_lab::container::Container;
+use hamesh_lab::wait::wait_for;
+
+const ETCD: &str = "systemd-run etcd --data-dir /run/etcd \
+    --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://10.0.0.13:2379";
+const PATRONICTL: &str = "patronictl --config-file /etc/patroni/config.yml";
+
+fn patroni_config(name: &str, address: &str) -> String {
+    format!(
+        "
+scope: main
+name: {name}
+etcd3: {{ host: '10.0.0.13:2379' }}
+restapi: {{ listen: '0.0.0.0:8008', connect_address: '{address}:8008' }}
+bootstrap:
+  dcs: {{ loop_wait: 1 }}
+  initdb: [no-sync]
+postgresql:
+  listen: '0.0.0.0:5432'
+  connect_address: '{address}:5432'
+  data_dir: /var/lib/postgresql/patroni
+  bin_dir: /usr/lib/postgresql/15/bin
+  parameters: {{ unix_socket_directories: /tmp }}
+  pg_hba: ['local all all trust', 'host all all all trust', 'host replication all all trust']
+  authentication:
+    superuser: {{ username: postgres }}
+    replication: {{ username: replicator, password: secret }}
+"
+    )
+}
+
+pub fn switchover(lab: &Fixture) -> Result<()> {
+    let nodes = lab.install(["db1", "db2", "witness"])?;
+    let [db1, db2, witness] = &nodes;
+    renumber(lab, &nodes)?;
+    witness.bash(ETCD)?;
+    for (node, address) in [(db1, "10.0.0.11"), (db2, "10.0.0.12")] {
+        node.write(
+            "/etc/patroni/config.yml",
+            patroni_config(node.name(), address),
+        )?;
+        node.bash("systemctl start patroni")?;
+        wait_for("PostgreSQL", || {
+            node.bash("curl --silent --fail localhost:8008/health")
+        })?;
+        run_section(node, "patroni", "Set up", "")?;
+    }
+
+    create_cluster(&nodes, "witness")?;
+    wait_primary(lab, db1)?;
+
+    db1.bash(&format!("{PATRONICTL} switchover --candidate db2 --force"))?;
+    wait_primary(lab, db2)?;
+
+    // A replica that is really down is a problem.
+    db1.bash("systemctl stop patroni")?;
+    wait_for("the failed replica in the status", || {
+        let status = db2.try_bash("hamesh status")?.stdout;
+        ensure_contains(&status, &["DEGRADED", "db1", "no standby"])
+    })
+}
+
+/// Waits until the VIP leads to `primary`, which accepts writes, and the cluster is healthy.
+fn wait_primary(lab: &Fixture, primary: &Container) -> Result<()> {
+    let name = primary.name();
+    wait_for(&format!("a write to {name} through the VIP"), || {
+        let holder = primary.status()?.vips.remove(0).holder;
+        ensure!(holder.as_deref() == Some(name), "the VIP is on {holder:?}");
+
+        let statement = format!("CREATE TABLE IF NOT EXISTS {name} ()");
+        lab.client()
+            .bash(&format!("psql -h {VIP} -U postgres -c '{statement}'"))
+    })?;
+
+    primary.bash("hamesh status --wait=50s --check").map(drop)
+}
