@@ -7,6 +7,7 @@
 
 mod differential;
 mod election;
+mod files;
 mod fixture;
 mod hostile;
 mod inside_lan;
@@ -22,6 +23,7 @@ pub fn cases() -> Vec<TestCase> {
     [
         election::cases(),
         options::cases(),
+        files::cases(),
         lists::cases(),
         sync::cases(),
         vmac_addr::cases(),
