@@ -1,14 +1,13 @@
 //! [`Rollout`], the state that the rollout tasks share, and its requests to and from other nodes.
 
-use super::RolloutError;
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
 use super::store::{Store, check_writable};
 use crate::cluster::history::{EventKind, NewEvent, Severity};
 use crate::cluster::rpc::{
-    self, Call, CheckText, ExportConfig, ExportedConfig, GetRunningText, GetStoredText,
-    RolloutReply, RolloutRequest, StageText,
+    self, Call, CheckText, ExportedConfig, GetRunningText, GetStoredText, RolloutReply,
+    RolloutRequest, StageText,
 };
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
@@ -18,7 +17,6 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::State;
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -26,7 +24,6 @@ use tokio::task::spawn_blocking;
 
 /// A node that has no quorum for this long undoes a pending revision by itself.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's part in the replicated configuration.
 pub struct Rollout {
@@ -130,29 +127,6 @@ impl Rollout {
         };
 
         ExportedConfig { text, is_converted }
-    }
-
-    /// Fetches the running configuration of every director, by node name.
-    pub async fn export_all(&self) -> Result<BTreeMap<String, ExportedConfig>, RolloutError> {
-        if !self.is_director(self.inputs.cluster.node) {
-            return Err(RolloutError::Witness);
-        }
-
-        let state = self.state();
-        let mut configs = BTreeMap::new();
-        for (&node, member) in &state.members {
-            if member.role != Role::Director {
-                continue;
-            }
-
-            let name = member.name.clone();
-            match self.call(node, ExportConfig, EXPORT_TIMEOUT).await {
-                Ok(config) => configs.insert(name, config),
-                Err(cause) => return Err(RolloutError::ExportFailed(name, cause)),
-            };
-        }
-
-        Ok(configs)
     }
 
     /// Validates `text`, and predicts its effect on this director without installing it.

@@ -8,7 +8,8 @@ use super::plan::{Checks, Plan, define_trial};
 use crate::cluster::history::Severity;
 use crate::cluster::proposer::ProposalError;
 use crate::cluster::rpc::{
-    Call, CheckText, GetStoredText, GetTrialReport, RolloutReply, RolloutRequest, StageText,
+    Call, CheckText, ExportConfig, ExportedConfig, GetStoredText, GetTrialReport, RolloutReply,
+    RolloutRequest, StageText,
 };
 use futures_util::future::join_all;
 use hamesh_config::sections::priority_names;
@@ -16,7 +17,7 @@ use hamesh_director::rollout::trial::{Condition, Reports};
 use hamesh_mesh::transport::HandlerError;
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::digest_of;
-use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Trial};
+use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Role, Trial};
 use hamesh_state::state::{CommandError, Revision, RevisionStatus, Revisions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -74,6 +75,29 @@ pub enum RolloutError {
 }
 
 impl Rollout {
+    /// Fetches the running configuration of every director, by node name.
+    pub async fn export_all(&self) -> Result<BTreeMap<String, ExportedConfig>, RolloutError> {
+        if !self.is_director(self.inputs.cluster.node) {
+            return Err(RolloutError::Witness);
+        }
+
+        let state = self.state();
+        let mut configs = BTreeMap::new();
+        for (&node, member) in &state.members {
+            if member.role != Role::Director {
+                continue;
+            }
+
+            let name = member.name.clone();
+            match self.call(node, ExportConfig, TRANSFER_TIMEOUT).await {
+                Ok(config) => configs.insert(name, config),
+                Err(cause) => return Err(RolloutError::ExportFailed(name, cause)),
+            };
+        }
+
+        Ok(configs)
+    }
+
     /// Validates a text on all reachable directors, and starts its trial. Repeating the call
     /// returns the same revision.
     pub async fn apply(&self, change: Change, user: &str) -> Result<Plan, RolloutError> {

@@ -20,6 +20,4 @@ mod systemd;
 mod upgrade;
 
 pub use lifecycle::run;
-
-/// The command of hamesh that runs under the name `keepalived`, as the main process of that unit.
-pub const STAND_IN_COMMAND: &str = "stand-in";
+pub use requests::STAND_IN_COMMAND;

@@ -4,7 +4,7 @@
 //! that can block runs on tokio's blocking threads, so that it never delays the main loop.
 
 use super::state::{LoadedConfig, State};
-use super::{STAND_IN_COMMAND, files, systemd, upgrade};
+use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
@@ -425,6 +425,9 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
 
     join_all(runs).await.into_iter().flatten().collect()
 }
+
+/// The command of hamesh that runs under the name `keepalived`, as the main process of that unit.
+pub const STAND_IN_COMMAND: &str = "stand-in";
 
 fn is_keepalived_running() -> io::Result<bool> {
     let command_lines = process::list_command_lines_in_namespace("keepalived")?;
