@@ -85,6 +85,8 @@ pub(super) struct Invocation {
 struct Resource {
     config: ResourceConfig,
     state: ResourceState,
+    /// Whether the resource has been seen running since it last stopped.
+    has_run: bool,
     /// When the next start or check is due on the holder.
     due: LeaseInstant,
     /// Set while the resource waits for another attempt to stop it.
@@ -105,6 +107,7 @@ impl Resource {
         Self {
             config,
             state: ResourceState::Unknown,
+            has_run: false,
             due: LeaseInstant::default(),
             stop_retry: None,
             failures: 0,
@@ -115,6 +118,12 @@ impl Resource {
     /// Whether `config` describes this resource, so that it can stay as it is.
     fn is_same_as(&self, config: &ResourceConfig) -> bool {
         self.config.name == config.name && self.config.agent == config.agent
+    }
+
+    fn mark_started(&mut self, now: LeaseInstant) {
+        self.state = ResourceState::Started;
+        self.has_run = true;
+        self.due = now + self.config.interval;
     }
 
     fn is_stop_due(&self, now: LeaseInstant) -> bool {
@@ -152,6 +161,7 @@ pub(super) struct Group {
     goal: Goal,
     token: Option<u64>,
     /// The resources in effect. They follow `configured` once the changed ones have stopped.
+    /// Removed resources that have failed to stop remain at the end.
     resources: Vec<Resource>,
     configured: Vec<ResourceConfig>,
     running: Option<Running>,
@@ -245,15 +255,13 @@ impl Group {
         match (operation, outcome) {
             (Operation::Stop, Outcome::Success) | (Operation::Probe, Outcome::NotRunning(_)) => {
                 resource.state = ResourceState::Stopped;
+                resource.has_run = false;
                 resource.stop_retry = None;
                 if resource.failures == 0 {
                     resource.error = None;
                 }
             }
-            (Operation::Start, Outcome::Success) => {
-                resource.state = ResourceState::Started;
-                resource.due = now + resource.config.interval;
-            }
+            (Operation::Start, Outcome::Success) => resource.mark_started(now),
             (Operation::Check | Operation::Probe, Outcome::Success) => self.pass_check(now, index),
             // A move would not help, and the resource probably still works.
             (Operation::Check, Outcome::Inconclusive(cause)) => {
@@ -282,8 +290,7 @@ impl Group {
 
     fn pass_check(&mut self, now: LeaseInstant, index: usize) {
         let resource = &mut self.resources[index];
-        resource.state = ResourceState::Started;
-        resource.due = now + resource.config.interval;
+        resource.mark_started(now);
         resource.failures = 0;
         resource.error = None;
 
@@ -293,7 +300,8 @@ impl Group {
         let is_healthy = |resource: &Resource| {
             resource.state == ResourceState::Started && resource.failures == 0
         };
-        if self.resources.iter().all(is_healthy) {
+        let mut configured = self.resources.iter().take(self.configured.len());
+        if configured.all(is_healthy) {
             self.yield_count = 0;
         }
     }
@@ -385,7 +393,7 @@ impl Group {
     /// Ends a restart, and puts the configured resources into effect. A failed stop delays neither.
     fn finish_stops(&mut self) {
         self.restart_from = None;
-        self.resources.truncate(self.unchanged_count());
+        let mut replaced = self.resources.split_off(self.unchanged_count());
 
         for (index, config) in self.configured.iter().enumerate() {
             match self.resources.get_mut(index) {
@@ -394,11 +402,13 @@ impl Group {
             }
         }
 
-        let has_cause = |yielding: &mut Yield| {
-            let mut names = self.configured.iter().map(|config| &config.name);
-            names.any(|name| *name == yielding.cause.resource)
-        };
-        self.yielding.take_if(|yielding| !has_cause(yielding));
+        // A late stop of a changed resource could stop its successor, and so is not retried.
+        let is_configured = |name: &str| self.configured.iter().any(|config| config.name == name);
+        replaced.retain(|resource| resource.has_run && !is_configured(&resource.config.name));
+        self.resources.append(&mut replaced);
+
+        self.yielding
+            .take_if(|yielding| !is_configured(&yielding.cause.resource));
     }
 
     /// Selects the start or check that has been due for longest.
@@ -427,7 +437,11 @@ impl Group {
             .position(|resource| !is_started(resource));
 
         let is_holder = matches!(self.goal, Goal::Run(_));
-        let resources = self.resources.iter().enumerate();
+        let resources = self
+            .resources
+            .iter()
+            .enumerate()
+            .take(self.configured.len());
         resources.filter(move |(index, resource)| {
             is_holder && (is_started(resource) || Some(*index) == next_to_start)
         })
@@ -438,10 +452,15 @@ impl Group {
         let mut deadlines = Vec::from_iter(self.yielding.as_ref().and_then(|it| it.until));
         if self.running.is_none() {
             deadlines.extend(self.active_resources().map(|(_, resource)| resource.due));
-            if matches!(self.goal, Goal::HandOver(_) | Goal::Stop) {
-                let retries = self.resources.iter().filter_map(|it| it.stop_retry);
-                deadlines.extend(retries.map(|retry| retry.at));
-            }
+
+            let wanted = match self.goal {
+                Goal::Undecided => self.resources.len(),
+                Goal::Run(_) => self.configured.len(),
+                Goal::HandOver(_) | Goal::Stop => 0,
+            };
+            let unwanted = self.resources.iter().skip(wanted);
+            let retries = unwanted.filter_map(|resource| resource.stop_retry);
+            deadlines.extend(retries.map(|retry| retry.at));
         }
 
         deadlines.into_iter().reduce(LeaseInstant::earlier)
@@ -454,7 +473,8 @@ impl Group {
         }
 
         let is_stopping = self.running.is_some() && !matches!(self.goal, Goal::Run(_));
-        !is_stopping && self.unchanged_count() == self.resources.len()
+        let mut replaced = self.resources.iter().skip(self.unchanged_count());
+        !is_stopping && replaced.all(|resource| resource.stop_retry.is_some())
     }
 
     /// Whether a reload has removed all resources, and they have stopped.

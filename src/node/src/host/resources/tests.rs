@@ -331,6 +331,38 @@ fn reload_restarts_only_from_the_first_changed_resource() {
 }
 
 #[test]
+fn removed_resource_is_stopped_until_that_succeeds() {
+    let mut node = Node::holder(&["db", "app"]);
+    node.failing.insert("stop db");
+    node.configure(&["app"]);
+    let swap = ["stop app", "stop db", "check app", "start app"];
+    assert_eq!(node.run(0), swap);
+    assert!(node.manager.has_finished_stops());
+
+    assert_eq!(node.run(3), ["stop db"; 2]);
+    assert_eq!(node.errors(), ["stop failed: exit status: 1"]);
+
+    node.failing.clear();
+    assert_eq!(node.run(9), ["stop db", "check app"]);
+    assert_eq!(node.status().resources.len(), 1);
+}
+
+#[test]
+fn removed_resource_that_never_ran_is_forgotten() {
+    let mut node = Node::holder(&["db"]);
+    node.failing
+        .extend(["check typo", "start typo", "stop typo"]);
+    node.configure(&["db", "typo"]);
+    node.run(5);
+    assert!(node.yields());
+
+    node.configure(&["db"]);
+    node.run(0);
+    assert_eq!(node.errors(), NOTHING);
+    assert!(!node.yields());
+}
+
+#[test]
 fn standby_reports_an_agent_that_cannot_run_and_does_not_stop_it() {
     let mut node = Node::new(&["eip"]);
     node.failing.insert("check eip");
