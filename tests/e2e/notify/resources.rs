@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 const AGENT: &str = r#"
 case $1 in
 start) [ ! -e /run/broken ] || { echo "no licence"; exit 1; }; touch /run/$2 ;;
-stop) sleep 0.5; rm -f /run/$2 ;;
+stop) sleep 0.5; [ ! -e /run/busy ] || { rm /run/busy; exit 1; }; rm -f /run/$2 ;;
 check) exec test -e /run/$2 ;;
 esac
 echo "$(cat /run/name) $1 $2 $HAMESH_TOKEN" >>LOG
@@ -103,6 +103,13 @@ impl Site {
         running.map(|host| host.name()).collect()
     }
 
+    /// Starts the stopped lb1, and waits until it has taken the resources back.
+    fn restart_lb1(&mut self) -> Result<()> {
+        self.bed.cluster.start(LB1, &[])?;
+        self.wait_running_on("lb1")?;
+        self.bed.cluster.wait_all_connected()
+    }
+
     fn wait_running_on(&self, expected: &str) -> Result<()> {
         wait_for(&format!("app to run only on {expected}"), || {
             let running = self.running_on();
@@ -164,11 +171,15 @@ fn resources_outlive_the_daemon_but_not_the_lease(dir: &Path) -> Result<()> {
         "lb2 start app",
     ])?;
 
+    // A stop that fails at first is retried before the supervisor exits.
+    site.restart_lb1()?;
+    site.bed.host(LB1).bash("touch /run/busy")?;
+    site.bed.cluster.stop(LB1)?;
+    site.wait_running_on("lb2")?;
+
     // The daemon of lb1 is frozen and cut off, so only its supervisor can stop the resources.
+    site.restart_lb1()?;
     let topology = &site.bed.topology;
-    site.bed.cluster.start(LB1, &[])?;
-    site.wait_running_on("lb1")?;
-    site.bed.cluster.wait_all_connected()?;
     topology.mesh.set_plugged(topology.mesh_port(LB1), false);
     site.bed
         .cluster

@@ -3,7 +3,7 @@
 use super::agent;
 use super::group::{Action, Invocation, Operation, Outcome};
 use super::manager::Manager;
-use super::status::Statuses;
+use super::status::{GroupStatus, ResourceState, Statuses};
 use hamesh_config::{Config, MAX_RESOURCE_STOP_TIME};
 use hamesh_gate::lease_now;
 use hamesh_kernel::thread::lock;
@@ -11,9 +11,13 @@ use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, LeaseEvent};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
+
+/// How long an exit waits for the retries of failed stops. The VIPs have already moved by then.
+const FINAL_RETRY_TIME: Duration = Duration::from_secs(10);
 
 /// The resources of this node. [`Self::run`] must be running.
 #[derive(Default)]
@@ -51,6 +55,21 @@ impl Resources {
     pub async fn stop(&self) {
         self.update(Manager::stop);
         self.wait_for_stops().await;
+    }
+
+    /// Like [`Self::stop`], but also allows failed stops their last retries.
+    pub async fn stop_before_exit(&self) {
+        self.stop().await;
+
+        let has_failure = |group: &GroupStatus| {
+            let mut resources = group.resources.iter();
+            resources.any(|resource| resource.state == ResourceState::Failed)
+        };
+        let mut statuses = self.statuses();
+        let stopped = statuses.wait_for(|statuses| !statuses.values().any(has_failure));
+        if timeout(FINAL_RETRY_TIME, stopped).await.is_err() {
+            tracing::error!("exiting although a resource may still run; stop it by hand");
+        }
     }
 
     /// Waits until each resource that must not run has had its stop, but at most for
