@@ -145,6 +145,18 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
         }
     }
 
+    for (name, instance) in &config.instances {
+        for resource in &instance.resources {
+            let mut commands = resource.agent.commands().into_iter();
+            if let Err(error) = commands.try_for_each(check_runnable) {
+                let resource = &resource.name;
+                warnings.push(format!(
+                    "resource {resource} of vip.{name} will fail: {error}"
+                ));
+            }
+        }
+    }
+
     if let Some(fencing) = &config.power_fencing
         && let Err(error) = check_runnable(&fencing.off.command)
     {

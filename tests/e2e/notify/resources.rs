@@ -2,7 +2,8 @@
 
 use crate::harness::TestCase;
 use crate::testbed::{
-    DIRECTORS, FAILOVER_WINDOW, LB1, LB2, Testbed, base_config, ensure_contains, network,
+    DIRECTORS, FAILOVER_WINDOW, LB1, LB2, Testbed, base_config, ensure_contains, ensure_fails,
+    network,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::variant::VrrpVariant;
@@ -136,6 +137,18 @@ fn resources_move_in_order_and_are_repaired(dir: &Path) -> Result<()> {
 
     site.bed.host(LB2).bash("rm /run/app")?;
     site.expect(&["lb2 start app"])?;
+
+    // A revision with a resource that cannot start is rolled back.
+    let text = fs::read_to_string(cluster.cluster_file(LB1))?;
+    let file = dir.join("typo.toml");
+    fs::write(
+        &file,
+        text.replace("'app'] }]", "'app'] }, { ocf = 'Typo' }]"),
+    )?;
+    let apply = cluster.command(LB1, &["config", "apply", &file.display().to_string()]);
+    ensure_fails(apply, &["keeps failing with resource Typo"])?;
+    cluster.command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
+    site.wait_running_on("lb2")?;
 
     site.bed.host(LB2).bash("touch /run/broken; rm /run/app")?;
     site.bed.topology.wait_owner("lb1")?;

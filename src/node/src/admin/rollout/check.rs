@@ -8,6 +8,7 @@ use super::rehearsal::{
     Outcome, TestedTracker, find_address_users, running_position, test_services, test_trackers,
 };
 use crate::checks::track::{TrackHandle, priority_delta};
+use crate::host::resources::FAILURES_BEFORE_YIELD;
 use hamesh_config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
 use hamesh_director::{DirectorStatus, InstanceChange};
@@ -306,8 +307,8 @@ fn takeover_time(old: &Config, new: &Config) -> Duration {
     master_down + withdrawal + new.lease.ttl * LEASE_EXPIRY_TTLS
 }
 
-/// The longest time until a script or check that `new` adds or changes has failed often enough to
-/// count as down.
+/// The longest time until a script, check or resource that `new` adds or changes has failed often
+/// enough to count as down.
 fn detection_time(old: &Config, new: &Config) -> Duration {
     let mut longest = Duration::ZERO;
     for (name, script) in &new.scripts {
@@ -324,6 +325,12 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
             // The first result of a new check counts at once, regardless of `fall`.
             if !is_running && let TrackTarget::Check(tracked) = &track.target {
                 longest = longest.max(tracked.check.timeout);
+            }
+        }
+
+        for resource in &instance.resources {
+            if running.is_none_or(|running| !running.resources.contains(resource)) {
+                longest = longest.max(resource.interval.saturating_mul(FAILURES_BEFORE_YIELD));
             }
         }
     }

@@ -1,13 +1,14 @@
 //! Detects the harm that a pending revision does on this director.
 //!
-//! The problems found here do not go away by waiting. [`Baseline`] finds new address conflicts and
-//! failed services, and [`find_faults`] finds the instances that this director cannot serve.
+//! The problems found here do not go away by waiting. [`Baseline`] finds new address conflicts, and
+//! failed services and resources. [`find_faults`] finds the instances that this director cannot
+//! serve.
 
 use super::inputs::RolloutInputs;
 use crate::checks::health::ServiceStatus;
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::peer_links;
-use hamesh_config::{Config, TrackTarget, missing_interfaces};
+use hamesh_config::{Config, ResourceConfig, TrackTarget, missing_interfaces};
 use hamesh_director::DirectorStatus;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
@@ -27,6 +28,10 @@ pub struct Baseline {
     vips: BTreeSet<IpAddr>,
     /// The services that had enough healthy real servers.
     working_services: BTreeSet<String>,
+    /// The resources of the previous configuration.
+    resources: BTreeMap<InstanceName, Vec<ResourceConfig>>,
+    /// The instances that the director already yielded because of a resource.
+    yielded: BTreeSet<InstanceName>,
 }
 
 impl Baseline {
@@ -36,10 +41,19 @@ impl Baseline {
             .into_iter()
             .filter(|service| service.quorum);
 
+        let config = inputs.config.borrow().clone();
+        let instances = config.instances.iter();
+        let resources = instances.map(|(name, it)| (name.clone(), it.resources.clone()));
+
+        let mut statuses = inputs.resources.borrow().clone();
+        statuses.retain(|_, status| status.yields_for.is_some());
+
         Self {
             taken_at: lease_now(),
             working_services: working.map(|service| service.name).collect(),
-            vips: inputs.config.borrow().vips(),
+            vips: config.vips(),
+            resources: resources.collect(),
+            yielded: statuses.into_keys().collect(),
         }
     }
 
@@ -52,6 +66,24 @@ impl Baseline {
         let config = inputs.config.borrow().clone();
         self.find_conflict(inputs, director)
             .or_else(|| self.find_failed_service(inputs, &config, director))
+            .or_else(|| self.find_failed_resource(inputs, &config))
+    }
+
+    /// Describes a resource that keeps failing since the revision has changed its group's list.
+    fn find_failed_resource(&self, inputs: &RolloutInputs, config: &Config) -> Option<String> {
+        let statuses = inputs.resources.borrow();
+        for (name, instance) in &config.instances {
+            let is_changed = self.resources.get(name) != Some(&instance.resources);
+            if is_changed
+                && !self.yielded.contains(name)
+                && let Some(status) = statuses.get(name)
+                && let Some(failure) = &status.yields_for
+            {
+                return Some(format!("vip.{name} keeps failing with {failure}"));
+            }
+        }
+
+        None
     }
 
     /// Describes a host outside the cluster that uses a VIP which the revision has added.

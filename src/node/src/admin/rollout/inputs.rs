@@ -7,6 +7,7 @@ use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::History;
 use crate::cluster::proposer::Proposer;
 use crate::failover::Failover;
+use crate::host::resources::Statuses;
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_mesh::transport::HandlerError;
@@ -39,6 +40,7 @@ pub struct RolloutInputs {
     pub trackers: TrackHandle,
     /// `None` on a witness.
     pub health: Option<HealthChecker>,
+    pub resources: watch::Receiver<Statuses>,
     pub history: History,
     pub reload: Arc<dyn Reload>,
     /// Publishes the differences that the rollout tasks find, for the node's status.

@@ -19,7 +19,7 @@ use std::time::Duration;
 /// The number of consecutive failures from which a resource is stopped before it is started.
 const FAILURES_BEFORE_RESTART: u32 = 2;
 /// The number of consecutive failures at which the node yields the VIP.
-const FAILURES_BEFORE_YIELD: u32 = 3;
+pub const FAILURES_BEFORE_YIELD: u32 = 3;
 /// The pause after a failed start or stop, which doubles with each failure.
 const RETRY_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30);
 /// How long a node that has yielded the VIP takes it only as a last resort. The time doubles with

@@ -23,5 +23,6 @@ mod task;
 mod tests;
 
 pub use client::{follow_resources, stop_changed_resources, stop_resources};
+pub use group::FAILURES_BEFORE_YIELD;
 pub use status::{GroupStatus, ResourceFailure, ResourceState, ResourceStatus, Statuses};
 pub use task::Resources;

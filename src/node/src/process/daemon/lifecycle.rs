@@ -788,6 +788,7 @@ impl Wiring<'_> {
             failover: self.failover.clone(),
             trackers: checks.trackers.clone(),
             health: checks.health.clone(),
+            resources: checks.resources.clone(),
             history: self.history.clone(),
             reload: reloader,
             status,
