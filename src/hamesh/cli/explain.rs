@@ -119,7 +119,16 @@ fn render_summary(explanation: &Explanation) -> String {
         format!("Holder:     {holder}{since}{token}\nReason:     {reason}\nSuccessor:  {successor}")
     };
 
-    format!("Mode:       {mode}\n{summary}")
+    let mut text = format!("Mode:       {mode}\n{summary}");
+    if !explanation.resources.is_empty() {
+        let resources = explanation.resources.iter();
+        let states: Vec<_> = resources
+            .map(|it| format!("{} {}", it.name, it.state))
+            .collect();
+        text += &format!("\nResources:  {} on this node", states.join(", "));
+    }
+
+    text
 }
 
 /// Formats the table of nodes, in which the ineligible ones are highlighted.

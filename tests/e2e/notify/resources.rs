@@ -2,7 +2,7 @@
 
 use crate::harness::TestCase;
 use crate::testbed::{
-    DIRECTORS, FAILOVER_WINDOW, LB1, LB2, Testbed, base_config, ensure_contains, ensure_fails,
+    DIRECTORS, FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails,
     network,
 };
 use anyhow::{Context, Result, ensure};
@@ -159,6 +159,18 @@ fn resources_move_in_order_and_are_repaired(dir: &Path) -> Result<()> {
             &status,
             &["lb2", "resource app", "no licence", "repeatedly"],
         )
+    })?;
+    let explanation = cluster.command(LB1, &["explain", "web"])?;
+    ensure_contains(&explanation, &["disk started, app started"])?;
+
+    for director in [LB3, LB1] {
+        site.bed
+            .host(director)
+            .bash("touch /run/broken; rm -f /run/app")?;
+    }
+    wait_for("a critical status", || {
+        let status = cluster.status_text(LB1, &[])?;
+        ensure_contains(&status, &["CRITICAL", "fail on every director"])
     })?;
     site.bed.ensure_never_two_owners()
 }

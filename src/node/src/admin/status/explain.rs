@@ -4,6 +4,7 @@ use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use crate::admin::status::report::{Health, VipStatus};
 use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause};
+use crate::host::resources::ResourceStatus;
 use chrono::{DateTime, Utc};
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::Reason;
@@ -38,6 +39,9 @@ pub struct Explanation {
     pub successor: Option<String>,
     /// All members: the holders, the standbys in takeover order, then the others.
     pub nodes: Vec<NodeExplanation>,
+    /// The resources on the local node, in the order in which they start.
+    #[serde(default)]
+    pub resources: Vec<ResourceStatus>,
     /// The current problems that list this VIP.
     pub problems: Vec<Problem>,
     /// The latest events of this VIP, oldest first.
@@ -120,6 +124,7 @@ pub(super) fn explain(
         mode: vip.mode,
         holder: vip.holder.clone(),
         announced_by: vip.announced_by.clone(),
+        resources: vip.resources.clone(),
         vip: vip.name.clone(),
         problems,
     }

@@ -107,6 +107,8 @@ pub enum ProblemKind {
     },
     #[error("no standby can take over")]
     NoStandby,
+    #[error("its resources fail on every director that can hold it")]
+    ResourcesDown,
     #[error("no director announces it")]
     NotAnnounced,
     #[error("only one director announces it")]
@@ -409,6 +411,7 @@ impl ProblemKind {
                 ("vip_mismatch", Warning)
             }
             Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
+            Self::ResourcesDown => ("resources_down", Critical),
             Self::ServiceDown { .. } => ("service_down", Critical),
             Self::ServersDown { .. } => ("servers_down", Warning),
             Self::NoLeader
@@ -571,9 +574,9 @@ impl ProblemKind {
                 })
             ),
             Self::ReloadRejected => "Run `hamesh config check` there, correct the file and reload",
-            Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => {
-                &format!("`hamesh service show {service}` lists the failed checks")
-            }
+            Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => &format!(
+                "`hamesh service show {service}` lists the servers and their failed checks"
+            ),
             Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
             Self::Rejoining(_) => {
                 "That takes seconds if the other voters have a quorum. If they cannot form one, \
@@ -752,9 +755,8 @@ impl ProblemKind {
                 format!("{object} has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
-            Self::ResourceError(failure) => format!("resource {} fails", failure.resource),
-            Self::ResourceFailed(failure) => {
-                format!("yields because of resource {}", failure.resource)
+            Self::ResourceError(failure) | Self::ResourceFailed(failure) => {
+                format!("resource {} fails", failure.resource)
             }
             Self::LookupFailed { service, name, .. } => {
                 format!("cannot look up {name} for service.{service}")

@@ -157,6 +157,10 @@ pub fn check_vips(
             None => {}
         }
 
+        if resources_fail_everywhere(vip, &ranking, node_problems) {
+            add(ProblemKind::ResourcesDown);
+        }
+
         let grant = snapshot.state.holder(&snapshot.group_of(vip));
         if let Some(grant) = grant {
             for member in &ranking {
@@ -170,6 +174,24 @@ pub fn check_vips(
             add(kind);
         }
     }
+}
+
+/// Whether the holder and all standbys have given up on a resource of `vip`.
+fn resources_fail_everywhere(
+    vip: &str,
+    ranking: &[RankedMember<'_>],
+    node_problems: &[Problem],
+) -> bool {
+    let failed_nodes: BTreeSet<_> = node_problems
+        .iter()
+        .filter(|problem| problem.code == Problem::RESOURCE_FAILED && problem.concerns(vip))
+        .filter_map(|problem| problem.node.as_deref())
+        .collect();
+
+    let mut eligible = ranking
+        .iter()
+        .filter(|member| member.is_standby() || matches!(member.standing, Standing::Holder));
+    !failed_nodes.is_empty() && eligible.all(|member| failed_nodes.contains(member.name))
 }
 
 /// Whether some node could hold `vip` as soon as it gets the role that a tracker tests.
