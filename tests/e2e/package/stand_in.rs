@@ -260,7 +260,10 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
 
     lb2.write("/root/new.toml", merged.replace("lb2 = 100", "lb2 = 200"))?;
     lb2.bash("hamesh config apply /root/new.toml")?;
-    client.wait_reply_from("lb2")
+    client.wait_reply_from("lb2")?;
+
+    lb1.bash("systemd-run keepalived --dont-fork --pid /run/by-hand.pid")?;
+    wait_output(lb1, "hamesh status", &["keepalived runs beside hamesh"])
 }
 
 /// The names, VRIDs and states of all instances and sync groups.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
+const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";
 /// The pause between two checks stays within these limits.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
@@ -135,7 +136,7 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
                 cause: error.to_string(),
             });
         }
-        if has_replaced_keepalived(&current) && is_keepalived_running().await {
+        if would_keepalived_compete(&current) && is_keepalived_running().await {
             findings.insert(HostFinding::KeepalivedRunning);
         }
         // A reload must be able to free the configuration during the sleep.
@@ -152,8 +153,27 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
 }
 
 /// Whether a keepalived on this host would probably run the same instances as hamesh.
-fn has_replaced_keepalived(config: &Config) -> bool {
-    config.uses_keepalived_conf && !config.node.guard
+fn would_keepalived_compete(config: &Config) -> bool {
+    if config.node.guard {
+        return false;
+    }
+    if config.uses_keepalived_conf {
+        return true;
+    }
+
+    // The former file of a merged node is usually still there.
+    match std::fs::read_to_string(KEEPALIVED_CONF) {
+        Ok(text) => mentions_any(&text, &config.vips()),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// Whether the `text` of a keepalived.conf has one of `addresses`.
+fn mentions_any(text: &str, addresses: &BTreeSet<IpAddr>) -> bool {
+    let words = text.split(|c: char| c.is_whitespace() || c == '/');
+    words
+        .filter_map(|word| word.parse().ok())
+        .any(|address| addresses.contains(&address))
 }
 
 async fn is_keepalived_running() -> bool {
