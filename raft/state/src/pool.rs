@@ -2,7 +2,7 @@
 //! has added or removed at run time, and those that DNS names resolve to.
 //!
 //! A server that leaves the pool *drains* first. It stays known, with weight 0, until a director
-//! proposes [`PoolChange::FinishDrain`].
+//! proposes [`PoolChange::FinishDrains`].
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,14 +85,12 @@ pub enum PoolChange {
         /// Empty only if the configuration no longer has the name.
         servers: ServerList,
     },
-    /// Forgets a draining server.
-    FinishDrain {
-        /// The server's address.
-        server: SocketAddr,
-        /// Must equal [`Drain::since`], so that a delayed command does not end a later drain.
-        since: u64,
-        /// Whether the configuration lists the server.
-        is_configured: bool,
+    /// Forgets the servers that have drained.
+    FinishDrains {
+        /// The latest [`Drain::since`] to end, so that a delayed command does not end a later drain.
+        until: u64,
+        /// Those of the servers that the configuration lists.
+        configured: BTreeSet<SocketAddr>,
     },
 }
 
@@ -144,9 +142,8 @@ impl Pool {
             PoolChange::Resolve { name, servers } => {
                 self.replace_list(Source::Dns(name.clone()), servers.clone(), index)?;
             }
-            PoolChange::FinishDrain { server, since, .. } => {
-                self.draining
-                    .retain(|address, drain| (address, drain.since) != (server, *since));
+            PoolChange::FinishDrains { until, .. } => {
+                self.draining.retain(|_, drain| drain.since > *until);
             }
         }
 
@@ -261,11 +258,10 @@ mod tests {
         }
     }
 
-    fn finish(port: u16, since: u64) -> PoolChange {
-        PoolChange::FinishDrain {
-            server: server(port),
-            since,
-            is_configured: false,
+    fn finish(until: u64) -> PoolChange {
+        PoolChange::FinishDrains {
+            until,
+            configured: BTreeSet::new(),
         }
     }
 
@@ -293,7 +289,7 @@ mod tests {
         let mut changes = vec![PoolChange::Add(server(2), ENTRY), remove(2, false)];
         assert_eq!(ports(&after(&changes)), (vec![1], vec![2]));
 
-        changes.push(finish(2, 2));
+        changes.push(finish(2));
         assert!(after(&changes).is_empty());
     }
 
@@ -303,7 +299,7 @@ mod tests {
         let twice = [add.clone(), remove(2, false), add, remove(2, false)];
         assert_eq!(ports(&after(&twice[..3])), (vec![1, 2], vec![]));
 
-        let pool = after(&[&twice[..], &[finish(2, 2)]].concat());
+        let pool = after(&[&twice[..], &[finish(2)]].concat());
         assert_eq!(ports(&pool), (vec![1], vec![2]));
     }
 
@@ -312,7 +308,7 @@ mod tests {
         let mut changes = vec![resolve(&[2, 3]), remove(1, true), remove(2, false)];
         assert_eq!(ports(&after(&changes)), (vec![3], vec![1, 2]));
 
-        changes.extend([finish(1, 2), finish(2, 3), resolve(&[2, 4])]);
+        changes.extend([finish(3), resolve(&[2, 4])]);
         assert_eq!(ports(&after(&changes)), (vec![4], vec![3]));
 
         changes.push(PoolChange::Add(server(1), ENTRY));

@@ -407,6 +407,6 @@ fn describe_pool_change(service: &str, change: &PoolChange) -> String {
         PoolChange::Resolve { name, servers } => {
             format!("{name} of {service} stands for {} servers", servers.len())
         }
-        PoolChange::FinishDrain { server, .. } => format!("{server} of {service} has drained"),
+        PoolChange::FinishDrains { .. } => format!("removed servers of {service} have drained"),
     }
 }

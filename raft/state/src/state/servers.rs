@@ -30,18 +30,17 @@ impl State {
 
     pub(super) fn change_pool(&mut self, service: &str, change: &PoolChange, index: u64) -> Result {
         let mut pool = self.pools.get(service).cloned().unwrap_or_default();
+        let before = pool.clone();
         Arc::make_mut(&mut pool).apply(change, index)?;
 
         // Another machine may get the address of a server that is gone.
-        if let PoolChange::FinishDrain {
-            server,
-            is_configured,
-            ..
-        } = *change
-            && !pool.draining.contains_key(&server)
-            && !pool.is_in_use(server, is_configured)
-        {
-            self.server_overrides.remove(&(service.to_owned(), server));
+        if let PoolChange::FinishDrains { configured, .. } = change {
+            for &server in before.draining.keys() {
+                let is_in_use = pool.is_in_use(server, configured.contains(&server));
+                if !is_in_use && !pool.draining.contains_key(&server) {
+                    self.server_overrides.remove(&(service.to_owned(), server));
+                }
+            }
         }
 
         if pool.is_empty() {

@@ -298,17 +298,15 @@ mod tests {
             server,
             is_configured: server == configured,
         };
-        let finish = |server, since| PoolChange::FinishDrain {
-            server,
-            since,
-            is_configured: server == configured,
-        };
 
         let mut changes = vec![add(added), remove(configured), remove(added.0)];
         let draining = ["10.0.5.1:80 2 leaving", "10.0.5.2:80 1 leaving"];
         assert_eq!(servers_after(&key, &changes), draining);
 
-        changes.extend([finish(configured, 2), finish(added.0, 3)]);
+        changes.push(PoolChange::FinishDrains {
+            until: 3,
+            configured: [configured].into(),
+        });
         assert!(servers_after(&key, &changes).is_empty());
     }
 

@@ -19,10 +19,9 @@ use hamesh_state::pool::{
     ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList, Source,
 };
 use hamesh_state::state::State;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -310,11 +309,10 @@ fn has_all_lists(settings: &ServiceConfig, pool: &Pool) -> bool {
     })
 }
 
-/// Identifies one drain of a server.
+/// Identifies the drains that one command has begun.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct DrainId {
     service: String,
-    server: SocketAddr,
     since: u64,
 }
 
@@ -356,10 +354,9 @@ impl PoolTask {
             // A timeout that the clock cannot represent never ends.
             let new_deadline = Instant::now().checked_add(timeout.unwrap_or(DEFAULT_DRAIN_TIME));
 
-            for (server, drain) in &pool.draining {
+            for drain in pool.draining.values() {
                 let id = DrainId {
                     service: service.clone(),
-                    server: *server,
                     since: drain.since,
                 };
                 if let Some(deadline) = known.get(&id).copied().or(new_deadline) {
@@ -371,15 +368,21 @@ impl PoolTask {
         deadlines
     }
 
+    /// Ends `drain` and all earlier ones of its service.
     async fn finish_drain(&self, drain: &DrainId) {
         let config = self.inputs.config.borrow().clone();
-        let service = config.services.get(&drain.service);
-        let change = PoolChange::FinishDrain {
-            server: drain.server,
-            since: drain.since,
-            is_configured: service.is_some_and(|service| service.has_server(drain.server)),
-        };
+        let state = self.inputs.cluster.state();
 
+        let mut configured = BTreeSet::new();
+        if let Some(service) = config.services.get(&drain.service)
+            && let Some(pool) = state.pools.get(&drain.service)
+        {
+            let servers = service.servers.iter().map(|server| server.address);
+            configured.extend(servers.filter(|server| pool.draining.contains_key(server)));
+        }
+
+        let until = drain.since;
+        let change = PoolChange::FinishDrains { until, configured };
         self.propose(&drain.service, change).await;
     }
 }
