@@ -71,6 +71,10 @@ pub enum PoolChange {
         /// Whether the configuration lists the server, so that it must be excluded too.
         is_configured: bool,
     },
+    /// Ends the exclusion of a server that the configuration or DNS lists.
+    Restore(SocketAddr),
+    /// Discards the operator's list and exclusions.
+    Reset,
     /// Makes these the only servers in use.
     Replace {
         /// The operator's new list.
@@ -105,6 +109,17 @@ impl Pool {
         self.lists.is_empty() && self.excluded.is_empty() && self.draining.is_empty()
     }
 
+    /// The servers that an operator has added.
+    pub fn added(&self) -> impl Iterator<Item = SocketAddr> {
+        let list = self.lists.get(&Source::Operator);
+        list.into_iter().flat_map(ServerList::keys).copied()
+    }
+
+    /// Whether an operator has added or removed a server.
+    pub fn has_operator_changes(&self) -> bool {
+        self.lists.contains_key(&Source::Operator) || !self.excluded.is_empty()
+    }
+
     /// Whether `server` receives new connections, given whether the configuration lists it.
     pub fn is_in_use(&self, server: SocketAddr, is_configured: bool) -> bool {
         (is_configured || self.is_listed(server)) && !self.excluded.contains(&server)
@@ -133,6 +148,13 @@ impl Pool {
                 self.replace_list(Source::Operator, list, index)?;
                 if self.is_in_use(server, is_configured) {
                     self.exclude(server, index);
+                }
+            }
+            PoolChange::Restore(server) => self.restore(*server),
+            PoolChange::Reset => {
+                self.replace_list(Source::Operator, ServerList::new(), index)?;
+                for server in self.excluded.clone() {
+                    self.restore(server);
                 }
             }
             PoolChange::Replace {
@@ -216,6 +238,16 @@ impl Pool {
             former: None,
         };
         self.draining.insert(server, drain);
+    }
+
+    fn restore(&mut self, server: SocketAddr) {
+        self.excluded.remove(&server);
+
+        // A server that has also left its list keeps draining.
+        let drain = self.draining.get(&server);
+        if drain.is_some_and(|drain| drain.former.is_none()) {
+            self.draining.remove(&server);
+        }
     }
 
     /// Ends the drain of each server that has returned, or that another list still has.
@@ -313,6 +345,32 @@ mod tests {
 
         changes.push(PoolChange::Add(server(1), ENTRY));
         assert_eq!(ports(&after(&changes)), (vec![1, 4], vec![3]));
+    }
+
+    #[test]
+    fn restored_server_follows_its_source_again() {
+        let mut changes = vec![
+            resolve(&[2]),
+            remove(2, false),
+            PoolChange::Restore(server(2)),
+        ];
+        assert_eq!(ports(&after(&changes)), (vec![1, 2], vec![]));
+
+        changes.push(resolve(&[3]));
+        assert_eq!(ports(&after(&changes)), (vec![1, 3], vec![2]));
+    }
+
+    #[test]
+    fn reset_returns_to_the_configuration_and_dns() {
+        let pool = after(&[
+            resolve(&[2]),
+            remove(1, true),
+            remove(2, false),
+            PoolChange::Add(server(3), ENTRY),
+            PoolChange::Reset,
+        ]);
+        assert_eq!(ports(&pool), (vec![1, 2], vec![3]));
+        assert!(!pool.has_operator_changes());
     }
 
     #[test]

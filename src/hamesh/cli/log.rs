@@ -396,7 +396,10 @@ fn describe_command(state: &State, command: &Command) -> (&'static str, String) 
 
 fn describe_pool_change(service: &str, change: &PoolChange) -> String {
     match change {
-        PoolChange::Add(server, _) => format!("{server} was added to {service}"),
+        PoolChange::Add(server, _) | PoolChange::Restore(server) => {
+            format!("{server} was added to {service}")
+        }
+        PoolChange::Reset => format!("{service} returned to its configured servers"),
         PoolChange::Remove { server, .. } => format!("{server} was removed from {service}"),
         PoolChange::Replace { servers, .. } => {
             format!(

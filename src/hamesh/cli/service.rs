@@ -40,6 +40,14 @@ pub enum ServiceCommand {
     /// `drain_timeout`, or else five minutes.
     #[command(after_help = "Examples:\n  hamesh service remove web 10.0.5.11:80")]
     Remove(ServerArgs),
+    /// Undo all `add` and `remove`, and return to the servers of cluster.toml and DNS.
+    #[command(after_help = "Examples:\n  hamesh service reset web")]
+    Reset {
+        /// The service, as in `[service.NAME]`.
+        service: String,
+        #[command(flatten)]
+        daemon: DaemonOptions,
+    },
     /// Override the weight of a server.
     #[command(after_help = "Examples:\n  hamesh service weight web 10.0.5.11:80 5")]
     Weight {
@@ -78,6 +86,9 @@ impl ServiceCommand {
             Self::Show { name, options } => show(&name, &options),
             Self::Add { server, weight } => server.add(weight),
             Self::Remove(server) => server.remove(),
+            Self::Reset { service, daemon } => daemon
+                .client()?
+                .execute(&AdminCommand::ResetServers { service }),
             Self::Weight { server, weight } => {
                 server.set_override(Some(RealServerOverride::Weight(weight)))
             }
@@ -212,6 +223,22 @@ fn print_service(service: &ServiceStatus) {
         table.add_row(server_cells(server));
     }
     println!("{table}");
+
+    print_run_time_changes(service);
+}
+
+fn print_run_time_changes(service: &ServiceStatus) {
+    if service.added.is_empty() && service.removed.is_empty() {
+        return;
+    }
+
+    let name = &service.name;
+    println!("\nChanges at run time, which `hamesh service reset {name}` undoes:");
+    for (change, servers) in [("added", &service.added), ("removed", &service.removed)] {
+        for server in servers {
+            println!("  {change} {server}");
+        }
+    }
 }
 
 /// Returns the row of `server` in the table of [`print_service`].

@@ -137,7 +137,21 @@ fn pool_is_replaced_through_the_api(dir: &Path) -> Result<()> {
     ensure_contains(&refusal, &["listed twice"])?;
 
     replace(r#"{"address": "10.9.0.1:80"}, {"address": "10.9.0.3:80"}"#)?;
-    wait_table(&bed, "1=1 2=0 3=1")
+    wait_table(&bed, "1=1 2=0 3=1")?;
+    ensure_fails(service(&bed, LB1, "enable web 10.9.0.2:80"), &["removed"])?;
+
+    // The changes are visible, outlast an edit of the file, and can be undone.
+    replace(r#"{"address": "10.9.0.3:80"}"#)?;
+    let shown = service(&bed, LB2, "show web")?;
+    ensure_contains(&shown, &["added 10.9.0.3:80", "removed 10.9.0.1:80"])?;
+
+    let file = dir.join("edited.toml");
+    fs::write(&file, config(&ONE_SERVER.replace(".1:", ".5:")))?;
+    let dry_run = ["config", "apply", "--dry-run", &file.display().to_string()];
+    ensure_contains(&bed.cluster.command(LB2, &dry_run)?, &["service reset web"])?;
+
+    service(&bed, LB3, "reset web")?;
+    wait_table(&bed, "1=1 2=0 3=0")
 }
 
 /// Starts a name server for the domain `test`, with the space-separated `records` as options.
@@ -174,6 +188,10 @@ fn pool_follows_dns(dir: &Path) -> Result<()> {
     let servers = "server = [{ address = 'web.test:80' }, { address = '_web._tcp.test' }]\n";
     let mut bed = Testbed::form_without_ipvs(topology, &config(servers))?;
     wait_table(&bed, "1=1 2=1 9=9")?;
+
+    // After its return, this server must still leave with its record.
+    service(&bed, LB1, "remove web 10.9.0.1:80")?;
+    service(&bed, LB1, "add web 10.9.0.1:80")?;
 
     let wait_failure = |bed: &Testbed, name: &str| {
         wait_for("a failed lookup", || {

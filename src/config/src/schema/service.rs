@@ -40,6 +40,10 @@ pub struct ServiceConfig {
     ///
     /// `None` for a `virtual_server` of keepalived, in which only the real servers have checks.
     pub server_defaults: Option<RealServerConfig>,
+    /// The servers that an operator has added at run time. Never set by a file.
+    pub added: Vec<SocketAddr>,
+    /// The servers that an operator has removed at run time. Never set by a file.
+    pub removed: Vec<SocketAddr>,
 
     /// How long an idle client stays assigned to its server, in whole seconds and at least 1.
     pub persistence: Option<Duration>,

@@ -32,6 +32,8 @@ pub struct NodeCheck {
     pub in_use: BTreeMap<IpAddr, Mac>,
     /// The services whose new checks fail for every server, by name.
     pub failing_services: BTreeMap<String, ServiceFailure>,
+    /// The services whose servers the new text changes, but an operator has changed at run time.
+    pub overridden_services: Vec<String>,
     /// The sync groups that the new text adds.
     pub added_sync_groups: Vec<GroupName>,
     /// The longest time in which an instance normally finds a new holder.

@@ -115,6 +115,8 @@ pub enum AdminCommand {
         service: String,
         servers: Vec<PoolServer>,
     },
+    /// Undoes all additions and removals of a service's real servers. Needs a director.
+    ResetServers { service: String },
     /// Starts or stops this director's VIPs and services on behalf of `keepalived.service`. Not
     /// permitted over TCP.
     SetInService { in_service: bool },
@@ -249,6 +251,7 @@ impl fmt::Display for AdminCommand {
                 write!(f, "service remove {service} {server}")
             }
             Self::ReplaceServers { service, .. } => write!(f, "replace_servers {service}"),
+            Self::ResetServers { service } => write!(f, "service reset {service}"),
             Self::SetInService { in_service: true } => write!(f, "systemctl start keepalived"),
             Self::SetInService { in_service: false } => write!(f, "systemctl stop keepalived"),
         }

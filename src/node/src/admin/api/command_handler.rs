@@ -21,7 +21,9 @@ use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
 use axum::http::StatusCode;
-use hamesh_config::{Config, InstanceConfig, ServiceConfig, UnusableServer, VipMode};
+use hamesh_config::{
+    Config, InstanceConfig, RealServerConfig, ServiceConfig, UnusableServer, VipMode,
+};
 use hamesh_mesh::wall_now;
 use hamesh_model::ipvs::MAX_WEIGHT;
 use hamesh_raft::RaftStatus;
@@ -99,6 +101,17 @@ pub enum AdminError {
          reload, or switch to cluster.toml with `hamesh config merge`"
     )]
     FixedPool,
+    #[error(
+        "the servers of this service follow the DNS name {0}. Change its records, or remove it \
+         from cluster.toml"
+    )]
+    PoolFollowsDns(String),
+    #[error("{0} has been removed, and is draining. To return it, use `hamesh service add`")]
+    ServerRemoved(SocketAddr),
+    #[error(
+        "no quorum has confirmed the change: {0}. It may still take effect, and is safe to repeat"
+    )]
+    PoolChangeUnconfirmed(ProposalError),
     #[error("this node is out of service, but has not released its VIPs yet. See `hamesh status`")]
     ReleaseTimedOut,
     #[error("cannot create a join token: {0}")]
@@ -164,13 +177,17 @@ impl AdminError {
             | Self::NotMovable(_)
             | Self::PoolOnWitness
             | Self::FixedPool
+            | Self::PoolFollowsDns(_)
+            | Self::ServerRemoved(_)
             | Self::Recovery(_)
             | Self::TieBreaker(_)
             | Self::PeerUnreachable(_)
             | Self::Token(_)
             | Self::KeyRotation(KeyRotationError::Certificate(_))
             | Self::CaRotation(_) => StatusCode::CONFLICT,
-            Self::Proposal(_) | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Proposal(_) | Self::PoolChangeUnconfirmed(_) | Self::KeyRotation(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Relocation(_)
             | Self::MoveTimedOut { .. }
@@ -243,6 +260,7 @@ impl CommandHandler {
             AdminCommand::ReplaceServers { service, servers } => {
                 self.replace_servers(&service, &servers).await
             }
+            AdminCommand::ResetServers { service } => self.reset_servers(&service).await,
             AdminCommand::SetInService { in_service: true } => Ok(self.enter_service()),
             AdminCommand::SetInService { in_service: false } => self.leave_service().await,
         }
@@ -493,7 +511,9 @@ impl CommandHandler {
             None => "is enabled",
         };
 
-        self.ensure_has_server(&service, server)?;
+        if self.find_server(&service, server)?.is_leaving && setting.is_none() {
+            return Err(AdminError::ServerRemoved(server));
+        }
 
         let output = format!("server {server} of {service} {effect}");
         self.propose(Command::OverrideRealServer {
@@ -505,12 +525,12 @@ impl CommandHandler {
         Ok(output)
     }
 
-    /// Fails unless the configuration or the pool gives the service `name` this `server`.
-    fn ensure_has_server(&self, name: &str, server: SocketAddr) -> Result<(), NotFound> {
+    /// Finds a `server` that the configuration or the pool gives the service `name`.
+    fn find_server(&self, name: &str, server: SocketAddr) -> Result<RealServerConfig, NotFound> {
         let config = self.collector.effective_config(&self.cluster.state());
         let service = find_service(&config, name)?;
-        if service.has_server(server) {
-            return Ok(());
+        if let Some(found) = service.servers.iter().find(|it| it.address == server) {
+            return Ok(found.clone());
         }
 
         let addresses = service.servers.iter().map(|known| known.address);
@@ -525,9 +545,20 @@ impl CommandHandler {
         let service = find_service(&config, name)?;
         let entry = approve_server(&self.approval_key()?, name, service, server)?;
 
+        // A removed server that returns keeps following the configuration or DNS.
         let address = server.address;
-        self.change_pool(name, PoolChange::Add(address, entry))
-            .await?;
+        let is_restored = server.weight.is_none()
+            && self.cluster.state().pools.get(name).is_some_and(|pool| {
+                pool.excluded.contains(&address)
+                    && (service.has_server(address) || pool.is_listed(address))
+            });
+        let change = if is_restored {
+            PoolChange::Restore(address)
+        } else {
+            PoolChange::Add(address, entry)
+        };
+
+        self.change_pool(name, change).await?;
         Ok(format!("server {address} was added to {name}"))
     }
 
@@ -543,7 +574,7 @@ impl CommandHandler {
         let state = self.cluster.state();
         let pool = state.pools.get(name);
         if !service.has_server(server) && !pool.is_some_and(|pool| pool.is_listed(server)) {
-            self.ensure_has_server(name, server)?;
+            self.find_server(name, server)?;
         }
 
         let change = PoolChange::Remove {
@@ -566,6 +597,9 @@ impl CommandHandler {
         let key = self.approval_key()?;
         if service.server_defaults.is_none() {
             return Err(AdminError::FixedPool);
+        }
+        if let Some(named) = service.named_servers.first() {
+            return Err(AdminError::PoolFollowsDns(named.name.to_string()));
         }
         if servers.len() > MAX_LISTED_SERVERS {
             return Err(PoolFull.into());
@@ -592,6 +626,18 @@ impl CommandHandler {
         Ok(format!("servers of {name}: {}", servers.len()))
     }
 
+    async fn reset_servers(&self, name: &str) -> Result<String, AdminError> {
+        self.approval_key()?;
+
+        // The pool of a service outlasts its removal from the configuration.
+        if !self.cluster.state().pools.contains_key(name) {
+            find_service(&self.config.borrow(), name)?;
+        }
+
+        self.change_pool(name, PoolChange::Reset).await?;
+        Ok(format!("{name} has its configured servers again"))
+    }
+
     fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
         let credentials = self.admission.identity.credentials();
         let authority = credentials.authority.as_ref();
@@ -600,12 +646,16 @@ impl CommandHandler {
     }
 
     /// Commits `change`, and waits until this node has applied it.
-    async fn change_pool(&self, service: &str, change: PoolChange) -> Result<(), ProposalError> {
+    async fn change_pool(&self, service: &str, change: PoolChange) -> Result<(), AdminError> {
         let command = Command::ChangePool {
             service: service.to_owned(),
             change: change.clone(),
         };
-        self.propose(command).await?;
+        match self.propose(command).await {
+            Ok(()) => {}
+            Err(refusal @ ProposalError::Refused(_)) => return Err(refusal.into()),
+            Err(error) => return Err(AdminError::PoolChangeUnconfirmed(error)),
+        }
 
         // A change that is in effect changes nothing, unless another has overtaken it.
         let is_applied = |view: &ClusterView, _: &RaftStatus| {

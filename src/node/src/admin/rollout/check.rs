@@ -74,11 +74,31 @@ pub async fn check_node(
         interrupted: find_interruptions(old, &served, new),
         in_use,
         failing_services: failing_services.collect(),
+        overridden_services: find_overridden_services(old, new, state),
         added_sync_groups: added_sync_groups.cloned().collect(),
         takeover_time: takeover_time(old, new),
         detection_time: detection_time(old, new),
         vips,
     }
+}
+
+/// See [`NodeCheck::overridden_services`]. A new service inherits the pool of a former namesake.
+fn find_overridden_services(old: &Config, new: &Config, state: &State) -> Vec<String> {
+    let mut overridden = Vec::new();
+    for (name, pool) in &state.pools {
+        let Some(service) = new.services.get(name) else {
+            continue;
+        };
+
+        let has_same_servers = old.services.get(name).is_some_and(|running| {
+            running.servers == service.servers && running.named_servers == service.named_servers
+        });
+        if pool.has_operator_changes() && !has_same_servers {
+            overridden.push(name.clone());
+        }
+    }
+
+    overridden
 }
 
 /// Whether the service `name` exists in `old`, and has no VIP or one that is `served`.

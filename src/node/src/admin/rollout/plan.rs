@@ -159,6 +159,16 @@ impl Plan {
     }
 
     fn forecast_services(&mut self, state: &State, checks: &Checks) {
+        let overridden: BTreeSet<_> = successful_checks(checks)
+            .flat_map(|(_, check)| &check.overridden_services)
+            .collect();
+        for name in overridden {
+            self.warnings.push(format!(
+                "service.{name} keeps the servers that were added or removed at run time. To use \
+                 only those of the file, run `hamesh service reset {name}`"
+            ));
+        }
+
         for (node, check) in successful_checks(checks) {
             for (name, failure) in &check.failing_services {
                 let director = state.node_name(node);

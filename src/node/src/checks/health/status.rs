@@ -32,6 +32,14 @@ pub struct ServiceStatus {
     pub traffic: Option<Traffic>,
     /// The weight of the sorry server while it is in the pool.
     pub sorry_server_weight: Option<u32>,
+    /// The servers that an operator has added at run time.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub added: Vec<SocketAddr>,
+    /// The servers that an operator has removed, although the configuration or DNS lists them.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub removed: Vec<SocketAddr>,
     /// Counts all real servers, however many `servers` lists.
     pub server_counts: ServerCounts,
     /// The real servers that were requested. The full status has all of them, in configuration
@@ -78,6 +86,8 @@ impl ServiceStatus {
             quorum,
             traffic: total,
             sorry_server_weight,
+            added: service.added.clone(),
+            removed: service.removed.clone(),
             server_counts,
             servers,
         }

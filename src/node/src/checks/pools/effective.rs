@@ -31,6 +31,8 @@ pub fn apply_pools(config: &Arc<Config>, pools: &Pools, keys: &[ApprovalKey]) ->
 
         if let Some(service) = Arc::make_mut(&mut effective).services.get_mut(name) {
             service.servers = servers;
+            service.added = pool.added().collect();
+            service.removed = pool.excluded.iter().copied().collect();
         }
     }
 
