@@ -7,7 +7,7 @@ use hamesh_model::ipvs::{
     Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey,
 };
 use hamesh_state::command::Family;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -120,7 +120,7 @@ impl ServiceConfig {
         forwarding: Forwarding,
     ) -> Result<(), UnusableServer> {
         let ip = address.ip();
-        if ip.is_unspecified() || ip.is_multicast() {
+        if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST {
             return Err(UnusableServer::NotUnicast);
         }
         if !self.reaches_family(Family::of(ip), forwarding) {
