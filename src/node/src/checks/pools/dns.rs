@@ -1,6 +1,6 @@
 //! Looks up the servers that a DNS name stands for.
 
-use futures_util::future::try_join_all;
+use futures_util::future::{TryFutureExt, try_join_all};
 use hamesh_config::ServerName;
 use hamesh_state::command::Family;
 use hickory_resolver::TokioResolver;
@@ -20,10 +20,18 @@ pub(super) struct Answer {
     pub ttl: Duration,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LookupError {
+    #[error(transparent)]
+    Query(#[from] NetError),
+    #[error("cannot resolve its target {0}: {1}")]
+    Target(String, NetError),
+}
+
 /// Looks up the addresses of `name` in `families`. A name without records has no servers.
 ///
 /// Fails unless every query is answered, so that the result is never a part of the list.
-pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, NetError> {
+pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, LookupError> {
     // A new resolver follows changes of /etc/resolv.conf and /etc/hosts, and has no cached answers.
     let resolver = TokioResolver::builder_tokio()?.build()?;
     let mut answer = Answer {
@@ -41,9 +49,10 @@ pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<An
             answer.limit_ttl(&records);
 
             let targets = preferred_targets(&records);
-            let lookups = targets
-                .iter()
-                .map(|srv| query_addresses(&resolver, srv.target.clone(), families));
+            let lookups = targets.iter().map(|srv| {
+                query_addresses(&resolver, srv.target.clone(), families)
+                    .map_err(|cause| LookupError::Target(srv.target.to_string(), cause))
+            });
             for (srv, records) in targets.iter().zip(try_join_all(lookups).await?) {
                 // In SRV, weight 0 is the default, and does not mean that a server is unused.
                 let weight = (srv.weight > 0).then_some(srv.weight.into());
