@@ -11,6 +11,7 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 use tokio::sync::watch;
 
 const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";
@@ -121,7 +122,7 @@ impl HostFinding {
 pub fn start(
     config: watch::Receiver<Arc<Config>>,
     output: watch::Sender<BTreeSet<HostFinding>>,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     thread::spawn("host-check", move || run(config, output)).map(drop)
 }
 
@@ -162,7 +163,7 @@ fn would_keepalived_compete(config: &Config) -> bool {
     }
 
     // The former file of a merged node is usually still there.
-    match std::fs::read_to_string(KEEPALIVED_CONF) {
+    match fs::read_to_string(KEEPALIVED_CONF) {
         Ok(text) => mentions_any(&text, &config.vips()),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
@@ -192,7 +193,7 @@ pub async fn check(
 
     let is_saved = |file: &&str| {
         privsep::open_file(file.as_ref())
-            .and_then(std::io::read_to_string)
+            .and_then(io::read_to_string)
             .is_ok_and(|text| defines_gate(&text))
     };
     for file in FIREWALL_FILES.into_iter().filter(is_saved) {
