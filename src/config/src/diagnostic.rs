@@ -131,8 +131,7 @@ impl Diagnostic {
 
     /// Whether this is a warning about a script that would stop working under hamesh.
     ///
-    /// Under hamesh such a script has no effect, so a failed node can keep its VIPs. The help text
-    /// shows what to use instead.
+    /// The help text shows what to use instead.
     pub fn blocks_migration(&self) -> bool {
         self.blocks_migration
     }

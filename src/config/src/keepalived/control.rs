@@ -90,7 +90,7 @@ pub(super) fn report(scripts: &[(Statement, Vec<String>)], cx: &ParseContext) {
 
 /// Reads the file at `path`, unless it is not a text file.
 fn read_script(path: &Path, cx: &ParseContext) -> Option<Arc<SourceFile>> {
-    if cx.files.kind(path) != Some(FileKind::File) {
+    if !matches!(cx.files.kind(path)?, FileKind::File | FileKind::Executable) {
         return None;
     }
 
