@@ -1,4 +1,4 @@
-# Prometheus alert rules for hamesh. See ../docs/monitoring.md.
+# Prometheus alert rules for hamesh. See ../docs/reference/monitoring.md.
 # Scrape every node, with one job per cluster whose name starts with "hamesh".
 groups:
   - name: hamesh-vips

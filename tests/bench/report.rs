@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-const PAGE: &str = "benchmarks.md";
+const PAGE: &str = "reference/benchmarks.md";
 const END_MARKER: &str = "<!-- End of the generated part. -->\n";
 
 pub fn terminal_table<const N: usize>(

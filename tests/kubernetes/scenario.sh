@@ -1,4 +1,4 @@
-# The steps of deploy/docs/kubernetes.md, and the failures that the result must survive. Started by ./run.
+# The steps of deploy/docs/how-to/kubernetes.md, and the failures that the result must survive. Started by ./run.
 set -euo pipefail
 shopt -s inherit_errexit
 source "$here/lab.sh"

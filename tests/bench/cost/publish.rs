@@ -19,7 +19,7 @@ pub fn publish(measured: BTreeMap<Row, Vec<Figure>>) -> Result<()> {
         .cloned()
         .collect::<Vec<_>>();
     let section = format!(
-        "![Each result of the table below, relative to its target]({CHART})\n\n{}\n{}",
+        "![Each result of the table below, relative to its target](../{CHART})\n\n{}\n{}",
         report::markdown_table(HEADER, figures.iter().map(Figure::cells)),
         report::describe_runs(runs.iter().map(|(row, run)| (row.name(), run))),
     );

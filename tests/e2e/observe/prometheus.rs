@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
 const MONITORING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/monitoring");
-const MANUAL: &str = include_str!("../../../deploy/docs/monitoring.md");
+const MANUAL: &str = include_str!("../../../deploy/docs/reference/monitoring.md");
 const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
 const PROMETHEUS_ADDRESS: &str = "127.0.0.1:9090";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

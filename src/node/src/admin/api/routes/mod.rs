@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn manual_describes_every_path() {
-        let manual = include_str!("../../../../../../deploy/docs/api.md");
+        let manual = include_str!("../../../../../../deploy/docs/reference/api.md");
         for path in openapi_document().paths.paths.keys() {
             assert!(
                 manual.contains(&format!(" {}`", path.replace("{name}", "NAME"))),
