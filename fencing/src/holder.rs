@@ -479,7 +479,12 @@ impl Holder {
     fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Applied(index, state, membership) => {
+                // The index in the record lets the next process detect a log that lacks this join.
+                let has_first_peer = self.state.members.len() == 1 && state.members.len() > 1;
                 self.handle_applied(now, index, state, membership);
+                if has_first_peer {
+                    self.record_session(actions);
+                }
             }
             Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
             Event::Tick => {}
@@ -521,15 +526,17 @@ impl Holder {
                 }
             }
             Event::TransferReady(from, token) => self.claims.transfer_ready(from, token),
-            Event::RecordSession => {
-                if let Phase::Live { sid } = self.phase
-                    && self.claims.has_caught_up(self.applied)
-                {
-                    actions.push(self.claims.write_record(&self.empty_record(sid)));
-                }
-            }
+            Event::RecordSession => self.record_session(actions),
             Event::SetLeaseNeeded(is_needed) => self.is_lease_needed = is_needed,
             Event::Stop => self.handle_stop(now, actions),
+        }
+    }
+
+    fn record_session(&self, actions: &mut Vec<Action>) {
+        if let Phase::Live { sid } = self.phase
+            && self.claims.has_caught_up(self.applied)
+        {
+            actions.push(self.claims.write_record(&self.empty_record(sid)));
         }
     }
 

@@ -359,6 +359,21 @@ fn release_follows_unclaim_and_record_update() {
 }
 
 #[test]
+fn first_join_is_noted_in_the_record() {
+    let (mut fixture, _, token) = Fixture::holding();
+    let peer = fixture.state.members[&NODE].clone();
+    fixture.state.members.insert(NodeId(2), peer);
+    fixture.index += 1;
+
+    let actions = fixture.deliver_state(at(8));
+    let is_current = |action: &Action| {
+        matches!(action, Action::WriteRecord(Some(record))
+            if record.applied == fixture.index && record.grants == [(web(), token)].into())
+    };
+    assert!(actions.iter().any(is_current), "{actions:?}");
+}
+
+#[test]
 fn released_token_is_never_claimed_again() {
     let (mut fixture, _, token) = Fixture::holding();
     fixture.handle(at(20), Event::Resign(web(), ReleaseCause::NotRequested));
@@ -738,6 +753,9 @@ impl Fixture {
             member,
             at: Duration::ZERO,
         });
+        // The first join has an action of its own.
+        self.deliver_state(at(6));
+
         self.append(&Command::Register {
             node,
             incarnation: 1,

@@ -30,6 +30,7 @@ use hamesh_state::command::GateId;
 use hamesh_vrrp::address_lists::AddressLists;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -88,8 +89,24 @@ fn has_vrrp_socket() -> bool {
 
 /// Whether a previous daemon has left a session that this one may be able to resume.
 pub fn has_lease_record(config: &Config) -> bool {
-    let directory = privsep::reachable_path(&config.admin.runtime_dir());
-    matches!(RecordFile::in_directory(&directory).read(), Ok(Some(_)))
+    matches!(record_file(config).read(), Ok(Some(_)))
+}
+
+/// Deletes the lease record if it was written after the log entry `last_index`, and returns whether
+/// it was. The session is then not resumed.
+pub fn discard_record_after(config: &Config, last_index: u64) -> io::Result<bool> {
+    let file = record_file(config);
+    let is_later = file
+        .read()?
+        .is_some_and(|record| record.applied > last_index);
+    if is_later {
+        file.write(None)?;
+    }
+    Ok(is_later)
+}
+
+fn record_file(config: &Config) -> RecordFile {
+    RecordFile::in_directory(&privsep::reachable_path(&config.admin.runtime_dir()))
 }
 
 /// Takes over the gate, removes the previous run's state unless its session is resumed, and opens

@@ -16,7 +16,7 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::MemberList;
 use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration, settings};
-use crate::failover::{LeaseInputs, has_lease_record};
+use crate::failover::{LeaseInputs, discard_record_after, has_lease_record};
 use anyhow::{Context, Result};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -84,7 +84,7 @@ impl Cluster {
             server.clone(),
         )?;
 
-        let delay = registration_delay(&stored_state, &config);
+        let delay = registration_delay(&store, &stored_state, &config)?;
         let refusals = RefusalHandler {
             identity: identity.clone(),
             incarnation,
@@ -235,15 +235,26 @@ fn begin_incarnation(identity: &Identity, store: &Store) -> Result<u64> {
 ///
 /// A node that knows no other member may be running from a disk snapshot that predates their joins.
 /// It cannot contact those members, so it gives them time to connect and refuse it.
-fn registration_delay(stored_state: &State, config: &Config) -> Duration {
-    let may_have_unknown_peers = stored_state.members.len() == 1
-        && !restart::is_restarted_in_place()
-        && !has_lease_record(config);
-    if may_have_unknown_peers {
-        DIAL_WAIT
-    } else {
-        Duration::ZERO
+///
+/// A resumed session cannot wait. It needs no wait either, unless its lease record is newer than the
+/// log: the record is rewritten after the first join.
+fn registration_delay(store: &Store, stored_state: &State, config: &Config) -> Result<Duration> {
+    if stored_state.members.len() != 1 {
+        return Ok(Duration::ZERO);
     }
+
+    let (last_index, _) = store.latest_state();
+    let is_reverted =
+        discard_record_after(config, last_index).context("cannot check the lease record")?;
+    if is_reverted {
+        tracing::warn!("the log is older than the lease record; not resuming the session");
+        return Ok(DIAL_WAIT);
+    }
+
+    if restart::is_restarted_in_place() || has_lease_record(config) {
+        return Ok(Duration::ZERO);
+    }
+    Ok(DIAL_WAIT)
 }
 
 /// Starts gossip, and publishes this node's version and configuration.
