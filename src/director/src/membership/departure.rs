@@ -15,6 +15,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// node stops at the same time.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 const ANNOUNCEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a node that the quorum depends on waits for a quorum that it loses during its departure.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping sole voter waits for another director to connect. This delays the last stop
 /// of a cluster.
 const SUCCESSOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,6 +29,16 @@ pub struct Departure {
     started_at: LeaseInstant,
     /// The earliest time of the next announcement.
     announce_at: LeaseInstant,
+    quorum: QuorumContact,
+}
+
+/// The departing node's connection to a quorum.
+#[derive(Clone, Copy, Debug)]
+enum QuorumContact {
+    /// There has been none since the departure began.
+    Never,
+    Connected,
+    LostAt(LeaseInstant),
 }
 
 /// The next step of a [`Departure`].
@@ -46,6 +58,7 @@ impl Departure {
         Self {
             started_at: now,
             announce_at: now,
+            quorum: QuorumContact::Never,
         }
     }
 
@@ -59,9 +72,19 @@ impl Departure {
             ANNOUNCEMENT_TIMEOUT
         };
         let deadline = self.started_at + timeout;
-        if now.reached(deadline) || !cluster.view.effective.is_quorum(&cluster.connected()) {
+        if now.reached(deadline) {
             return DepartureStep::Done;
         }
+
+        if !cluster.view.effective.is_quorum(&cluster.connected()) {
+            return match self.reconnect_deadline(now) {
+                Some(limit) if is_needed && !now.reached(limit) => {
+                    DepartureStep::Wait(deadline.earlier(limit))
+                }
+                Some(_) | None => DepartureStep::Done,
+            };
+        }
+        self.quorum = QuorumContact::Connected;
 
         // The log orders the announcements. If two nodes stop together, the second one to be
         // announced therefore sees the stop of the first.
@@ -85,6 +108,21 @@ impl Departure {
 
         self.announce_at = now + ANNOUNCEMENT_RETRY_INTERVAL;
         DepartureStep::Announce
+    }
+
+    /// Notes that no quorum is connected, and returns until when it may return.
+    ///
+    /// A peer that has just started may reconnect once. An exit in that moment would leave it
+    /// without a quorum until this node is back.
+    fn reconnect_deadline(&mut self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let lost_at = match self.quorum {
+            QuorumContact::Never => return None,
+            QuorumContact::Connected => now,
+            QuorumContact::LostAt(time) => time,
+        };
+
+        self.quorum = QuorumContact::LostAt(lost_at);
+        Some(lost_at + RECONNECT_TIMEOUT)
     }
 }
 
@@ -178,6 +216,22 @@ mod tests {
         assert_eq!(departure.next_step(at(0), &cluster), Wait(at(10_000)));
         cluster.view.effective.voter_sets.remove(0);
         assert_eq!(departure.next_step(at(0), &cluster), Done);
+    }
+
+    #[test]
+    fn handover_survives_a_brief_loss_of_the_successor() {
+        let mut connected = cluster(2, &[1, 2]);
+        announce_stop(&mut connected, 1);
+        let mut alone = connected.clone();
+        disconnect(&mut alone, 2);
+
+        let mut departure = Departure::new(at(0));
+        assert_eq!(departure.next_step(at(0), &connected), Wait(at(10_000)));
+        assert_eq!(departure.next_step(at(300), &alone), Wait(at(1300)));
+        assert_eq!(departure.next_step(at(400), &connected), Wait(at(10_000)));
+
+        assert_eq!(departure.next_step(at(2000), &alone), Wait(at(3000)));
+        assert_eq!(departure.next_step(at(3000), &alone), Done);
     }
 
     #[test]
