@@ -32,6 +32,16 @@ pub enum AgentError {
         /// message, and may only be logged or shown to root.
         output: String,
     },
+    /// The agent has the exit code for "off", which a syntax error has too, but not the output.
+    #[error(
+        "{command} exits with {OFF_EXIT_CODE} for action=status, but does not print \
+         `{OFF_OUTPUT}`. Both are required for a machine that is off"
+    )]
+    OffUnconfirmed {
+        command: String,
+        /// As in [`Self::Failed`].
+        output: String,
+    },
     /// This command succeeded for `action=off`, but `action=status` then reported power on.
     #[error("{0} reports success, but the power is still on")]
     StillOn(String),
@@ -41,7 +51,7 @@ impl AgentError {
     /// The agent's output with the secrets masked, or an empty string if none was kept.
     pub fn output(&self) -> &str {
         match self {
-            Self::Failed { output, .. } => output,
+            Self::Failed { output, .. } | Self::OffUnconfirmed { output, .. } => output,
             Self::StillOn(_) => "",
         }
     }
@@ -69,6 +79,10 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
     match completion.outcome {
         Outcome::Exited(0) => Ok(Power::On),
         Outcome::Exited(OFF_EXIT_CODE) if completion.output.contains(OFF_OUTPUT) => Ok(Power::Off),
+        Outcome::Exited(OFF_EXIT_CODE) => Err(AgentError::OffUnconfirmed {
+            command: config.status.command.to_string(),
+            output: redact(&completion.output, &config.secrets),
+        }),
         Outcome::Exited(_) | Outcome::Aborted(_) | Outcome::NotStarted(_) => Err(AgentError::new(
             config,
             &config.status,
@@ -168,7 +182,10 @@ mod tests {
                 .unwrap(),
             Power::Off
         );
-        assert!(read_power(&agent("syntax error (")).await.is_err());
+        assert!(matches!(
+            read_power(&agent("syntax error (")).await,
+            Err(AgentError::OffUnconfirmed { .. })
+        ));
         assert!(
             read_power(&agent("echo Status: OFF; exit 1"))
                 .await
