@@ -120,6 +120,8 @@ impl InitArgs {
 
         let config = self.create_files(&host)?;
         match start_service(config.node.role)? {
+            // A repeated command must not leave a valid token behind once the cluster has formed.
+            Some(status) if status.nodes.len() > 1 => println!("{ADD_NODE_ADVICE}"),
             Some(_) => print_join_command(&config)?,
             None => println!("{ADD_NODE_ADVICE}"),
         }
