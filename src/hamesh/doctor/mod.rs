@@ -9,7 +9,6 @@ mod host;
 mod kernel;
 mod network;
 mod power;
-mod probe;
 mod quorum;
 mod routing;
 mod scripts;
@@ -46,7 +45,7 @@ pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String
 
     match survey() {
         Ok(first) => {
-            let paths = network::check_paths(&status.node, &status.nodes, &first, probe::probe);
+            let paths = network::check_paths(status, &first);
             findings.insert(Check::Network, paths);
             findings.insert(Check::Clocks, network::check_clocks(&status.node, &first));
             findings.insert(Check::Vrrp, vrrp::check(&first, survey));

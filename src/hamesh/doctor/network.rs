@@ -3,29 +3,22 @@
 //! Both checks use a [`Survey`], which has each member's own report of its connections and time.
 
 use super::finding::{Finding, abbreviate, or_ok};
-use super::probe::{ProbeResult, required_mtu};
 use chrono::TimeDelta;
-use hamesh_mesh::transport::lease_address;
-use hamesh_node::admin::status::report::NodeStatus;
+use hamesh_mesh::transport::{FailureCause, lease_address, probe};
+use hamesh_node::admin::status::report::{NodeStatus, Status};
 use hamesh_node::admin::status::survey::Survey;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
-use std::thread;
+use hamesh_node::cluster::history::Problem;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 /// The largest difference between clocks that passes. Leases tolerate any skew, but a larger one
 /// puts the events of a failover out of order.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
 
-/// Checks the mesh port and the lease port between all members.
-///
-/// `local` is the name of this node. `probe` tests the path from a local address to the mesh
-/// address of a member that is unreachable.
-pub fn check_paths(
-    local: &str,
-    nodes: &[NodeStatus],
-    survey: &Survey,
-    probe: impl Fn(SocketAddr, SocketAddr) -> ProbeResult + Sync,
-) -> Vec<Finding> {
-    let Some(local) = nodes.iter().find(|node| node.name == local) else {
+/// Checks the mesh port and the lease port between all members, and probes the unreachable ones.
+pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
+    let nodes = &status.nodes;
+    let Some(local) = nodes.iter().find(|node| node.name == status.node) else {
         return vec![Finding::skipped(
             "this node has not received the list of members yet",
         )];
@@ -37,7 +30,20 @@ pub fn check_paths(
         .iter()
         .partition(|node| lost_peers.contains(&node.name.as_str()));
 
-    let mut findings = probe_unreachable(local, &unreachable, &connections, &probe);
+    let paths: Vec<_> = unreachable
+        .iter()
+        .flat_map(|node| probe_paths(local, node))
+        .collect();
+    let causes = match probe_all(&paths) {
+        Ok(causes) => causes,
+        Err(error) => return vec![Finding::skipped(format!("cannot send probes: {error}"))],
+    };
+
+    let mut findings = Vec::new();
+    for (path, cause) in paths.into_iter().zip(causes) {
+        let cut_off = connections.broken_peers(path.node, Port::Mesh);
+        findings.push(diagnose_unreachable(status, local, path, &cut_off, &cause));
+    }
 
     // Among the remaining nodes, a broken path can only be located from their reports.
     for port in [Port::Mesh, Port::Lease] {
@@ -108,36 +114,29 @@ impl<'a> Connections<'a> {
     }
 }
 
-/// Probes all links of the `unreachable` nodes in parallel, and returns one finding per link.
-fn probe_unreachable(
-    local: &NodeStatus,
-    unreachable: &[&NodeStatus],
-    connections: &Connections<'_>,
-    probe: &(impl Fn(SocketAddr, SocketAddr) -> ProbeResult + Sync),
-) -> Vec<Finding> {
-    thread::scope(|scope| {
-        let mut probes = Vec::new();
-        for path in unreachable.iter().flat_map(|node| probe_paths(local, node)) {
-            let thread = scope.spawn(move || probe(path.source, path.destination));
-            probes.push((path, thread));
-        }
+/// Probes all `paths` at once, and returns the results in the same order.
+fn probe_all(paths: &[ProbePath<'_>]) -> io::Result<Vec<FailureCause>> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let tasks: Vec<_> = paths
+        .iter()
+        .map(|path| runtime.spawn(probe(path.source, path.destination)))
+        .collect();
 
-        let mut findings = Vec::new();
-        for (path, thread) in probes {
-            let result = thread.join().unwrap_or(ProbeResult::Silent);
-            let cut_off = connections.broken_peers(path.node, Port::Mesh);
-            findings.push(diagnose_unreachable(local, path, &cut_off, result));
-        }
-
-        findings
-    })
+    let mut causes = Vec::new();
+    for task in tasks {
+        causes.push(runtime.block_on(task)?);
+    }
+    Ok(causes)
 }
 
 /// The addresses of a probe of one link to `node`.
 #[derive(Clone, Copy)]
 struct ProbePath<'a> {
     node: &'a NodeStatus,
-    source: SocketAddr,
+    /// `None` lets the routing table select the address.
+    source: Option<IpAddr>,
     destination: SocketAddr,
 }
 
@@ -145,21 +144,16 @@ struct ProbePath<'a> {
 fn probe_paths<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a>> {
     let first = ProbePath {
         node,
-        source: local.address,
+        source: Some(local.address.ip()),
         destination: node.address,
     };
 
     let others = node.links.iter().skip(1).filter_map(|link| {
         let address = link.address.to_socket_addrs().ok()?.min()?;
-        // The status has only the first local address, so the routing table selects the others.
-        let any: IpAddr = if address.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        };
+        // The status has only the first local address.
         Some(ProbePath {
             node,
-            source: SocketAddr::new(any, 0),
+            source: None,
             destination: address,
         })
     });
@@ -232,69 +226,53 @@ fn accept_ports(node: &NodeStatus) -> String {
     format!("nft insert rule inet filter input udp dport {ports} accept")
 }
 
-/// Explains why a node is unreachable over `path`, given the result of a `probe`.
+/// Explains why a node is unreachable over `path`, given the `cause` that a probe has found.
 ///
 /// `cut_off` lists the members that have no connection to it.
 fn diagnose_unreachable(
+    status: &Status,
     local: &NodeStatus,
     path: ProbePath<'_>,
     cut_off: &[&str],
-    probe: ProbeResult,
+    cause: &FailureCause,
 ) -> Finding {
     let node = path.node;
     let address = path.destination;
-    let name = &node.name;
-    let mtu = required_mtu(address);
-    let failed = |cause: &str, fix: String| {
-        Finding::failed(
-            format!(
-                "{name} ({address}) is unreachable from {}: {cause}",
-                abbreviate(cut_off)
-            ),
-            fix,
-        )
-    };
-    let raise_mtu = format!("Raise the MTU of every link between the nodes to at least {mtu}");
+    let subject = format!(
+        "{} ({address}) is unreachable from {}",
+        node.name,
+        abbreviate(cut_off)
+    );
 
-    match probe {
-        ProbeResult::Refused => failed(
-            "its port is closed",
-            format!(
-                "Start hamesh on {name}. If it runs, allow UDP {} in the firewall there",
-                address.port()
-            ),
-        ),
-        ProbeResult::Silent => failed(
-            "it does not respond to probes",
-            format!(
-                "Check that {name} is up and its daemon is not frozen. \
-                 Then open its ports. With nftables, on {name}"
-            ),
-        )
-        .with_command(accept_ports(node)),
-        ProbeResult::Responds => {
-            let reason = node.reason.as_deref().unwrap_or("timed out");
-            let cause = format!("it responds to probes, but connections fail ({reason})");
-            let fix = format!(
-                "After a timeout, open the ports on this node. \
-                 Otherwise read the log of {name}. With nftables"
-            );
-            failed(&cause, fix).with_command(accept_ports(local))
-        }
-        ProbeResult::SmallOnly => {
-            failed(&format!("the path drops packets of {mtu} bytes"), raise_mtu)
-        }
-        ProbeResult::RouteMtu(actual) => failed(
-            &format!("the route to it has an MTU of {actual}"),
-            raise_mtu,
-        ),
-        ProbeResult::Error(error) => failed(
-            &error.to_string(),
-            format!(
-                "Check that {name} is up, and this host's route to it and outgoing firewall rules"
-            ),
-        ),
+    // If the path works, only the daemon's handshake shows the reason, such as a wrong clock.
+    let reported = status.problems.iter().find(|problem| {
+        problem.code == Problem::NODE_UNREACHABLE && problem.node.as_ref() == Some(&node.name)
+    });
+    if *cause == FailureCause::OneWay
+        && let Some(reason) = &node.reason
+        && let Some(advice) = reported.and_then(|problem| problem.advice.as_ref())
+    {
+        let reason = reason
+            .strip_prefix(&format!("{address}: "))
+            .unwrap_or(reason);
+        return Finding::failed(format!("{subject}: {reason}"), advice);
     }
+
+    let message = format!("{subject}: {cause}");
+    let advice = cause.advice(Some(address));
+    let filtering_host = if matches!(
+        cause,
+        FailureCause::Silent | FailureCause::Dropped | FailureCause::Rejected
+    ) {
+        node
+    } else if *cause == FailureCause::OneWay {
+        local
+    } else {
+        return Finding::failed(message, advice);
+    };
+
+    let fix = format!("{advice}. With nftables, on {}", filtering_host.name);
+    Finding::failed(message, fix).with_command(accept_ports(filtering_host))
 }
 
 /// Compares each member's clock with that of the `local` node.

@@ -262,7 +262,7 @@ fn finds_blocked_paths(dir: &Path) -> Result<()> {
         ),
         (
             "udp dport 7112",
-            "lb3 (10.78.0.13:7112) is unreachable from lb1, lb2, witness: it does not respond",
+            "lb3 (10.78.0.13:7112) is unreachable from lb1, lb2, witness: its host is up",
         ),
     ] {
         lb3.bash(&format!(
@@ -300,7 +300,7 @@ fn finds_blocked_paths(dir: &Path) -> Result<()> {
         .context("no standby is a voter")?;
     bed.cluster.kill(voter)?;
     wait_finding(&lb1, "quorum", "warning", "2 of 3 voters are reachable")?;
-    wait_finding(&lb1, "network", "failed", "its port is closed")?;
+    wait_finding(&lb1, "network", "failed", "nothing listens on its port")?;
     show(&lb1).map(drop)
 }
 

@@ -13,24 +13,24 @@ use crate::pki::identity::{
     IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key,
 };
 use crate::pki::tls::{self, TlsError};
+use crate::transport::classify::{Validity, is_alert};
 use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
+use crate::transport::probe::{probe, unspecified_for};
 use crate::transport::quic::{self, describe};
-use crate::transport::{ConnectionTiming, LinkBindError, bind_links, lease_address};
+use crate::transport::{ConnectionTiming, FailureCause, LinkBindError, bind_links, lease_address};
 use hamesh_kernel::files::write_atomically;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_state::command::{NodeId, Role};
-use quinn::{
-    Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode, VarInt,
-};
+use quinn::{Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, VarInt};
+use rustls::AlertDescription;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,12 +41,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How often each member is queried for the configuration. A follower may not have applied a new
 /// invitation yet.
 const FETCH_ATTEMPTS: usize = 4;
-/// TLS alert `unknown_ca` (RFC 8446 section 6.2).
-const UNKNOWN_CA: u8 = 48;
-/// The number of packets that [`explain_timeout`] sends. They must span more than a second, because
-/// Linux sends a peer at most one ICMP error per second.
-const ICMP_PROBES: usize = 6;
-const ICMP_PROBE_INTERVAL: Duration = Duration::from_millis(300);
 /// The TLS server name for a director. It is not verified, because the token pins the key.
 const SERVER_NAME: &str = "member.hamesh.internal";
 /// The close code after a completed request or probe.
@@ -97,14 +91,19 @@ pub enum JoinError {
     #[error("{0}")]
     Refused(JoinRefusal),
     #[error(
-        "the key of {address} does not match the token: the address belongs to another node, or \
-         the connection was intercepted. The token was not sent"
+        "the key of {address} does not match the token: {}. The token was not sent. Create a new \
+         one with `hamesh token` on a director",
+        if *is_other_cluster {
+            "the node there belongs to another cluster"
+        } else {
+            "another member has that address now, or the connection was intercepted"
+        }
     )]
-    WrongKey { address: SocketAddr },
-    #[error(
-        "cannot reach {}: check that hamesh runs there and that its UDP port is open",
-        format_attempts(.0)
-    )]
+    WrongKey {
+        address: SocketAddr,
+        is_other_cluster: bool,
+    },
+    #[error("{}", format_attempts(.0))]
     Unreachable(Vec<FailedAttempt>),
     #[error("the response from {address} is not for this cluster and node: {reason}")]
     WrongCluster { address: SocketAddr, reason: String },
@@ -141,15 +140,17 @@ pub enum JoinError {
 #[derive(Debug)]
 pub struct FailedAttempt {
     address: SocketAddr,
-    reason: String,
+    cause: FailureCause,
 }
 
+/// Formats one line per attempt.
 fn format_attempts(tried: &[FailedAttempt]) -> String {
-    tried
-        .iter()
-        .map(|FailedAttempt { address, reason }| format!("{address} ({reason})"))
-        .collect::<Vec<_>>()
-        .join(", ")
+    let mut lines = Vec::new();
+    for FailedAttempt { address, cause } in tried {
+        let advice = cause.advice(Some(*address));
+        lines.push(format!("cannot reach {address}: {cause}. {advice}"));
+    }
+    lines.join("\n")
 }
 
 /// A director's response, with the address that it came from.
@@ -398,7 +399,7 @@ async fn query_directors<T>(
                 Some(value) => return Ok(DirectorReply { address, value }),
                 None => unreachable.push(FailedAttempt {
                     address,
-                    reason: "unexpected response".into(),
+                    cause: FailureCause::OtherVersion("unexpected response".into()),
                 }),
             },
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
@@ -454,63 +455,39 @@ async fn connect(
     address: SocketAddr,
 ) -> Result<(Endpoint, Connection), JoinError> {
     let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
-    let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
+    let client = tls::join_client(token.cluster, token.director_keys.clone(), transport)?;
 
     // Use an ephemeral port. If the request came from the `listen` port, a stateful firewall would
     // take the director's probe for a reply and let it pass.
-    let unspecified: IpAddr = if address.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let unreachable =
-        |reason: String| JoinError::Unreachable(vec![FailedAttempt { address, reason }]);
-    let endpoint = Endpoint::client((unspecified, 0).into())
-        .map_err(|error| unreachable(error.to_string()))?;
+    let unreachable = |cause| JoinError::Unreachable(vec![FailedAttempt { address, cause }]);
+    let endpoint = Endpoint::client((unspecified_for(address), 0).into())
+        .map_err(|error| unreachable(FailureCause::Other(error.to_string())))?;
     let connecting = endpoint
         .connect_with(client, address, SERVER_NAME)
-        .map_err(|error| unreachable(error.to_string()))?;
+        .map_err(|error| unreachable(FailureCause::Other(error.to_string())))?;
 
-    match timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(Ok(connection)) => Ok((endpoint, connection)),
-        Ok(Err(ConnectionError::TransportError(error)))
-            if error.code == TransportErrorCode::crypto(UNKNOWN_CA) =>
-        {
-            Err(JoinError::WrongKey { address })
-        }
+    let error = match timeout(CONNECT_TIMEOUT, connecting).await {
+        Ok(Ok(connection)) => return Ok((endpoint, connection)),
         Ok(Err(ConnectionError::TimedOut)) | Err(_) => {
-            Err(unreachable(explain_timeout(unspecified, address).await))
+            return Err(unreachable(probe(None, address).await));
         }
-        Ok(Err(error)) => Err(unreachable(describe(&error))),
-    }
-}
-
-/// Describes why a connection to `address` has timed out.
-///
-/// QUIC ignores ICMP errors. This sends from a connected UDP socket, which receives them and can
-/// therefore distinguish a closed port from a filtered one.
-async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
-    let probe = async {
-        let socket = UdpSocket::bind((local, 0)).await?;
-        socket.connect(address).await?;
-        for _ in 0..ICMP_PROBES {
-            // Fails with the error that an earlier packet has caused.
-            socket.send(&[0]).await?;
-            sleep(ICMP_PROBE_INTERVAL).await;
-        }
-        io::Result::Ok(())
+        Ok(Err(error)) => error,
     };
 
-    match probe.await {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            "connection refused: nothing listens on the port, or a firewall rejects it".into()
+    // See `tls::join_client` for the meaning of these alerts.
+    if let ConnectionError::TransportError(rejection) = &error {
+        let is_other_cluster = is_alert(rejection.code, AlertDescription::UnknownCA);
+        if is_other_cluster || is_alert(rejection.code, AlertDescription::BadCertificate) {
+            return Err(JoinError::WrongKey {
+                address,
+                is_other_cluster,
+            });
         }
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            "blocked by a firewall".into()
-        }
-        Err(error) => error.to_string(),
-        Ok(()) => "timed out: a firewall blocks the port, or the host is down".into(),
     }
+    Err(unreachable(FailureCause::of_connection(
+        &error,
+        Validity::Valid,
+    )))
 }
 
 /// Listens for the director's probes on each mesh address, and on each lease address if requested.

@@ -3,10 +3,11 @@
 //! Session resumption is disabled because it skips certificate checks, and early data because it
 //! can be replayed.
 
-use super::authority::{AuthorityError, KeyHash, PrivateKey, key_hash};
+use super::authority::{AuthorityError, KeyHash, PrivateKey, key_hash, node_of};
 use super::identity::Identity;
 use super::parsed::provider;
 use super::succession::KeyHistory;
+use hamesh_state::command::ClusterId;
 use quinn::TransportConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -98,10 +99,31 @@ pub(crate) fn pinned_client(
     alpn: &[u8],
     transport: Arc<TransportConfig>,
 ) -> Result<quinn::ClientConfig, TlsError> {
+    anonymous_client(ServerVerifier::Pinned(keys), alpn, transport)
+}
+
+/// The configuration of a joining node, which accepts only a director with one of `keys`.
+///
+/// Any other server is rejected with the alert `bad_certificate` if its certificate names a node of
+/// `cluster`, and otherwise with `unknown_ca`.
+pub(crate) fn join_client(
+    cluster: ClusterId,
+    keys: Vec<KeyHash>,
+    transport: Arc<TransportConfig>,
+) -> Result<quinn::ClientConfig, TlsError> {
+    let verifier = ServerVerifier::Director { cluster, keys };
+    anonymous_client(verifier, ALPN_JOIN, transport)
+}
+
+fn anonymous_client(
+    verifier: ServerVerifier,
+    alpn: &[u8],
+    transport: Arc<TransportConfig>,
+) -> Result<quinn::ClientConfig, TlsError> {
     let config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ServerVerifier::Pinned(keys)))
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     quic_client(config, alpn, transport)
 }
@@ -113,6 +135,25 @@ enum ServerVerifier {
     Member(Arc<Identity>),
     /// Accepts any certificate for one of these keys, or for a key that replaces one of them.
     Pinned(Vec<KeyHash>),
+    /// Accepts the same as [`Self::Pinned`]. `cluster` only selects the error.
+    Director {
+        cluster: ClusterId,
+        keys: Vec<KeyHash>,
+    },
+}
+
+/// Whether `certificate` is for one of `keys`, or for a key that replaces one of them.
+fn is_pinned(
+    keys: &[KeyHash],
+    certificate: &CertificateDer<'_>,
+    endorsements: &[CertificateDer<'_>],
+) -> bool {
+    let Ok(key) = key_hash(certificate) else {
+        return false;
+    };
+
+    let history = KeyHistory::verify(key, endorsements);
+    keys.iter().any(|pinned| history.contains(*pinned))
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -138,15 +179,13 @@ impl ServerCertVerifier for ServerVerifier {
                 )?;
                 verify_server_name(&certificate, name)?;
             }
-            Self::Pinned(keys) => {
-                let Ok(key) = key_hash(end_entity) else {
-                    return Err(CertificateError::UnknownIssuer.into());
-                };
-
-                let history = KeyHistory::verify(key, endorsements);
-                if !keys.iter().any(|pinned| history.contains(*pinned)) {
-                    return Err(CertificateError::UnknownIssuer.into());
-                }
+            Self::Pinned(keys) | Self::Director { keys, .. }
+                if is_pinned(keys, end_entity, endorsements) => {}
+            Self::Director { cluster, .. } if node_of(end_entity, *cluster).is_ok() => {
+                return Err(CertificateError::NotValidForName.into());
+            }
+            Self::Pinned(_) | Self::Director { .. } => {
+                return Err(CertificateError::UnknownIssuer.into());
             }
         }
 

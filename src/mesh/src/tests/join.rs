@@ -465,7 +465,7 @@ async fn failed_join_reports_cause_and_changes_nothing() {
             .assert_join_fails(&unreachable, &joiner)
             .await
             .contains(&format!(
-                "cannot reach {} (connection refused",
+                "cannot reach {}: nothing listens on its port",
                 unreachable.addresses[0]
             ))
     );

@@ -96,7 +96,7 @@ async fn other_cluster_and_other_epoch_are_refused() {
         peers[&NodeId(1)]
             .last_error
             .as_ref()
-            .is_some_and(|reason| reason.contains("epoch mismatch"))
+            .is_some_and(|reason| reason.to_string().contains("epoch mismatch"))
     };
     wait_for_peers(other_epoch_node.connectivity(), "refused", is_refused).await;
     assert!(received.try_recv().is_err());
@@ -152,7 +152,7 @@ async fn clone_of_running_member_cannot_send() {
         peers[&NodeId(1)]
             .last_error
             .as_ref()
-            .is_some_and(|error| error.contains("is a clone"))
+            .is_some_and(|error| error.to_string().contains("is a clone"))
     })
     .await;
     assert_eq!(

@@ -15,8 +15,8 @@ use super::pki::identity::{Identity, NodeRecord, Peer};
 use super::pki::tls;
 use super::transport::quic;
 use super::transport::{
-    CallError, ConnectError, ConnectionTiming, HandlerError, HandshakeRefusal, LeaseEndpoint, Mesh,
-    MeshHandler, MessageKind, PeerConnectivity,
+    CallError, ConnectError, ConnectionTiming, FailureCause, HandlerError, HandshakeRefusal,
+    LeaseEndpoint, Mesh, MeshHandler, MessageKind, PeerConnectivity,
 };
 use super::wall_now;
 use futures_util::future::BoxFuture;

@@ -81,7 +81,7 @@ async fn refusal(
     other.set_members(intruder_members);
     let is_refused = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
         let message = peers[&NodeId(1)].last_error.as_ref();
-        message.is_some_and(|message| message.contains("refused by the peer"))
+        message.is_some_and(|message| message.to_string().contains("refused by the peer"))
     };
     let peers = wait_for_peers(
         other.connectivity(),
@@ -89,7 +89,7 @@ async fn refusal(
         is_refused,
     )
     .await;
-    let message = peers[&NodeId(1)].last_error.clone().unwrap();
+    let message = peers[&NodeId(1)].last_error.as_ref().unwrap().to_string();
     assert!(peers[&NodeId(1)].outgoing.is_none());
     let failed = other
         .call(NodeId(1), MessageKind::Raft, vec![1], TIMEOUT)
@@ -232,6 +232,40 @@ async fn failed_call_reports_cause() {
 }
 
 #[tokio::test]
+async fn failure_names_the_process_at_the_address_of_a_member() {
+    let cluster = TestCluster::new(30, 5);
+    let (one, _) = node(&cluster, 1);
+
+    // Nothing listens at the address of node 2. Node 5 has that of node 3, and a node of another
+    // cluster has that of node 4.
+    let bind = |address: SocketAddr, identity| {
+        let handler = Arc::new(Echo::default());
+        Mesh::bind(&address.into(), identity, 1, TEST_TIMING, handler).unwrap()
+    };
+    let member = bind(cluster.address(3), cluster.identities[&NodeId(5)].clone());
+    let other_cluster = TestCluster::new(31, 1);
+    let outsider = bind(cluster.address(4), other_cluster.identity(NodeId(1)));
+
+    // Node 5 also runs at an unregistered address, and connects from there.
+    let elsewhere = SocketAddr::from(([127, 0, 0, 1], 0));
+    let moved = bind(elsewhere, cluster.identities[&NodeId(5)].clone());
+    moved.set_members(cluster.members.clone());
+
+    let has_causes = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
+        let cause = |node| Some(&peers[&NodeId(node)].last_error.as_ref()?.cause);
+        cause(2) == Some(&FailureCause::PortClosed)
+            && cause(3) == Some(&FailureCause::OtherMember)
+            && cause(4) == Some(&FailureCause::OtherCluster)
+            && matches!(cause(5), Some(FailureCause::Moved(_)))
+    };
+    wait_for_peers(one.connectivity(), "all causes", has_causes).await;
+
+    for mesh in [one, member, outsider, moved] {
+        mesh.close().await;
+    }
+}
+
+#[tokio::test]
 async fn another_cluster_with_the_same_names_is_refused() {
     let (cluster, mut other) = (TestCluster::new(3, 2), TestCluster::new(3, 2));
     other.members = cluster.members.clone();
@@ -244,7 +278,7 @@ async fn another_cluster_with_the_same_names_is_refused() {
             peers[&NodeId(1)]
                 .last_error
                 .as_ref()
-                .is_some_and(|reason| reason.contains("certificate"))
+                .is_some_and(|reason| reason.to_string().contains("certificate"))
         },
     )
     .await;
@@ -380,7 +414,7 @@ async fn removed_member_is_disconnected() {
         peers[&NodeId(1)]
             .last_error
             .as_ref()
-            .is_some_and(|reason| reason.contains("the node is not a member"))
+            .is_some_and(|reason| reason.to_string().contains("the node is not a member"))
     };
     wait_for_peers(two.connectivity(), "the reason is reported", has_reason).await;
     one.close().await;
@@ -407,7 +441,7 @@ async fn expired_certificate_is_refused_until_renewed() {
             peers[&node]
                 .last_error
                 .as_ref()
-                .is_some_and(|reason| reason.contains("expired"))
+                .is_some_and(|reason| reason.to_string().contains("expired"))
         }
     };
     wait_for_peers(
@@ -463,7 +497,7 @@ async fn format_version_mismatch_is_reported() {
         peers[&NodeId(2)]
             .last_error
             .as_ref()
-            .is_some_and(|reason| reason.contains(&expected))
+            .is_some_and(|reason| reason.to_string().contains(&expected))
     };
     wait_for_peers(
         mesh.connectivity(),
@@ -717,7 +751,7 @@ async fn name_constraint_is_enforced() {
         peers[&NodeId(1)]
             .last_error
             .as_ref()
-            .is_some_and(|reason| reason.contains("certificate"))
+            .is_some_and(|reason| reason.to_string().contains("certificate"))
     };
     let peers = wait_for_peers(other.connectivity(), "refused", refused).await;
     println!("{:?}", peers[&NodeId(1)].last_error);

@@ -1,5 +1,6 @@
 //! Connection timeouts, and the connection status of each peer.
 
+use super::failure::ConnectFailure;
 use hamesh_state::LogFault;
 use hamesh_state::codec::LevelRange;
 use hamesh_state::command::NodeId;
@@ -69,7 +70,7 @@ pub struct PeerConnectivity {
     /// The connection that the member dialed.
     pub incoming: Option<ConnectionInfo>,
     /// The last connection error. Cleared when both connections are up.
-    pub last_error: Option<String>,
+    pub last_error: Option<ConnectFailure>,
 }
 
 impl PeerConnectivity {

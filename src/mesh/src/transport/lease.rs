@@ -6,6 +6,7 @@
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::manager::{ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
+use super::ports::lease_address;
 use super::socket::BindError;
 use super::{handshake, quic};
 use crate::pki::identity::{Identity, Peer};
@@ -19,7 +20,6 @@ use quinn::congestion::{Controller, ControllerFactory};
 use quinn::{Connection, TransportConfig};
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{mpsc, watch};
@@ -96,6 +96,7 @@ impl LeaseEndpoint {
             timing,
             transport,
             address: lease_address,
+            probes_timeouts: false,
         };
         let handler = Arc::new(DatagramHandler { sender });
         let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
@@ -146,11 +147,6 @@ impl LeaseEndpoint {
     pub(crate) fn path_stats(&self, to: NodeId) -> Option<quinn::PathStats> {
         Some(self.manager.outgoing(to)?.stats().path)
     }
-}
-
-/// Returns `listen` with the next port. Port 65535 wraps to the unreachable port 0.
-pub fn lease_address(listen: SocketAddr) -> SocketAddr {
-    SocketAddr::new(listen.ip(), listen.port().wrapping_add(1))
 }
 
 /// Forwards the datagrams of all connections to one queue.

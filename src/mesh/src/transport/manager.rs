@@ -10,16 +10,19 @@
 //! A *clone* is a second process with a member's key, for example from a copied disk. An *alias* is
 //! the one address under which QUIC knows a member with several links; see [`PathTable`].
 
+use super::classify::Validity;
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
+use super::failure::{ConnectFailure, FailureCause};
 use super::handshake::{
     self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate,
     PeerRefusal, RefusedPeer,
 };
-use super::quic::{self, describe};
+use super::probe::probe;
+use super::quic::{self, STOP_REASON, describe};
 use super::runtime::QuicRuntime;
 use super::socket::{BindError, RedundantSocket, SharedPaths};
 use crate::clock::wall_now;
-use crate::pki::authority::{KeyHash, node_name};
+use crate::pki::authority::{KeyHash, expires_at, node_name};
 use crate::pki::identity::{Identity, Peer};
 use crate::pki::tls::{self, TlsError};
 use futures_util::FutureExt;
@@ -59,6 +62,16 @@ impl ConnectError {
         matches!(self, Self::Handshake(HandshakeError::RefusedByPeer(_)))
     }
 
+    /// `own` is the state of this node's certificate by its own clock.
+    fn cause(&self, own: Validity) -> FailureCause {
+        match self {
+            Self::Timeout(_) => FailureCause::TimedOut,
+            Self::Connection(error) => FailureCause::of_connection(error, own),
+            Self::Handshake(error) => FailureCause::of_handshake(error, own),
+            Self::Tls(_) | Self::Connect(_) => FailureCause::Other(self.to_string()),
+        }
+    }
+
     /// Whether either side has refused the other.
     fn is_refusal(&self) -> bool {
         self.is_peer_refusal() || matches!(self, Self::Handshake(HandshakeError::Refused(_)))
@@ -96,6 +109,8 @@ pub(super) struct EndpointOptions {
     pub transport: fn(&ConnectionTiming) -> Result<TransportConfig, TlsError>,
     /// Maps a mesh address to the address of this kind of endpoint.
     pub address: fn(SocketAddr) -> SocketAddr,
+    /// Whether to probe a member that does not respond, in order to report the reason.
+    pub probes_timeouts: bool,
 }
 
 /// A QUIC endpoint, and its connections to the other members.
@@ -232,8 +247,6 @@ impl Dialer {
 
 /// The close code for a connection that is no longer needed.
 const SHUTDOWN: VarInt = VarInt::from_u32(0);
-/// The close reason by which a peer recognises a clean stop.
-const STOP_REASON: &[u8] = b"this node is stopping";
 /// The close code for a connection that a newer one replaces.
 const SUPERSEDED: VarInt = VarInt::from_u32(3);
 /// How long [`ConnectionManager::close`] waits for the peers to be notified.
@@ -248,6 +261,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_TIMEOUT_FACTOR: u32 = 8;
 /// The delay between refused attempts doubles up to this value.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The pause between two probes of a member that does not respond.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to try a member's registered address before accepting that the member has moved.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -382,14 +397,21 @@ impl ConnectionManager {
         let maintain = self
             .clone()
             .maintain_outgoing(node, peer.clone(), alias, retry_now.clone());
-        let task = self.runtime.spawn(maintain).abort_handle();
+        let explain = self.clone().explain_timeouts(node, peer.clone(), alias);
+        let probes_timeouts = self.options.probes_timeouts;
+        let task = self.runtime.spawn(async move {
+            tokio::select! {
+                () = maintain => {}
+                () = explain, if probes_timeouts => {}
+            }
+        });
 
         Dialer {
             address,
             alias,
             key: peer.key,
             retry_now,
-            task,
+            task: task.abort_handle(),
             stopped: false,
             address_change: None,
         }
@@ -501,19 +523,26 @@ impl ConnectionManager {
                 Direction::Outgoing => entry.outgoing = info,
                 Direction::Incoming => entry.incoming = info,
             }
-            if entry.is_up() {
+
+            let error = entry.last_error.as_ref();
+            let is_path_repaired =
+                entry.outgoing.is_some() && error.is_some_and(|error| error.cause.is_on_path());
+            if entry.is_up() || is_path_repaired {
                 entry.last_error = None;
             }
             true
         });
     }
 
-    fn set_last_error(&self, node: NodeId, error: String) {
+    fn set_last_error(&self, node: NodeId, error: ConnectFailure) {
         self.connectivity.send_if_modified(|connectivity| {
             let Some(entry) = connectivity.get_mut(&node) else {
                 return false;
             };
-            if entry.last_error.as_ref() == Some(&error) {
+
+            // Another timeout adds nothing to the result of a probe.
+            let is_explained = error.cause == FailureCause::TimedOut && needs_probe(entry);
+            if is_explained || entry.last_error.as_ref() == Some(&error) {
                 return false;
             }
 
@@ -577,20 +606,20 @@ impl ConnectionManager {
                 self.set_refused_by(node, None);
             }
 
-            let error = match result {
+            let cause = match result {
                 Ok(Ok((connection, hello))) => {
                     let Some(reason) = self.run_outgoing(node, &peer, connection, &hello).await
                     else {
                         return;
                     };
                     backoff.reset();
-                    describe(&reason)
+                    FailureCause::of_connection(&reason, self.own_validity())
                 }
                 Ok(Err(ConnectError::Connect(quinn::ConnectError::EndpointStopping))) => return,
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "timed out".to_owned(),
+                Ok(Err(error)) => error.cause(self.own_validity()),
+                Err(_) => FailureCause::TimedOut,
             };
-            self.set_last_error(node, self.describe_failure(&peer, alias, &error));
+            self.set_last_error(node, self.describe_failure(&peer, alias, cause));
 
             let delay = if is_refused {
                 backoff.next_delay_after_refusal()
@@ -604,14 +633,65 @@ impl ConnectionManager {
         }
     }
 
-    /// Prefixes `error` with the dialed address, or reports that the member's name is unresolved.
-    fn describe_failure(&self, peer: &Peer, alias: SocketAddr, error: &str) -> String {
+    /// Adds the dialed address to `cause`, or reports that the member's name is unresolved.
+    fn describe_failure(
+        &self,
+        peer: &Peer,
+        alias: SocketAddr,
+        cause: FailureCause,
+    ) -> ConnectFailure {
         match self.paths.read().to_network(alias) {
-            Some(address) => format!("{address}: {error}"),
-            None => format!(
-                "{}: the name does not resolve to an address of this member",
-                peer.address
-            ),
+            Some(address) => ConnectFailure {
+                address: address.to_string(),
+                cause,
+            },
+            None => ConnectFailure {
+                address: peer.address.to_string(),
+                cause: FailureCause::Unresolved,
+            },
+        }
+    }
+
+    /// Whether this node's certificate has expired by its own clock.
+    fn own_validity(&self) -> Validity {
+        match expires_at(&self.identity.credentials().certificate) {
+            Ok(expiry) if expiry < wall_now() => Validity::Expired,
+            Ok(_) | Err(_) => Validity::Valid,
+        }
+    }
+
+    /// Probes one member while it does not respond, and publishes the reason as its last error.
+    async fn explain_timeouts(self: Arc<Self>, node: NodeId, peer: Peer, alias: SocketAddr) {
+        let mut connectivity = self.connectivity.subscribe();
+        let is_silent =
+            |peers: &BTreeMap<NodeId, PeerConnectivity>| peers.get(&node).is_some_and(needs_probe);
+
+        while connectivity.wait_for(is_silent).await.is_ok() {
+            let cause = self.find_path_fault(node, alias).await;
+
+            // The member may have responded during the probe.
+            if is_silent(&connectivity.borrow()) {
+                self.set_last_error(node, self.describe_failure(&peer, alias, cause));
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Determines why the connections to `node` time out.
+    async fn find_path_fault(&self, node: NodeId, alias: SocketAddr) -> FailureCause {
+        let address = self.network_address(alias);
+        let source = self.endpoint.local_addr().ok().map(|local| local.ip());
+        let source = source.filter(|source| source.is_ipv4() == address.is_ipv4());
+        let cause = probe(source, address).await;
+
+        // A connection from the member shows that it is running, and where.
+        let state = self.state();
+        let origin = state.incoming.get(&node).map(Connection::remote_address);
+        match origin {
+            Some(origin) if origin != alias && origin.ip() != address.ip() => {
+                FailureCause::Moved(origin)
+            }
+            Some(_) | None => cause,
         }
     }
 
@@ -787,8 +867,11 @@ impl ConnectionManager {
         if let Err(error) = &result
             && !connected
         {
-            let address = self.network_address(source);
-            self.set_last_error(certificate.node, format!("{address}: {error}"));
+            let failure = ConnectFailure {
+                address: self.network_address(source).to_string(),
+                cause: FailureCause::of_handshake(error, self.own_validity()),
+            };
+            self.set_last_error(certificate.node, failure);
         }
 
         Ok(Accepted::Member {
@@ -1185,6 +1268,12 @@ fn configure_attempts(
 /// empty stream, which the peer ignores. If none can be opened, the next keep-alive serves instead.
 fn elicit_response(connection: &Connection) {
     drop(connection.open_uni().now_or_never());
+}
+
+/// Whether this node cannot connect to `peer`, and has received no response that states the reason.
+fn needs_probe(peer: &PeerConnectivity) -> bool {
+    let error = peer.last_error.as_ref();
+    peer.outgoing.is_none() && error.is_some_and(|error| error.cause.is_on_path())
 }
 
 fn connection_info(hello: &Hello) -> ConnectionInfo {

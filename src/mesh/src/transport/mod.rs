@@ -5,15 +5,20 @@
 //! datagram on all of the node's links.
 //!
 //! Each endpoint has a `manager`, which keeps it connected to all members. The manager sends
-//! through `socket`, and admits a peer once it has passed the membership `handshake`.
+//! through `socket`, and admits a peer once it has passed the membership `handshake`. If it
+//! cannot connect, `classify` and `probe` determine the reason.
 
+pub(super) mod classify;
 mod connectivity;
+mod failure;
 pub(super) mod frame;
 // Public for the golden files.
 #[doc(hidden)]
 pub mod handshake;
 mod lease;
 mod manager;
+mod ports;
+pub(super) mod probe;
 pub(super) mod quic;
 pub(super) mod resolver;
 pub(super) mod rpc;
@@ -21,11 +26,14 @@ mod runtime;
 mod socket;
 
 pub use connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
+pub use failure::{ConnectFailure, FailureCause};
 pub use frame::MessageKind;
 pub use handshake::{
     HandshakeRefusal, Hello, Listing, LocalLog, LogSummary, PeerRefusal, RefusedPeer,
 };
-pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError, lease_address};
+pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError};
 pub use manager::ConnectError;
+pub use ports::lease_address;
+pub use probe::probe;
 pub use rpc::{CallError, CertifiedPeer, HandlerError, Mesh, MeshHandler};
 pub use socket::{BindError, LinkBindError, bind_links};

@@ -4,6 +4,7 @@
 //! of incoming connections, and passes their contents to the application's [`MeshHandler`].
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
+use super::failure::ConnectFailure;
 use super::frame::{
     self, Frame, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind,
 };
@@ -62,7 +63,7 @@ pub enum CallError {
     )]
     NotConnected {
         node: String,
-        last_error: Option<String>,
+        last_error: Option<ConnectFailure>,
     },
     /// The call timed out. The peer may have processed the request.
     #[error("{node} did not respond within {limit:?}")]
@@ -144,6 +145,7 @@ impl Mesh {
             timing,
             transport: quic::transport_config,
             address: |listen| listen,
+            probes_timeouts: true,
         };
         let handler = Arc::new(StreamHandler {
             handler,

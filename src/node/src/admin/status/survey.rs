@@ -114,7 +114,7 @@ async fn local_report(sources: &StatusCollector) -> NodeReport {
         let report = PeerReport {
             mesh: peer.is_up(),
             lease: failover.lease_peers.contains(&node),
-            error: peer.last_error,
+            error: peer.last_error.map(|error| error.to_string()),
         };
         (state.node_name(node), report)
     });

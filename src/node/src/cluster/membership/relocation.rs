@@ -156,7 +156,7 @@ async fn wait_for_peer(
     let reason = connectivity
         .borrow()
         .get(&node)
-        .and_then(|peer| peer.last_error.clone());
+        .and_then(|peer| Some(peer.last_error.as_ref()?.to_string()));
     Err(RelocationError::NotConnected {
         node: mesh.node_name(node),
         reason: reason.unwrap_or_else(|| "timed out".to_owned()),
