@@ -3,10 +3,11 @@
 //! [`StatusCollector`] takes a [`Snapshot`] and gathers the problems of all nodes.
 //! [`StatusBuilder`] then turns both into the entries for the cluster, each node and each VIP.
 
-use super::diagnosis::{cluster, local};
+use super::diagnosis::{causes, cluster, local};
 use super::explain::{Explanation, explain};
 use super::host_check::HostFinding;
 use super::problem_kind::{NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, forwarding_problem};
+use super::redundancy::Redundancy;
 use super::snapshot::{MeshStatus, Snapshot};
 use super::standing::{RankedMember, Standings};
 use crate::admin::rollout::LocalStatus;
@@ -308,7 +309,7 @@ impl StatusCollector {
         problems
     }
 
-    /// The problems of the cluster and of all reachable nodes, the most severe first.
+    /// The problems of the cluster and of all reachable nodes, the most urgent first.
     fn collect_problems(&self, snapshot: &Snapshot, services: &[ServiceStatus]) -> Vec<Problem> {
         let mut problems = self.collect_own_problems(snapshot);
         self.add_peer_problems(snapshot, &mut problems);
@@ -324,7 +325,7 @@ impl StatusCollector {
         cluster::check_services(snapshot, services, &mut cluster_wide);
         problems.extend(cluster_wide.problems(None));
 
-        problems.sort_by_key(|problem| (Reverse(problem.severity), problem.node.clone()));
+        causes::arrange(snapshot, &self.identity.record.name, &mut problems);
         problems
     }
 
@@ -369,15 +370,7 @@ impl StatusCollector {
                 if problem.code == NO_QUORUM {
                     problem.severity = Severity::Warning;
                 }
-
-                // Every node reports an unreachable member, so list it only once.
-                let is_repeated = problem.code == Problem::NODE_UNREACHABLE
-                    && problems
-                        .iter()
-                        .any(|known| known.message == problem.message);
-                if !is_repeated {
-                    problems.push(problem);
-                }
+                problems.push(problem);
             }
         }
     }
@@ -388,6 +381,7 @@ struct StatusBuilder<'a> {
     collector: &'a StatusCollector,
     snapshot: &'a Snapshot,
     standings: Standings<'a>,
+    redundancy: Redundancy,
     problems: &'a [Problem],
     problems_by_vip: BTreeMap<&'a str, Vec<&'a Problem>>,
 }
@@ -412,6 +406,7 @@ impl<'a> StatusBuilder<'a> {
             collector,
             snapshot,
             standings: Standings::new(snapshot, problems),
+            redundancy: Redundancy::new(snapshot, problems),
             problems,
             problems_by_vip,
         }
@@ -498,7 +493,7 @@ impl<'a> StatusBuilder<'a> {
     fn unavailability_reason(&self, id: NodeId) -> Option<String> {
         let snapshot = self.snapshot;
         if !snapshot.reachable.contains(&id) {
-            snapshot.connectivity.get(&id)?.last_error.clone()
+            snapshot.last_error(id).map(ToString::to_string)
         } else if !snapshot.voters.contains(&id) {
             Some(voters::learner_reason(&snapshot.state, &snapshot.voters))
         } else {
@@ -544,18 +539,27 @@ impl<'a> StatusBuilder<'a> {
             _ => None,
         };
 
-        let holders = snapshot.node_names(&snapshot.holders(name));
+        let holder_ids = snapshot.holders(name);
+        let holders = snapshot.node_names(&holder_ids);
         let (holder, announced_by) = match mode {
             VipMode::Vrrp => (holders.first().cloned(), Vec::new()),
             VipMode::Routed => (holders.first().cloned(), holders),
             VipMode::Anycast => (None, holders),
         };
 
-        let standbys = self
+        let standbys: Vec<_> = self
             .standings
             .rank(name)
             .into_iter()
-            .filter(RankedMember::is_standby);
+            .filter(RankedMember::is_standby)
+            .map(|member| member.name.to_owned())
+            .collect();
+        let single_points = if snapshot.quorum {
+            self.redundancy
+                .single_points_of_failure(&holder_ids, !standbys.is_empty())
+        } else {
+            BTreeSet::new()
+        };
 
         VipStatus {
             name: name.to_owned(),
@@ -590,7 +594,8 @@ impl<'a> StatusBuilder<'a> {
             } else {
                 Health::Critical
             },
-            standbys: standbys.map(|member| member.name.to_owned()).collect(),
+            standbys,
+            single_points_of_failure: snapshot.node_names(&single_points),
             faults: self.faults(name),
             since: groups
                 .iter()

@@ -140,6 +140,7 @@ mod tests {
     fn unreachable(node: &str) -> ProblemKind {
         ProblemKind::NodeUnreachable {
             node: node.to_owned(),
+            failure: None,
             is_joining: false,
         }
     }

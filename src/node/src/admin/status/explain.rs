@@ -324,6 +324,7 @@ mod tests {
             candidates: Vec::new(),
             health: Health::Ok,
             standbys: Vec::new(),
+            single_points_of_failure: Vec::new(),
             faults: Vec::new(),
             since: None,
         }

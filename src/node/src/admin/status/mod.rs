@@ -17,6 +17,7 @@ pub(crate) mod maintenance;
 pub(crate) mod monitor;
 pub mod problem_kind;
 pub mod recovery;
+mod redundancy;
 pub mod report;
 pub(crate) mod snapshot;
 mod standing;

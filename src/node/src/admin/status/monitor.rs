@@ -410,7 +410,14 @@ mod tests {
 
     fn unreachable(is_joining: bool) -> Vec<(ProblemKind, &'static str)> {
         let node = "lb2".to_owned();
-        vec![(ProblemKind::NodeUnreachable { node, is_joining }, "")]
+        vec![(
+            ProblemKind::NodeUnreachable {
+                node,
+                failure: None,
+                is_joining,
+            },
+            "",
+        )]
     }
 
     fn lost() -> Vec<(ProblemKind, &'static str)> {

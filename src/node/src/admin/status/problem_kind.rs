@@ -10,7 +10,7 @@ use crate::host::resources::ResourceFailure;
 use hamesh_config::{Config, Diagnostic};
 use hamesh_director::{ClaimError, DirectorProblem};
 use hamesh_kernel::{KernelError, sysctl};
-use hamesh_mesh::transport::lease_address;
+use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_model::text::list_first;
@@ -45,6 +45,22 @@ pub(super) const OTHER_ROLE: &str = "other_role";
 pub(super) const NO_QUORUM: &str = "no_quorum";
 /// The code of a VIP that nobody serves.
 pub(super) const NO_HOLDER: &str = "no_holder";
+/// The code of a node that does not follow the Raft log.
+pub(super) const NODE_LAGGING: &str = "node_lagging";
+/// The code of a node whose Raft task has failed.
+pub(super) const RAFT_STOPPED: &str = "raft_stopped";
+/// The code of a node with an interface that is down or missing.
+pub(super) const INTERFACE_DOWN: &str = "interface_down";
+/// The code of a standby that receives no advertisements.
+pub(super) const NO_ADVERTS: &str = "no_adverts";
+/// The code of a director of a pair that does not serve without its peer.
+pub(super) const WAITING_FOR_PEER: &str = "waiting_for_peer";
+/// The code of a director of a pair that receives no replies from the tie-breaker.
+pub(super) const TIE_BREAKER_SILENT: &str = "tie_breaker_silent";
+/// The code of a director of a pair whose fence agent fails.
+pub(super) const POWER_FENCING_FAILED: &str = "power_fencing_failed";
+/// The code of a director of a pair that may not power off its peer yet.
+pub(super) const POWER_FENCING_NOT_READY: &str = "power_fencing_not_ready";
 
 /// Something that is wrong, with the details for its message. Nodes are identified by name.
 ///
@@ -52,7 +68,7 @@ pub(super) const NO_HOLDER: &str = "no_holder";
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProblemKind {
     // The cluster.
-    #[error("Raft has stopped on {node}, so it cannot vote: {cause}")]
+    #[error("cannot vote, because Raft has stopped: {cause}")]
     RaftStopped { node: String, cause: String },
     #[error("fewer than 3 voters: the failure of one voter takes all VIPs down")]
     TooFewVoters { members: usize, is_pair: bool },
@@ -61,12 +77,26 @@ pub enum ProblemKind {
     #[error("no VIP can fail over, because too few voters follow the Raft log")]
     NoFailover { unusable: Vec<String> },
     #[error(
-        "{0} does not follow the Raft log, so it can neither take over a VIP nor help with a \
-         failover"
+        "does not follow the Raft log, so it can neither take over a VIP nor help with a failover"
     )]
     NodeLagging(String),
-    #[error("{0} is drained")]
+    #[error("is drained")]
     Drained(String),
+    /// Summarises the [`Self::NodeUnreachable`] problems that name `node`.
+    #[error(
+        "is unreachable{}{}",
+        if *is_partial { format!(" from {}", reporters.join(", ")) } else { String::new() },
+        format_cause(failure.as_ref())
+    )]
+    Unreachable {
+        node: String,
+        /// The members that have no connection to it.
+        reporters: Vec<String>,
+        /// Whether some other member has one.
+        is_partial: bool,
+        /// The error of the local node.
+        failure: Option<ConnectFailure>,
+    },
     #[error("the CA certificate expires at {}", format_time(.0))]
     CaExpiring(WallTime),
     #[error(
@@ -120,7 +150,7 @@ pub enum ProblemKind {
         address: IpAddr,
     },
     #[error(
-        "{node} cannot take over: it has {}, and the holder has {}",
+        "cannot take over: it has {}, and the holder has {}",
         format_definition(candidate),
         format_definition(holder)
     )]
@@ -187,9 +217,10 @@ pub enum ProblemKind {
     NoMeshAddress,
     #[error("no interface has the address {0} of node.listen")]
     ListenAddressMissing(IpAddr),
-    #[error("cannot reach {node}")]
+    #[error("cannot reach {node}{}", format_cause(failure.as_ref()))]
     NodeUnreachable {
         node: String,
+        failure: Option<ConnectFailure>,
         /// Whether that member or the local node has joined and not registered yet.
         is_joining: bool,
     },
@@ -384,12 +415,12 @@ impl ProblemKind {
     fn code_and_severity(&self) -> (&'static str, Severity) {
         use Severity::{Critical, Info, Warning};
         match self {
-            Self::RaftStopped { .. } => ("raft_stopped", Warning),
+            Self::RaftStopped { .. } => (RAFT_STOPPED, Warning),
             Self::TooFewVoters { .. } => ("too_few_voters", Warning),
             Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
                 ("no_failure_margin", Warning)
             }
-            Self::NodeLagging(_) => ("node_lagging", Warning),
+            Self::NodeLagging(_) => (NODE_LAGGING, Warning),
             Self::DiskFailed(_) => (DISK_FAILED, Warning),
             Self::DiskSlow(_) => (DISK_SLOW, Warning),
             Self::DiskNearlyFull => ("disk_nearly_full", Warning),
@@ -418,13 +449,15 @@ impl ProblemKind {
             | Self::NoQuorum { .. }
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress => (NO_QUORUM, Critical),
-            Self::NodeUnreachable { .. } => (Problem::NODE_UNREACHABLE, Warning),
+            Self::NodeUnreachable { .. } | Self::Unreachable { .. } => {
+                (Problem::NODE_UNREACHABLE, Warning)
+            }
             Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
             Self::LinkDown { .. } => ("link_down", Warning),
             Self::NoLeaseQuorum { .. } => (NO_LEASE_QUORUM, Warning),
             Self::LeaseLengthened { .. } => ("lease_lengthened", Warning),
             Self::ReloadRejected => (RELOAD_REJECTED, Warning),
-            Self::NoAdverts(_) => ("no_adverts", Warning),
+            Self::NoAdverts(_) => (NO_ADVERTS, Warning),
             Self::CloneRefused { .. } => ("clone_refused", Warning),
             Self::CertificateExpiring(_) | Self::CertificateExpired(_) => {
                 ("certificate_expiring", Warning)
@@ -435,19 +468,19 @@ impl ProblemKind {
             Self::NoTakeover {
                 cause: TakeoverObstacle::PeerActive,
                 ..
-            } => ("waiting_for_peer", Warning),
-            Self::WaitingForPeer { .. } | Self::NoTakeover { .. } => ("waiting_for_peer", Critical),
-            Self::TieBreakerSilent(_) => ("tie_breaker_silent", Warning),
+            } => (WAITING_FOR_PEER, Warning),
+            Self::WaitingForPeer { .. } | Self::NoTakeover { .. } => (WAITING_FOR_PEER, Critical),
+            Self::TieBreakerSilent(_) => (TIE_BREAKER_SILENT, Warning),
             Self::PoweringOff(_) => ("powering_off_peer", Critical),
-            Self::PowerFencingFailed(_) => ("power_fencing_failed", Warning),
+            Self::PowerFencingFailed(_) => (POWER_FENCING_FAILED, Warning),
             Self::PowerFencingInactive(_) => ("power_fencing_inactive", Info),
             Self::PeerWithoutPowerFencing(_) | Self::AgentUnverified(_) => {
-                ("power_fencing_not_ready", Warning)
+                (POWER_FENCING_NOT_READY, Warning)
             }
             Self::LeaseExpired => (LEASE_EXPIRED, Critical),
             Self::InterfaceDown { .. }
             | Self::InterfaceMissing(_)
-            | Self::SecondaryInterfaceDown(_) => ("interface_down", Warning),
+            | Self::SecondaryInterfaceDown(_) => (INTERFACE_DOWN, Warning),
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
             Self::OtherRole(_) => (OTHER_ROLE, Info),
@@ -596,8 +629,11 @@ impl ProblemKind {
                 "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one \
                  director"
             ),
-            Self::NodeUnreachable { .. } => {
-                "Start hamesh there if it is stopped, or check that UDP is not blocked"
+            Self::NodeUnreachable { failure, .. } | Self::Unreachable { failure, .. } => {
+                &match failure {
+                    Some(failure) => failure.cause.advice(failure.address.parse().ok()),
+                    None => FailureCause::TimedOut.advice(None),
+                }
             }
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
             Self::LinkDown { address, .. } => &format!(
@@ -668,6 +704,47 @@ impl ProblemKind {
         };
 
         Some(advice.to_owned())
+    }
+
+    /// The node that has the problem, if the check of the cluster has found it on that node.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other problems belong to the node that reports them, or to the cluster"
+    )]
+    fn subject(&self) -> Option<&str> {
+        match self {
+            Self::RaftStopped { node, .. }
+            | Self::NodeLagging(node)
+            | Self::Drained(node)
+            | Self::Unreachable { node, .. }
+            | Self::DefinitionMismatch { node, .. } => Some(node),
+            _ => None,
+        }
+    }
+
+    /// See [`Problem::peers`].
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other problems concern no connection"
+    )]
+    fn peers(&self) -> &[String] {
+        match self {
+            Self::NodeUnreachable { node, .. } => std::slice::from_ref(node),
+            Self::Unreachable { reporters, .. } => reporters,
+            Self::LeasePortBlocked { nodes, .. } | Self::LinkDown { nodes, .. } => nodes,
+            _ => &[],
+        }
+    }
+
+    /// Whether the problem never occurs without another one that states its cause.
+    fn is_consequence(&self) -> bool {
+        matches!(
+            self,
+            Self::NoFailureMargin { .. }
+                | Self::NoFailover { .. }
+                | Self::NoMeshAddress
+                | Self::NoLeaseQuorum { .. }
+        )
     }
 
     /// Whether the problem puts a VRRP instance into FAULT.
@@ -744,6 +821,7 @@ impl ProblemKind {
             | Self::NoQuorum { .. }
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress => "no quorum".to_owned(),
+            Self::NodeUnreachable { node, .. } => format!("cannot reach {node}"),
             Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
             Self::DiskSlow(_) => "its disk is slow".to_owned(),
             Self::NoTakeover { peer, .. } => format!("waits for {peer}"),
@@ -781,7 +859,9 @@ pub(super) struct ProblemSet(BTreeMap<ProblemKey, ProblemEntry>);
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ProblemKey {
     message: String,
+    subject: Option<String>,
     is_fault: bool,
+    is_consequence: bool,
 }
 
 struct ProblemEntry {
@@ -807,9 +887,26 @@ impl ProblemSet {
         vips: impl IntoIterator<Item = InstanceName>,
         kind: ProblemKind,
     ) {
+        self.insert(vips, kind.is_consequence(), kind);
+    }
+
+    /// Adds a problem of `vip` that the problems of its nodes explain.
+    pub(super) fn add_consequence(&mut self, vip: &str, kind: ProblemKind) {
+        let is_consequence = true;
+        self.insert([vip.to_owned()], is_consequence, kind);
+    }
+
+    fn insert(
+        &mut self,
+        vips: impl IntoIterator<Item = InstanceName>,
+        is_consequence: bool,
+        kind: ProblemKind,
+    ) {
         let key = ProblemKey {
             message: kind.to_string(),
+            subject: kind.subject().map(str::to_owned),
             is_fault: kind.is_fault(),
+            is_consequence,
         };
         let entry = self.0.entry(key).or_insert(ProblemEntry {
             kind,
@@ -827,9 +924,11 @@ impl ProblemSet {
                 Problem {
                     code: code.to_owned(),
                     severity,
-                    node: node.map(str::to_owned),
+                    node: kind.subject().or(node).map(str::to_owned),
                     vips: vips.iter().cloned().collect(),
                     fault: key.is_fault,
+                    peers: kind.peers().to_vec(),
+                    consequence: key.is_consequence,
                     message: key.message.clone(),
                     advice: kind.advice(vips.first().map_or("VIP", String::as_str)),
                 }
@@ -885,6 +984,14 @@ pub fn forwarding_problem(config: &Config) -> Option<ProblemKind> {
     }
 
     Some(ProblemKind::ForwardingDisabled(summarize_names(&names)))
+}
+
+/// Returns `: CAUSE`, or nothing while the cause is unknown.
+fn format_cause(failure: Option<&ConnectFailure>) -> String {
+    match failure {
+        Some(failure) if failure.cause != FailureCause::TimedOut => format!(": {}", failure.cause),
+        Some(_) | None => String::new(),
+    }
 }
 
 fn format_time(time: &WallTime) -> humantime::Rfc3339Timestamp {

@@ -35,7 +35,8 @@ pub struct Status {
     pub vips: Vec<VipStatus>,
     pub services: Vec<ServiceStatus>,
     pub bfd: Vec<SessionStatus>,
-    /// The problems of the cluster and of all reachable nodes, the most severe first.
+    /// The problems of the cluster and of its nodes. Causes precede consequences, and faults
+    /// precede notices. Then come those of the local node, and then the most severe.
     pub problems: Vec<Problem>,
     /// The same problems as text.
     pub warnings: Vec<String>,
@@ -171,7 +172,7 @@ pub struct NodeStatus {
 pub struct LinkStatus {
     /// The address or host name that the member advertises on this link, with the port.
     pub address: String,
-    /// Whether the local node has received from it on both ports within the last two seconds.
+    /// Whether the local node has received from it on both ports within the last 2.5 s.
     pub up: bool,
 }
 
@@ -223,6 +224,10 @@ pub struct VipStatus {
     pub health: Health,
     /// The nodes that can take over, in the order in which they would.
     pub standbys: Vec<String>,
+    /// The nodes whose failure would take it down. Empty if it survives the failure of any one
+    /// node, or if the cluster does not serve it.
+    #[serde(default)]
+    pub single_points_of_failure: Vec<String>,
     /// The reachable nodes on which it is in FAULT.
     pub faults: Vec<FaultStatus>,
     /// When `holder` or `announced_by` last changed, if the history still has that event.

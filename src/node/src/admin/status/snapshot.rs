@@ -11,7 +11,7 @@ use hamesh_config::{Config, VipMode};
 use hamesh_director::PeerLinks;
 use hamesh_fencing::tie_breaker::{self, Stage};
 use hamesh_gossip::{NodeFacts, live_facts};
-use hamesh_mesh::transport::{Mesh, PeerConnectivity};
+use hamesh_mesh::transport::{ConnectFailure, Mesh, PeerConnectivity};
 use hamesh_raft::RaftStatus;
 use hamesh_state::command::{GroupName, NodeId, SessionId, anycast_group, public_name};
 use hamesh_state::membership::{Membership, VoterSummary};
@@ -195,6 +195,27 @@ impl Snapshot {
     pub(super) fn failure_margin(&self) -> Option<usize> {
         self.membership
             .failure_margin(&(&self.voters - &self.unusable_voters()))
+    }
+
+    /// Whether the usable voters could still complete a failover after the failure of `node`.
+    pub(super) fn can_fail_over_without(&self, node: NodeId) -> bool {
+        let mut usable = &self.voters - &self.unusable_voters();
+        usable.remove(&node);
+        self.membership.is_quorum(&usable)
+    }
+
+    /// Whether leases could still be renewed after the failure of `node`. That needs no disk, so a
+    /// lagging voter counts.
+    pub(super) fn can_renew_without(&self, node: NodeId) -> bool {
+        let mut connected = self.failover.lease_peers.clone();
+        connected.insert(self.local);
+        connected.remove(&node);
+        self.membership.is_quorum(&connected)
+    }
+
+    /// Why there is no connection to `node` on the mesh port.
+    pub(super) fn last_error(&self, node: NodeId) -> Option<&ConnectFailure> {
+        self.connectivity.get(&node)?.last_error.as_ref()
     }
 
     /// Whether `node` is connected on neither port.

@@ -19,6 +19,12 @@ pub struct Problem {
     pub vips: Vec<String>,
     /// Whether the problem puts `vips` into FAULT on `node`.
     pub fault: bool,
+    /// The members to which `node` has no connection, if that is the problem.
+    #[serde(default)]
+    pub peers: Vec<String>,
+    /// Whether another listed problem explains this one. It then ends with that problem.
+    #[serde(default)]
+    pub consequence: bool,
     /// The condition, such as `process haproxy is down`.
     pub message: String,
     /// The next step for the operator.
@@ -56,6 +62,7 @@ impl Problem {
             code: single_line(&self.code),
             node: Some(node.to_owned()),
             vips: self.vips.iter().map(|vip| single_line(vip)).collect(),
+            peers: self.peers.iter().map(|peer| single_line(peer)).collect(),
             message: single_line(&self.message),
             advice: self.advice.as_deref().map(single_line),
             ..self
@@ -72,6 +79,8 @@ impl Problem {
             node: None,
             vips: Vec::new(),
             fault: false,
+            peers: Vec::new(),
+            consequence: false,
             message: "script check is down".to_owned(),
             advice: None,
         }

@@ -147,33 +147,73 @@ pub fn check_vips(
         .collect();
 
     for vip in snapshot.vip_names() {
-        let mut add = |kind| problems.add_for([vip.to_owned()], kind);
         let ranking = standings.rank(vip);
 
         let has_external_master = served_externally.contains(vip);
         match find_holder_problem(snapshot, vip, &ranking, has_external_master) {
             Some(ProblemKind::NoStandby) if has_standby_in_other_role(vip, node_problems) => {}
-            Some(kind) => add(kind),
+            Some(kind) if is_explained_by_nodes(&ranking) => problems.add_consequence(vip, kind),
+            Some(kind) => problems.add_for([vip.to_owned()], kind),
             None => {}
         }
 
         if resources_fail_everywhere(vip, &ranking, node_problems) {
-            add(ProblemKind::ResourcesDown);
+            problems.add_for([vip.to_owned()], ProblemKind::ResourcesDown);
         }
 
-        let grant = snapshot.state.holder(&snapshot.group_of(vip));
-        if let Some(grant) = grant {
-            for member in &ranking {
-                if let Some(kind) = find_standby_problem(snapshot, vip, member, grant) {
-                    add(kind);
-                }
-            }
-        }
+        check_standbys(snapshot, vip, &ranking, problems);
 
         if let Some(kind) = find_name_mismatch(snapshot, vip) {
-            add(kind);
+            problems.add_for([vip.to_owned()], kind);
         }
     }
+}
+
+/// Adds the differences between the holder of `vip` and the other members.
+fn check_standbys(
+    snapshot: &Snapshot,
+    vip: &str,
+    ranking: &[RankedMember<'_>],
+    problems: &mut ProblemSet,
+) {
+    let group = snapshot.group_of(vip);
+    let Some(grant) = snapshot.state.holder(&group) else {
+        return;
+    };
+    let holder = snapshot.state.holder_node(&group);
+    let is_holder_lost = holder.is_some_and(|holder| !snapshot.reachable.contains(&holder));
+
+    for member in ranking {
+        match find_standby_problem(snapshot, vip, member, grant) {
+            Some(kind @ ProblemKind::HolderUnreachable { .. }) if is_holder_lost => {
+                problems.add_consequence(vip, kind);
+            }
+            Some(kind) => problems.add_for([vip.to_owned()], kind),
+            None => {}
+        }
+    }
+}
+
+/// Whether each director that cannot take over has a problem of its own that states the reason.
+fn is_explained_by_nodes(ranking: &[RankedMember<'_>]) -> bool {
+    let mut has_problem = false;
+    for member in ranking {
+        match member.standing {
+            Standing::Holder | Standing::Witness | Standing::NotConfigured => {}
+            Standing::Unreachable
+            | Standing::CannotRenew(_)
+            | Standing::Lagging
+            | Standing::Drained
+            | Standing::Fault(_)
+            | Standing::DefinitionMismatch => has_problem = true,
+            Standing::Standby
+            | Standing::Unknown
+            | Standing::NoSession
+            | Standing::NotCandidate
+            | Standing::Refused(_) => return false,
+        }
+    }
+    has_problem
 }
 
 /// Whether the holder and all standbys have given up on a resource of `vip`.

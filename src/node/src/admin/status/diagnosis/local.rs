@@ -94,6 +94,7 @@ fn check_members(snapshot: &Snapshot, problems: &mut ProblemSet) {
         if !snapshot.reachable.contains(node) {
             problems.add(ProblemKind::NodeUnreachable {
                 node: member.name.clone(),
+                failure: snapshot.last_error(*node).cloned(),
                 is_joining: is_joining(node) || is_joining(&snapshot.local),
             });
         }
@@ -158,7 +159,7 @@ fn is_redundant_link_down(snapshot: &Snapshot, node: NodeId, index: usize) -> bo
 
 /// Returns a VIP's interface that is down, if the node reaches no other member. The node's own
 /// connection is then the likely cause.
-fn find_down_interface(snapshot: &Snapshot) -> Option<String> {
+pub(super) fn find_down_interface(snapshot: &Snapshot) -> Option<String> {
     if snapshot.reachable.len() > 1 {
         return None;
     }

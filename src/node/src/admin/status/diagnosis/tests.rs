@@ -1,12 +1,14 @@
 //! The problems that the local and the cluster checks report together.
 
+use super::causes::arrange;
 use super::cluster::{check_vips, check_voters};
 use super::local::{check_connections, check_power_fencing, check_tie_breaker};
 use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
-use crate::admin::status::problem_kind::ProblemSet;
+use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
 use crate::cluster::history::Problem;
+use hamesh_mesh::transport::{ConnectFailure, FailureCause, PeerConnectivity};
 use hamesh_state::command::Command;
 
 /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
@@ -141,4 +143,101 @@ fn lagging_voter_blocks_the_failover_from_an_unreachable_holder() {
         problems[1].message,
         "its holder lb2 is unreachable, and too few voters are in service for a failover"
     );
+}
+
+/// The lines of `hamesh status`, after the peers have sent the problems in `received`.
+fn listed_causes(snapshot: &Snapshot, received: Vec<(&str, ProblemKind)>) -> Vec<String> {
+    let mut problems = diagnose(snapshot);
+    for (node, kind) in received {
+        let mut report = ProblemSet::default();
+        report.add(kind);
+        problems.extend(report.problems(Some(node)));
+    }
+    arrange(snapshot, "lb1", &mut problems);
+
+    let causes = problems.iter().filter(|problem| !problem.consequence);
+    causes.map(Problem::to_string).collect()
+}
+
+fn cannot_reach(node: &str) -> ProblemKind {
+    ProblemKind::NodeUnreachable {
+        node: node.to_owned(),
+        failure: None,
+        is_joining: false,
+    }
+}
+
+#[test]
+fn stopped_node_is_one_problem_of_that_node() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.disconnect(LB3);
+    let mut snapshot = cluster.snapshot();
+    let stopped = PeerConnectivity {
+        last_error: Some(ConnectFailure {
+            address: "10.0.0.13:7112".to_owned(),
+            cause: FailureCause::PortClosed,
+        }),
+        ..PeerConnectivity::default()
+    };
+    snapshot.connectivity.insert(LB3, stopped);
+
+    assert_eq!(
+        listed_causes(&snapshot, vec![("lb2", cannot_reach("lb3"))]),
+        [
+            "lb3: is unreachable: nothing listens on its port. Run `systemctl start hamesh` there. \
+          If it runs, a firewall rejects UDP ports 7112 and 7113"
+        ]
+    );
+
+    let partial = listed_causes(&snapshot, Vec::new());
+    assert!(partial[0].starts_with("lb3: is unreachable from lb1: "));
+}
+
+#[test]
+fn broken_path_between_two_peers_is_one_problem() {
+    let snapshot = TestCluster::with_holder(LB2).snapshot();
+    let received = vec![("lb2", cannot_reach("lb3")), ("lb3", cannot_reach("lb2"))];
+
+    let causes = listed_causes(&snapshot, received);
+    assert_eq!(causes.len(), 1, "{causes:?}");
+    assert!(causes[0].starts_with("lb2: cannot reach lb3"));
+}
+
+#[test]
+fn blocked_port_belongs_to_the_node_that_lost_most_peers() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.block_lease_port(LB3);
+    let blocked = |nodes: &[&str]| ProblemKind::LeasePortBlocked {
+        nodes: nodes.iter().copied().map(str::to_owned).collect(),
+        port: 7113,
+    };
+    let received = vec![
+        ("lb2", blocked(&["lb3"])),
+        ("lb3", blocked(&["lb1", "lb2"])),
+        ("lb3", ProblemKind::NoLeaseQuorum { port: 7113 }),
+    ];
+
+    assert_eq!(
+        listed_causes(&cluster.snapshot(), received),
+        ["lb3: cannot reach the lease port of lb1, lb2. Open UDP 7113 in both directions"]
+    );
+}
+
+#[test]
+fn local_cause_comes_first_and_lack_of_standbys_follows_from_drains() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    for node in [LB1, LB3] {
+        cluster.apply(&Command::Drain {
+            node,
+            drained: true,
+        });
+    }
+    assert_eq!(listed_causes(&cluster.snapshot(), Vec::new()), [""; 0]);
+
+    let received = vec![
+        ("lb2", ProblemKind::PoweringOff("lb3".to_owned())),
+        ("lb1", ProblemKind::DiskNearlyFull),
+    ];
+    let causes = listed_causes(&cluster.snapshot(), received);
+    assert!(causes[0].starts_with("lb1: "), "{causes:?}");
 }

@@ -215,12 +215,10 @@ impl Cluster {
         let (code, vips, message) = (code.to_owned(), vec![vip.to_owned()], message.to_owned());
         let problem = Problem {
             code,
-            severity: Severity::Warning,
-            node: None,
             vips,
             fault,
             message,
-            advice: None,
+            ..Problem::example()
         };
         self.report.problems.push(problem);
     }
