@@ -90,7 +90,7 @@ enum Command {
   hamesh guard --check web  # as a vrrp_script of keepalived
   hamesh guard --off        # before other software takes over the VIPs")]
     Guard(guard::GuardArgs),
-    /// Show the cluster's health, problems, nodes, VIPs and services.
+    /// Show who serves each VIP, whether the next failure is survived, and any problems.
     ///
     /// Exits with 1 if the health is critical, with 3 if the daemon does not respond, and with 4
     /// without a quorum.

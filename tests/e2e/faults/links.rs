@@ -365,7 +365,7 @@ fn restart_and_renumber(fixture: &mut Fixture, network: &mut PrivateNetwork) -> 
         [MESH_NIC, SECOND_NIC]
             .into_iter()
             .try_for_each(|nic| network.router.set_link_up(nic, false))?;
-        fixture.wait_warning(LB1, &["cannot reach witness"])?;
+        fixture.wait_warning(LB1, &["witness: is unreachable"])?;
         network.router = start_router(&fixture.topology, &network.switch, 21)?;
         wait_for_witness(fixture)
     })

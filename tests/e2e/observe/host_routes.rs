@@ -88,7 +88,7 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
             host,
             "status",
             0,
-            &["routed   ok      lb1 200", "anycast  ok      lb1, lb2, lb3"],
+            &["(routed)", "(anycast)", "ok      lb1, lb2, lb3"],
         )?;
         wait_result(
             host,
@@ -156,9 +156,9 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
     )?;
     wait_result(
         lb2,
-        "status",
+        "status --verbose",
         0,
-        &["anycast  degraded", "only one director announces it"],
+        &["degraded  lb2", "only one director announces it"],
     )?;
     wait_result(
         lb2,
@@ -175,7 +175,7 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
     cluster.kill(LB2)?;
     wait_result(
         witness,
-        "status",
+        "status --verbose",
         1,
         &["CRITICAL", "no director announces it"],
     )?;

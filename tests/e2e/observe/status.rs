@@ -27,6 +27,12 @@ pub fn cases() -> Vec<TestCase> {
         )
         .full(),
         TestCase::new(
+            "observe::status_names_the_cause_of_an_unreachable_node",
+            status_names_the_cause_of_an_unreachable_node,
+        )
+        .full()
+        .needs(&["nft", "faketime"]),
+        TestCase::new(
             "observe::status_of_many_vips_fits_a_terminal",
             status_of_many_vips_fits_a_terminal,
         )
@@ -39,12 +45,26 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
     let config = base_config(VrrpVariant::V3);
     let bed = Testbed::form(network(dir)?, &config)?;
     let lb1 = bed.host(LB1);
-    wait_result(
+    let output = wait_result(
         lb1,
         "status --check",
         0,
-        &["cluster hamesh: OK", "lb1 200  lb2 150, lb3 100"],
+        &["cluster hamesh: OK", "lb1        lb2, lb3  survived"],
     )?;
+    ensure!(
+        output
+            .lines()
+            .nth(2)
+            .is_some_and(|line| line.starts_with("VIP ")),
+        "the VIPs do not come first:\n{output}"
+    );
+    let internals = ["leader lb", "VOTER", "format level", "TOKEN", "GATE"];
+    ensure!(
+        !internals.iter().any(|term| output.contains(term)),
+        "the status shows internals:\n{output}"
+    );
+    ensure_result(lb1, "status --verbose", 0, &internals[1..])?;
+
     // All hosts share one PID namespace, so each tracks a process of its own.
     let mut proxies = Vec::new();
     for director in [LB1, LB2, LB3] {
@@ -61,7 +81,7 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
     }
     wait_result(
         lb1,
-        "status --check",
+        "status --check --verbose",
         1,
         &["differs in vip.web.track", "lb1 200  lb2 150, lb3 100"],
     )?;
@@ -75,21 +95,22 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
     proxies[LB2].kill()?;
     proxies[LB3].kill()?;
     let faults = [
-        "lb2: FAULT, process proxy2 is down",
-        "lb3: FAULT, process proxy3 is down",
+        "lb2: vip.web: FAULT, process proxy2 is down",
+        "lb3: vip.web: FAULT, process proxy3 is down",
     ];
     for host in [lb1, &bed.topology.witness] {
         let output = wait_result(
             host,
             "status",
             0,
-            &[&faults[..], &["DEGRADED", "no standby"]].concat(),
+            &[&faults[..], &["DEGRADED", "outage if lb1 fails"]].concat(),
         )?;
         ensure!(
-            !output.contains("eth0"),
-            "the status blames the interface:\n{output}"
+            !output.contains("eth0") && !output.contains("no standby"),
+            "the status lists more than the causes:\n{output}"
         );
     }
+    ensure_result(lb1, "status --verbose", 0, &["no standby"])?;
     ensure_result(lb1, "status --check", 1, &["DEGRADED"])?;
     ensure_result(
         lb1,
@@ -111,8 +132,8 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
         1,
         &[
             "CRITICAL",
-            "lb1: FAULT, process proxy1 is down",
-            "no holder",
+            "critical  none",
+            "lb1: vip.web: FAULT, process proxy1 is down",
         ],
     )?;
     let explanation: Value =
@@ -164,7 +185,7 @@ fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
         &lb1,
         "status",
         4,
-        &["CRITICAL", "NO QUORUM", "lb2: unreachable"],
+        &["CRITICAL", "NO QUORUM", "lb2: is unreachable"],
     )?;
     drop(cut);
 
@@ -183,6 +204,58 @@ fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
     bed.ensure_never_two_owners()
 }
 
+fn status_names_the_cause_of_an_unreachable_node(dir: &Path) -> Result<()> {
+    let mut bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
+    let lb1 = bed.host(LB1).clone();
+    let lb3 = bed.host(LB3).clone();
+    let expect_cause = |cause: &str| {
+        wait_for(cause, || {
+            let (_, output) = run(&lb1, &command_line(&lb1, "status"))?;
+            let warnings = output.lines().filter(|line| line.starts_with("warning"));
+            ensure!(warnings.count() == 1, "not one problem:\n{output}");
+            ensure_contains(&output, &[&format!("lb3: is unreachable: {cause}")])
+        })?;
+        wait_result(&lb1, "doctor", 1, &[cause]).map(drop)
+    };
+    let wait_healthy = || wait_result(&lb1, "status --check", 0, &["survived"]);
+
+    for (rule, cause) in [
+        ("udp dport 7112-7113 drop", "its host is up, but a firewall"),
+        (
+            "udp dport 7112-7113 reject with icmpx admin-prohibited",
+            "a firewall rejects the packets",
+        ),
+        (
+            "iifname eth1 drop",
+            "it does not respond: a firewall drops the packets",
+        ),
+    ] {
+        let chain = format!("chain input {{ type filter hook input priority 0; {rule}; }}");
+        lb3.bash(&format!("nft 'table inet test {{ {chain}; }}'"))?;
+        expect_cause(cause)?;
+        lb3.bash("nft delete table inet test")?;
+        wait_healthy()?;
+    }
+
+    bed.cluster.stop(LB3)?;
+    expect_cause("nothing listens on its port")?;
+
+    lb3.bash("ip link set eth1 down")?;
+    lb1.bash("ip neighbour flush dev eth1")?;
+    expect_cause("its host is down")?;
+    lb3.bash("ip link set eth1 up")?;
+
+    // Certificates are valid for ten years.
+    let wrong_clock = [
+        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
+        ("FAKETIME", "+15y"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ];
+    let environment = wrong_clock.map(|(name, value)| (name, value.to_owned()));
+    bed.cluster.start(LB3, &environment)?;
+    expect_cause("its clock is wrong")
+}
+
 fn status_of_many_vips_fits_a_terminal(dir: &Path) -> Result<()> {
     let vip = |number: u8| {
         let interface = if number == 99 { "missing" } else { "eth0" };
@@ -198,6 +271,7 @@ fn status_of_many_vips_fits_a_terminal(dir: &Path) -> Result<()> {
     let table = output
         .lines()
         .skip_while(|line| !line.starts_with("VIP "))
+        .take_while(|line| !line.is_empty())
         .collect::<Vec<_>>();
     ensure!(
         table[1].starts_with("v99 "),

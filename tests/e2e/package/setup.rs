@@ -86,6 +86,14 @@ fn four_commands_let_three_nodes_serve_a_vip(lab: &Fixture) -> Result<()> {
         "a member is reported as external: {status:?}"
     );
     lab.wait_owner("lb1")?;
+    for node in [&lb1, &lb2, &lb3] {
+        let events = node.bash("hamesh events --json")?;
+        ensure!(
+            !events.contains(r#""warning""#) && !events.contains(r#""critical""#),
+            "a faultless start has recorded a warning:\n{events}"
+        );
+    }
+
     for node in ["lb2", "lb3", "lb1"] {
         lb1.bash(&format!("hamesh vip move main --to {node}"))?;
         lab.wait_owner(node)?;
@@ -198,6 +206,11 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
     for (node, command) in [(&lb1, init()), (&lb2, join.clone())] {
         ensure_exit(node, &command, 0, &["already a member"])?;
     }
+    let advice = next_command(&lb1, &init())?;
+    ensure!(
+        advice.starts_with("to add a node"),
+        "a repeated init has created a token: {advice}"
+    );
     ensure_exit(
         &lb1,
         "hamesh init --config /etc/hamesh/hamesh.toml",
@@ -257,7 +270,7 @@ fn failed_join_names_its_cause_and_can_be_retried(lab: &Fixture) -> Result<()> {
         ensure_exit(&witness, join, code, messages)?;
         node.bash("nft delete table inet test").map(drop)
     };
-    with_blocked_port(&lb1, 7112, 1, &["a firewall blocks the port"])?;
+    with_blocked_port(&lb1, 7112, 1, &["its host is up, but a firewall drops"])?;
     with_blocked_port(
         &witness,
         7113,

@@ -153,7 +153,11 @@ fn unit_controls_node(lab: &Fixture) -> Result<()> {
     ] {
         lb1.write(KEEPALIVED_CONF, conf.replace("150", priority))?;
         lb1.bash(reload)?;
-        wait_output(lb1, "hamesh status", &[&format!("lb1 {priority}")])?;
+        wait_output(
+            lb1,
+            "hamesh status --verbose",
+            &[&format!("lb1 {priority}")],
+        )?;
     }
 
     // The unit follows hamesh, and both return after a reboot.

@@ -45,6 +45,10 @@ pub struct StatusArgs {
     /// List all VIPs, services and problems, instead of the 20 most urgent of each.
     #[arg(long)]
     all: bool,
+    /// Also show priorities, votes, Raft, fencing tokens, the gate, and the problems that follow
+    /// from others.
+    #[arg(short, long)]
+    verbose: bool,
 }
 
 impl StatusArgs {
@@ -80,7 +84,11 @@ impl StatusArgs {
 
     fn format(&self, status: &Status) -> Result<String, Failure> {
         if !self.query.json {
-            return Ok(render::render(status, self.all));
+            let detail = render::Detail {
+                all: self.all,
+                verbose: self.verbose,
+            };
+            return Ok(render::render(status, detail));
         }
 
         // With `--watch`, each status is one line of JSON.

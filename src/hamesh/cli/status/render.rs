@@ -1,6 +1,7 @@
 //! The text of `hamesh status`.
 //!
-//! Long reasons go below the tables, so that the tables fit a terminal.
+//! The default text shows who serves each VIP and whether the next failure is survived, then the
+//! problems and the nodes. `--verbose` adds the state of Raft, the leases and the gate.
 
 use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
 use crate::cli::table::{or_dash, styled_table, yes_no};
@@ -22,29 +23,43 @@ const MAX_ROWS: usize = 20;
 const MAX_STANDBYS: usize = 2;
 /// The number of announcing directors that are named for a VIP. `hamesh explain` lists all.
 const MAX_ANNOUNCERS: usize = 4;
+/// The number of single points of failure that are named for a VIP.
+const MAX_SINGLE_POINTS: usize = 3;
 
-/// Formats `status`. Unless `all` is set, long lists are cut to their most urgent entries.
-pub fn render(status: &Status, all: bool) -> String {
-    let limit = if all { usize::MAX } else { MAX_ROWS };
+/// How much of the status to show.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Detail {
+    /// Do not cut long lists to their most urgent entries.
+    pub all: bool,
+    /// Add the internal state, and the problems that follow from others.
+    pub verbose: bool,
+}
+
+pub fn render(status: &Status, detail: Detail) -> String {
+    let limit = if detail.all { usize::MAX } else { MAX_ROWS };
+    let quorum = status.cluster.quorum;
+
+    let mut vips: Vec<_> = status.vips.iter().collect();
+    vips.sort_by_key(|vip| (Reverse(vip.health), vip.single_points_of_failure.is_empty()));
+    vips.truncate(limit);
 
     let mut sections = vec![headline(status)];
-    if !status.problems.is_empty() {
-        sections.push(problem_list(&status.problems, limit));
+    if !vips.is_empty() {
+        sections.push(vip_table(&vips, quorum) + &vip_totals(&status.vips, limit));
     }
 
-    let cluster = [
-        node_table(&status.nodes, &status.node),
-        guarantee_line(&status.cluster),
-        format_level_line(status),
-    ];
-    sections.push(cluster.join("\n"));
+    let mut problems = status.problems.clone();
+    problems.retain(|problem| detail.verbose || !problem.consequence);
+    if !problems.is_empty() {
+        sections.push(problem_list(&problems, limit));
+    }
 
-    if status.nodes.iter().any(|node| node.links.len() > 1) {
-        sections.push(link_table(&status.nodes));
+    if detail.verbose {
+        sections.extend(internal_sections(status, &vips));
+    } else {
+        sections.push(node_table(status));
     }
-    if !status.vips.is_empty() {
-        sections.push(vip_tables(&status.vips, status.cluster.quorum, limit));
-    }
+
     if !status.services.is_empty() {
         sections.push(service_table(&status.services, limit));
     }
@@ -55,30 +70,45 @@ pub fn render(status: &Status, all: bool) -> String {
     sections.join("\n\n")
 }
 
-/// The first line: the health, the quorum, the leader, and the node that reports them.
+/// The sections that `--verbose` shows instead of the short table of nodes.
+fn internal_sections(status: &Status, vips: &[&VipStatus]) -> Vec<String> {
+    let cluster = [
+        member_table(status),
+        raft_line(&status.cluster),
+        guarantee_line(&status.cluster),
+        format_level_line(status),
+    ];
+    let mut sections = vec![cluster.join("\n")];
+
+    if status.nodes.iter().any(|node| node.links.len() > 1) {
+        sections.push(link_table(&status.nodes));
+    }
+    if !vips.is_empty() {
+        sections.push(lease_table(vips));
+    }
+    sections
+}
+
+/// The first line: the health, the lack of a quorum, and the node that reports them.
 fn headline(status: &Status) -> String {
     let Status { cluster, node, .. } = status;
     let health = paint(
         health_style(status.health).bold(),
         status.health.to_string().to_uppercase(),
     );
+    let mut parts = vec![format!("cluster {}: {health}", cluster.name)];
 
     let is_blocked =
         |problem: &Problem| problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(node);
-    let quorum = if !cluster.quorum {
-        paint(BAD, "NO QUORUM")
+    if !cluster.quorum {
+        parts.push(paint(BAD, "NO QUORUM"));
     } else if status.problems.iter().any(is_blocked) {
-        paint(BAD, "no quorum on the lease port")
-    } else {
-        "quorum".to_owned()
-    };
+        parts.push(paint(BAD, "no quorum on the lease port"));
+    }
 
-    let leader = cluster.leader.as_deref().unwrap_or("none");
     let mode = if status.guard { " (guard mode)" } else { "" };
-    format!(
-        "cluster {}: {health}   {quorum}   leader {leader}   seen from {node}{mode}",
-        cluster.name
-    )
+    parts.push(format!("seen from {node}{mode}"));
+    parts.join("   ")
 }
 
 /// Returns the line that stands for the items beyond `limit`.
@@ -104,12 +134,34 @@ pub fn problem_list(problems: &[Problem], limit: usize) -> String {
     format!("{}{lines}{rest}", paint(HEADING, "PROBLEMS"))
 }
 
-/// The table of members, followed by their notes. The `local` node is marked with `*`.
-fn node_table(nodes: &[NodeStatus], local: &str) -> String {
-    let rows = nodes.iter().map(|node| {
+/// The short table of members. A guarantee other than the usual one follows it.
+fn node_table(status: &Status) -> String {
+    let rows = status.nodes.iter().map(|node| {
         let (style, state) = node_state(node);
         let cells = [
-            format!("{}{}", node.name, if node.name == local { "*" } else { "" }),
+            node_label(node, status),
+            state.to_owned(),
+            node.role.to_string(),
+            node.address.to_string(),
+        ];
+        (style, cells)
+    });
+    let table = styled_table(["NODE", "STATE", "ROLE", "ADDRESS"], rows);
+
+    match status.cluster.guarantee {
+        Guarantee::Quorum => table,
+        Guarantee::PowerFencing | Guarantee::TieBreaker => {
+            format!("{table}\n{}", guarantee_line(&status.cluster))
+        }
+    }
+}
+
+/// The full table of members, followed by their notes.
+fn member_table(status: &Status) -> String {
+    let rows = status.nodes.iter().map(|node| {
+        let (style, state) = node_state(node);
+        let cells = [
+            node_label(node, status),
             state.to_owned(),
             node.role.to_string(),
             node.rack.clone(),
@@ -119,18 +171,22 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
         ];
         (style, cells)
     });
-    let mut text = styled_table(
-        [
-            "NODE", "STATE", "ROLE", "RACK", "ADDRESS", "VOTER", "VERSION",
-        ],
-        rows,
-    );
+    let header = [
+        "NODE", "STATE", "ROLE", "RACK", "ADDRESS", "VOTER", "VERSION",
+    ];
+    let mut text = styled_table(header, rows);
 
-    for node in nodes {
+    for node in &status.nodes {
         text += &node_notes(node);
     }
 
     text
+}
+
+/// The name of `node`, with `*` if it is the local one.
+fn node_label(node: &NodeStatus, status: &Status) -> String {
+    let mark = if node.name == status.node { "*" } else { "" };
+    format!("{}{mark}", node.name)
 }
 
 /// The lines below the table that explain why `node` is unreachable, not a voter, or in FAULT.
@@ -172,6 +228,16 @@ fn node_state(node: &NodeStatus) -> (Style, &'static str) {
     } else {
         (PLAIN, "up")
     }
+}
+
+fn raft_line(cluster: &ClusterStatus) -> String {
+    format!(
+        "Raft: leader {}, term {}, applied index {}, epoch {}",
+        cluster.leader.as_deref().unwrap_or("none"),
+        cluster.term,
+        cluster.applied,
+        cluster.epoch
+    )
 }
 
 /// States what prevents two nodes from serving one VIP.
@@ -226,36 +292,70 @@ fn link_table(nodes: &[NodeStatus]) -> String {
     styled_table(["PEER", "LINK", "ADDRESS", "STATE"], rows)
 }
 
-/// One table for the VRRP VIPs, and one for those that are announced as host routes.
-///
-/// Only the `limit` least healthy VIPs are listed. If there are more, all are counted below.
-fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
-    let mut sorted: Vec<_> = vips.iter().collect();
-    sorted.sort_by_key(|vip| Reverse(vip.health));
-    let (vrrp, routed): (Vec<_>, Vec<_>) = sorted
-        .into_iter()
-        .take(limit)
-        .partition(|vip| vip.mode == VipMode::Vrrp);
+/// The table that shows who serves each VIP, and what the next failure would do to it.
+fn vip_table(vips: &[&VipStatus], quorum: bool) -> String {
+    let rows = vips.iter().map(|vip| {
+        let cells = [
+            vip_label(vip),
+            or_dash(shorten(&vip.addresses, 1)),
+            vip.health.to_string(),
+            holder_cell(vip, quorum),
+            standby_cell(vip, &vip.standbys),
+            next_failure_cell(vip, quorum),
+        ];
+        (vip_style(vip), cells)
+    });
 
-    let mut tables = Vec::new();
-    if !vrrp.is_empty() {
-        tables.push(vrrp_table(&vrrp, quorum));
-    }
-    if !routed.is_empty() {
-        tables.push(routed_table(&routed, quorum));
-    }
-
-    let mut text = tables.join("\n\n");
-    if vips.len() > limit {
-        text += &omitted_line(vips.len(), limit, "VIPs");
-        text += &vip_totals(vips);
-    }
-
-    text
+    let header = [
+        "VIP",
+        "ADDRESS",
+        "HEALTH",
+        "SERVED BY",
+        "STANDBYS",
+        "NEXT FAILURE",
+    ];
+    styled_table(header, rows)
 }
 
-/// The lines that count `vips` by health and by holder. A VIP without a holder counts for `none`.
-fn vip_totals(vips: &[VipStatus]) -> String {
+/// The table of leases and priorities, with the local node's VRRP state and gate.
+fn lease_table(vips: &[&VipStatus]) -> String {
+    let rows = vips.iter().map(|vip| {
+        let with_priorities = |nodes: &[String]| -> Vec<_> {
+            nodes.iter().map(|node| with_priority(vip, node)).collect()
+        };
+        let holders = shorten(&with_priorities(vip.holders()), MAX_ANNOUNCERS);
+
+        let cells = [
+            vip.name.clone(),
+            vip.mode.to_string(),
+            holders.unwrap_or_else(|| "none".to_owned()),
+            standby_cell(vip, &with_priorities(&vip.standbys)),
+            or_dash(vip.token),
+            vip.state.to_string(),
+            vip.gate.to_string(),
+        ];
+        (vip_style(vip), cells)
+    });
+
+    let header = [
+        "VIP",
+        "MODE",
+        "HOLDER",
+        "STANDBYS",
+        "TOKEN",
+        "LOCAL STATE",
+        "LOCAL GATE",
+    ];
+    styled_table(header, rows)
+}
+
+/// The lines that count `vips` by health and by holder, if there are more than `limit`. A VIP
+/// without a holder counts for `none`.
+fn vip_totals(vips: &[VipStatus], limit: usize) -> String {
+    if vips.len() <= limit {
+        return String::new();
+    }
+
     let unheld = vips
         .iter()
         .filter(|vip| vip.holders().is_empty())
@@ -266,83 +366,32 @@ fn vip_totals(vips: &[VipStatus]) -> String {
         .map(String::as_str)
         .chain(unheld);
 
+    let omitted = omitted_line(vips.len(), limit, "VIPs");
     let by_health = tally(vips.iter().map(|vip| vip.health));
     let by_holder = tally(holders);
-    format!("\nVIPs by health: {by_health}\nVIPs by holder: {by_holder}")
-}
-
-fn vrrp_table(vips: &[&VipStatus], quorum: bool) -> String {
-    let rows = vips
-        .iter()
-        .map(|vip| (vip_style(vip), vip_cells(vip, quorum)));
-    let header = [
-        "VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE",
-    ];
-    styled_table(header, rows)
-}
-
-fn routed_table(vips: &[&VipStatus], quorum: bool) -> String {
-    let rows = vips.iter().map(|vip| {
-        let [name, address, health, holder, standbys, token, state, gate] = vip_cells(vip, quorum);
-        let mode = vip.mode.to_string();
-        let cells = [
-            name, address, mode, health, holder, standbys, token, state, gate,
-        ];
-        (vip_style(vip), cells)
-    });
-
-    let header = [
-        "VIP",
-        "ADDRESS",
-        "MODE",
-        "HEALTH",
-        "ANNOUNCED BY",
-        "STANDBYS",
-        "TOKEN",
-        "STATE",
-        "GATE",
-    ];
-    styled_table(header, rows)
+    format!("{omitted}\nVIPs by health: {by_health}\nVIPs by holder: {by_holder}")
 }
 
 fn vip_style(vip: &VipStatus) -> Style {
-    if vip.health == Health::Ok {
-        PLAIN
-    } else {
+    if vip.health != Health::Ok {
         health_style(vip.health)
+    } else if !vip.single_points_of_failure.is_empty() {
+        WARNING
+    } else {
+        PLAIN
     }
 }
 
-/// The cells of `vip`, in the order of the columns of [`vrrp_table`].
-fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
-    let name = match &vip.sync {
-        Some(sync) => format!("{} (in {sync})", vip.name),
-        None => vip.name.clone(),
-    };
-    let standbys: Vec<_> = vip
-        .standbys
-        .iter()
-        .map(|node| with_priority(vip, node))
-        .collect();
-    let no_standby = if vip.mode == VipMode::Anycast {
-        "-"
-    } else {
-        "none"
-    };
-
-    [
-        name,
-        shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
-        vip.health.to_string(),
-        holder_cell(vip, quorum),
-        shorten(&standbys, MAX_STANDBYS).unwrap_or_else(|| no_standby.to_owned()),
-        or_dash(vip.token),
-        vip.state.to_string(),
-        vip.gate.to_string(),
-    ]
+/// The name of `vip`, with its sync group or an unusual mode.
+fn vip_label(vip: &VipStatus) -> String {
+    match (&vip.sync, vip.mode) {
+        (Some(sync), _) => format!("{} (in {sync})", vip.name),
+        (None, VipMode::Vrrp) => vip.name.clone(),
+        (None, VipMode::Routed | VipMode::Anycast) => format!("{} ({})", vip.name, vip.mode),
+    }
 }
 
-/// The HOLDER cell. Without a `quorum`, the holder may have changed unnoticed.
+/// The SERVED BY cell. Without a `quorum`, the holder may have changed unnoticed.
 fn holder_cell(vip: &VipStatus, quorum: bool) -> String {
     let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
         return match vip.external_master {
@@ -354,14 +403,35 @@ fn holder_cell(vip: &VipStatus, quorum: bool) -> String {
     if !quorum {
         return format!("{holders} (last known)");
     }
-    if vip.mode == VipMode::Anycast {
-        return holders;
-    }
 
     match &vip.pinned {
         Some(pinned) if *pinned == holders => format!("{holders} (pinned)"),
-        Some(pinned) => format!("{holders} (moving to {pinned})"),
-        None => with_priority(vip, &holders),
+        Some(pinned) if vip.mode != VipMode::Anycast => format!("{holders} (moving to {pinned})"),
+        Some(_) | None => holders,
+    }
+}
+
+/// The STANDBYS cell. An anycast VIP needs none.
+fn standby_cell(vip: &VipStatus, standbys: &[String]) -> String {
+    match shorten(standbys, MAX_STANDBYS) {
+        Some(names) => names,
+        None if vip.mode == VipMode::Anycast => "-".to_owned(),
+        None => "none".to_owned(),
+    }
+}
+
+fn next_failure_cell(vip: &VipStatus, quorum: bool) -> String {
+    if !quorum || vip.holders().is_empty() {
+        return "-".to_owned();
+    }
+
+    match &vip.single_points_of_failure[..] {
+        [] => "survived".to_owned(),
+        [node] => format!("outage if {node} fails"),
+        nodes if nodes.len() > MAX_SINGLE_POINTS => {
+            format!("outage if any of {} nodes fails", nodes.len())
+        }
+        [others @ .., last] => format!("outage if {} or {last} fails", others.join(", ")),
     }
 }
 

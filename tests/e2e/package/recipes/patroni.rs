@@ -62,7 +62,7 @@ pub fn switchover(lab: &Fixture) -> Result<()> {
     db1.bash("systemctl stop patroni")?;
     wait_for("the failed replica in the status", || {
         let status = db2.try_bash("hamesh status")?.stdout;
-        ensure_contains(&status, &["DEGRADED", "db1", "no standby"])
+        ensure_contains(&status, &["DEGRADED", "db1", "outage if"])
     })
 }
 
