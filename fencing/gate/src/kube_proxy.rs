@@ -5,6 +5,7 @@
 
 use super::dump::parse_elements;
 use super::netlink::NftSocket;
+use super::sets;
 use hamesh_state::command::Family;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::*;
@@ -34,10 +35,7 @@ pub fn find_service_addresses(vips: &BTreeSet<IpAddr>) -> io::Result<BTreeSet<Ip
         let rules = service_rules(&mut socket, protocol)?;
 
         for &vip in vips.iter().filter(|vip| Family::of(**vip) == family) {
-            let octets = match vip {
-                IpAddr::V4(address) => address.octets().to_vec(),
-                IpAddr::V6(address) => address.octets().to_vec(),
-            };
+            let octets = sets::octets(vip);
             if keys.iter().any(|key| key.starts_with(&octets))
                 || rules.iter().any(|rule| compares_with(rule, &octets))
             {

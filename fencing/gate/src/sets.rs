@@ -288,7 +288,8 @@ fn config_elements(config: &GateConfig) -> Elements {
     elements
 }
 
-fn octets(address: IpAddr) -> Vec<u8> {
+/// The 4 or 16 bytes of `address`, in network byte order.
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().into(),
         IpAddr::V6(address) => address.octets().into(),
