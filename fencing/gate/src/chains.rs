@@ -20,7 +20,8 @@
 //! whenever a rule is added, which would take a renewal 0.8 ms with 4,000 VIPs instead of 12 µs.
 //!
 //! The `arp` and `inet` tables match on every interface, because Linux answers for an address on
-//! all of them. The `netdev` table covers packet sockets and flowtables, which bypass the other two.
+//! all of them. The `netdev` table covers packet sockets and flowtables, which bypass the other
+//! two tables.
 //!
 //! Several groups can have one link-local address, each in its own *zone*, which is a link. Such an
 //! address counts as held while any of its groups is, and further rules close its idle zones.
@@ -829,8 +830,8 @@ fn verify_destination_chain(table: Table) -> Chain {
     regular(VERIFY_DESTINATION, rules)
 }
 
-/// The chain that keeps local sockets and IPVS from receiving the packets of a VIP without the lease,
-/// or with `accept = false`.
+/// The chain that keeps local sockets and IPVS from receiving the packets of a VIP without the
+/// lease, or with `accept = false`.
 fn delivery_chain(family: Family) -> Chain {
     let destination = Field::Destination(family);
     let mut rules = vec![
@@ -933,7 +934,7 @@ fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
     [regular(TAG_MESH, tag), regular(VERIFY_MESH, verify)]
 }
 
-fn advert_chain(family: Family) -> &'static str {
+fn advert_chain_name(family: Family) -> &'static str {
     by_family(family, "advert4", "advert6")
 }
 
@@ -950,13 +951,13 @@ fn announcement_rules(table: Table) -> Vec<Rule> {
         rule![
             is_family(table, V4),
             has_protocol(VRRP),
-            jump(advert_chain(V4))
+            jump(advert_chain_name(V4))
         ],
         rule![is_family(table, V4), has_protocol(AH), jump(ADVERT_AH)],
         rule![
             is_family(table, V6),
             has_protocol(VRRP),
-            jump(advert_chain(V6))
+            jump(advert_chain_name(V6))
         ],
         rule![
             is_family(table, V6),
@@ -989,8 +990,8 @@ fn announcement_chains(table: Table) -> [Chain; 5] {
 
     [
         regular(ANNOUNCEMENTS, announcement_rules(table)),
-        regular(advert_chain(Family::V4), fence_advert(0, Family::V4)),
-        regular(advert_chain(Family::V6), fence_advert(0, Family::V6)),
+        regular(advert_chain_name(Family::V4), fence_advert(0, Family::V4)),
+        regular(advert_chain_name(Family::V6), fence_advert(0, Family::V6)),
         regular(ADVERT_AH, ah_rules),
         regular(ND_TARGET, fence_payload(&nd_target, Set::NdTargets)),
     ]

@@ -433,16 +433,16 @@ impl Gate {
     /// Call this after each [`Gate::arm`]. Most of the lease remains then, and a failover does not
     /// wait for the change.
     pub fn adapt(&mut self) -> Result<(), GateError> {
-        let lags = self
+        let has_outdated_devices = self
             .devices
             .lag_behind_flowtables(&mut self.socket, &self.config, self.features)
             .map_err(read_error)?;
-        if lags {
+        if has_outdated_devices {
             self.attach_devices(&self.config.clone())?;
         }
 
-        let has_changed = std::mem::take(&mut self.needs_idle_check);
-        if has_changed && self.tagging == Tagging::On && !self.has_idle_address() {
+        let needs_idle_check = std::mem::take(&mut self.needs_idle_check);
+        if needs_idle_check && self.tagging == Tagging::On && !self.has_idle_address() {
             self.stop_tagging()?;
         }
 
@@ -591,9 +591,10 @@ impl Gate {
         Ok(())
     }
 
-    /// Reattaches the egress chain. Call this when a configured interface appears or disappears.
+    /// Reattaches the base chains of the `netdev` table. Call this when a configured interface
+    /// appears or disappears.
     ///
-    /// Before Linux 6.16 the kernel does not attach the chain to new interfaces. Fails if an
+    /// Before Linux 6.16 the kernel does not attach a chain to new interfaces. Fails if an
     /// interface disappears during the call.
     pub fn interfaces_changed(&mut self) -> Result<(), GateError> {
         if self.features.missing_interfaces {
@@ -978,7 +979,10 @@ impl LockedRuleset {
     }
 
     /// Commits the requests that `build` returns for the given features and devices, and fills the
-    /// sets. They must leave tagging on. The gate has those of `features` that the kernel supports.
+    /// sets.
+    ///
+    /// The requests must write the rules for [`Tagging::On`]. The gate has those of `features` that
+    /// the kernel supports.
     pub(super) fn into_gate(
         mut self,
         id: GateId,

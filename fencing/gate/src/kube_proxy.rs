@@ -1,7 +1,7 @@
 //! Finds the VIPs that kube-proxy treats as addresses of Services.
 //!
 //! kube-proxy translates such an address on every node, but the gate passes it only on the holder.
-//! In its IPVS mode, the address is on a device instead, which the caller can see by itself.
+//! This module does not cover its IPVS mode, which assigns the address to a device instead.
 
 use super::dump::parse_elements;
 use super::netlink::NftSocket;

@@ -12,7 +12,7 @@ pub(super) enum Table {
     Arp,
     /// Filters IPv4 and IPv6.
     Inet,
-    /// Filters the frames of packet sockets, which bypass the other two tables.
+    /// Filters the frames of packet sockets and flowtables, which bypass the other two tables.
     Netdev,
 }
 
