@@ -570,8 +570,9 @@ impl Grantor {
             }
 
             match change {
-                // No successor is named here. One Grant then covers all the groups that became free.
                 GrantChange::Release { to, cause } => {
+                    // `to` is kept only for an exchange of the sender's token. The other groups
+                    // become free, so that one Grant covers all of them.
                     let to =
                         to.filter(|to| *to == sid && self.replication.is_replicating(now, from));
                     releases.push(Release {
@@ -787,7 +788,7 @@ impl Grantor {
         has_lapsed && now.since(self.quorum_since) < deferral_time(session.ttl)
     }
 
-    /// The pace of the session's renewals. A new holder keeps that of a standby until it has applied
+    /// The pace of the session's renewals. A new holder renews like a standby until it has applied
     /// a grant.
     fn pace(&self, sid: SessionId) -> Pace {
         let acted_index = self.local_activity.get(&sid).map(|local| local.acted_index);
@@ -810,7 +811,9 @@ impl Grantor {
     }
 
     /// The idle time after which the session has ended for its holder too, so that a Fence
-    /// interrupts nothing. The promises last slightly longer, which leaves time to commit the Fence.
+    /// interrupts nothing.
+    ///
+    /// The promises last slightly longer, which leaves time to commit the Fence.
     fn idle_limit(&self, sid: SessionId, session: &Session) -> Duration {
         let pace = if self.grantees.contains(&sid) {
             Pace::Full
@@ -852,7 +855,7 @@ impl Grantor {
             return None;
         }
 
-        // Only a renewal reports that a session has acted. Without renewals, it may well have.
+        // Only a renewal reports that a session has acted, so a silent session may have acted too.
         if lacks_quorum_for(silence_limit(session.ttl, self.pace(sid))) {
             Some(FenceCause::Idle)
         } else {
@@ -1297,8 +1300,8 @@ impl Grantor {
 
 /// How long a holder's log may make no progress while it has not acted on an entry.
 ///
-/// A Fence costs an outage of one lease, so a long lease leaves a restarting node more time to catch
-/// up.
+/// A Fence costs an outage of one lease, so a long lease leaves a restarting node more time to
+/// catch up.
 fn stall_limit(session: &Session) -> Duration {
     session.ttl / 2
 }

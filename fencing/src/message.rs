@@ -78,8 +78,9 @@ pub struct Renew {
     pub process: u64,
     /// The log index up to which the holder has acted on its grants. Zero until it has a quorum.
     pub acted_index: u64,
-    /// The lease of this standby has recently lapsed, perhaps with that of a holder. After a loss of
-    /// the quorum, it must not receive a group yet (rule "previous holder first").
+    /// Whether the lease of this standby has recently lapsed, perhaps together with a holder's.
+    /// After a loss of the quorum, the standby must then not receive a group yet (rule "previous
+    /// holder first").
     pub is_deferring: bool,
 }
 

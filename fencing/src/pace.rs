@@ -1,7 +1,7 @@
 //! How often a session renews, and how long its silence is normal.
 //!
 //! A *standby* is a session without a grant, whose gate has nothing to keep open. It renews only
-//! every four renewal intervals. These durations affect liveness, and no safety rule relies on them.
+//! every four renewal intervals. These durations affect only liveness.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ pub(crate) enum Pace {
 impl Pace {
     /// The time that this pace adds between two renewals of a lease of `ttl`.
     ///
-    /// The session lasts as much longer without a renewal, so that it survives the same stall at
-    /// either pace.
+    /// The session's timeout grows by the same time, so that it survives the same stall at either
+    /// pace.
     pub(crate) fn extra_time(self, ttl: Duration) -> Duration {
         match self {
             Self::Full => Duration::ZERO,
@@ -47,8 +47,8 @@ pub(crate) fn stale_limit(ttl: Duration, pace: Pace) -> Duration {
 /// How long a director that has lost its lease waits for the previous holders, if its configured
 /// lease is `ttl`.
 ///
-/// That delays the failover if only this director had lost its lease, and the holder crashes next.
-/// The limits keep that failover within one lease plus 0.5 s.
+/// The wait delays a failover if only this director had lost its lease, and the holder crashes
+/// next. The limits keep that failover within one lease plus 0.5 s.
 pub(crate) fn deferral_time(ttl: Duration) -> Duration {
     ttl.clamp(Duration::from_millis(400), Duration::from_secs(1))
 }

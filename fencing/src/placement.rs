@@ -74,7 +74,7 @@ pub enum LanFailover {
 /// A director in the result of [`rank`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ranked<Id> {
-    /// The input.
+    /// The director, as it was passed to [`rank`].
     pub director: Director<Id>,
     /// Why the director does or does not displace the holder.
     pub reason: Reason,
@@ -85,7 +85,7 @@ pub struct Ranked<Id> {
 pub enum Reason {
     /// The group has no holder, so it goes to the first eligible director.
     Vacant,
-    /// The director displaces the holder for this cause, unless an earlier one does.
+    /// The director displaces the holder for this cause, unless a better-ranked director does.
     Displaces(ReleaseCause),
     /// The director has not requested the lease.
     NotCandidate,
@@ -106,8 +106,10 @@ pub enum Reason {
 /// Ranks the `standbys` of a group, best first.
 ///
 /// The pinned director comes first and isolated directors come last. Priority and then node ID
-/// order the rest. In order of precedence, a standby displaces the holder because that is
-/// unreachable on the LAN, on an operator's request, or by preemption.
+/// order the rest.
+///
+/// A standby displaces the holder for the first of these causes that applies: the holder is
+/// unreachable on the LAN, the holder is drained, the standby is pinned, or the standby preempts.
 pub fn rank<Id>(
     holder: Option<&Director<Id>>,
     mut standbys: Vec<Director<Id>>,

@@ -81,7 +81,7 @@ impl Candidates<'_, '_> {
         for Ranked { director, reason } in self.rank_against(now, holder, lan_failover) {
             let sid = director.id;
             if let Reason::Displaces(cause) = reason
-                // In this order, the addresses of the other groups are never needed.
+                // With the holder's definition, `is_eligible` needs no other group's addresses.
                 && self.has_definition_of(holder, sid)
                 && self.is_eligible(sid)
             {
