@@ -229,8 +229,8 @@ fn chitchat_config(
         listen_addr: address_of(local),
         // Seeds cannot change at run time, so the driver contacts each new peer instead.
         seed_nodes: Vec::new(),
-        // This detector only decides when chitchat forgets an incarnation. If that happens to a live
-        // member, the driver keeps its facts and requests them again.
+        // This detector only decides when chitchat forgets an incarnation. If that happens to a
+        // live member, the driver keeps its facts and requests them again.
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: FORGET_AFTER_PERIODS,
             // The initial interval outweighs a single sample. With more samples, a burst of
@@ -330,21 +330,9 @@ impl Driver {
         let mut chitchat = mutex.lock().await;
         let now = Instant::now();
 
-        // These results may predate a change or a restart, so they are applied first.
-        let progress = std::mem::take(&mut self.monitor.state().progress);
-        for (peer, progress) in progress {
-            self.schedule.on_progress(now, peer, progress);
-        }
-
         let connections = self.connections.borrow_and_update().clone();
-        self.schedule.set_connections(now, &connections);
-
-        let refreshed = std::mem::take(&mut self.monitor.state().refreshed);
-        let previous = self.neighbours.incarnations();
-        let admitted = self
-            .newcomers
-            .admit(now, &connections, &previous, &refreshed);
-        self.neighbours.update(now, &admitted);
+        self.update_schedule(now, &connections);
+        self.update_neighbours(now, &connections);
 
         let Pending {
             mut changes,
@@ -362,6 +350,7 @@ impl Driver {
 
         let ids = chitchat.node_states().keys();
         self.monitor.state().dead = ids.filter(|id| !is_alive(&facts, id)).cloned().collect();
+
         let has_changed = self.update_versions(&chitchat, &facts);
         if has_changed {
             self.schedule.on_change(now);
@@ -373,6 +362,27 @@ impl Driver {
         }
 
         has_changed
+    }
+
+    /// Passes the results of the latest exchanges and the `connections` to the schedule.
+    fn update_schedule(&mut self, now: Instant, connections: &Connections) {
+        // These results may predate a change or a restart, so they are applied first.
+        let progress = std::mem::take(&mut self.monitor.state().progress);
+        for (peer, progress) in progress {
+            self.schedule.on_progress(now, peer, progress);
+        }
+
+        self.schedule.set_connections(now, connections);
+    }
+
+    /// Updates the neighbours from the `connections`. A new peer must pass [`Newcomers`] first.
+    fn update_neighbours(&mut self, now: Instant, connections: &Connections) {
+        let refreshed = std::mem::take(&mut self.monitor.state().refreshed);
+        let previous = self.neighbours.incarnations();
+        let admitted = self
+            .newcomers
+            .admit(now, connections, &previous, &refreshed);
+        self.neighbours.update(now, &admitted);
     }
 
     /// Records chitchat's versions. Returns whether one is new, or chitchat has forgotten a node

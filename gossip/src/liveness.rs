@@ -147,7 +147,11 @@ pub(crate) fn find_reachable<'a>(
     let mut unvisited = vec![(local, incarnation)];
     while let Some((node, incarnation)) = unvisited.pop() {
         for (&peer, &incarnation) in neighbours_of(node, incarnation).into_iter().flatten() {
-            let is_new = peer != local && reached.insert((peer, incarnation));
+            if peer == local {
+                continue;
+            }
+
+            let is_new = reached.insert((peer, incarnation));
             if is_new {
                 unvisited.push((peer, incarnation));
             }
