@@ -48,16 +48,17 @@ impl Decoder {
         layout: &Layout,
         facts: Arc<Facts>,
     ) -> BTreeMap<TargetId, Option<Observation>> {
-        let mut targets = Vec::new();
+        // The targets whose observation may change.
+        let mut affected = Vec::new();
 
-        let mut states = Vec::new();
+        let mut new_states = Vec::new();
         let empty = Bitmap::default();
         for BucketChange { bucket, new, .. } in changed_buckets(STATE_PREFIX, &self.facts, &facts) {
             let decoded = self.decode_bucket(layout, bucket, new);
             let old = self.states.get(&bucket).map_or(&empty, |old| &old.bitmap);
             let new = decoded.as_ref().map_or(&empty, |new| &new.bitmap);
-            targets.extend(old.differences(new));
-            states.push((bucket, decoded));
+            affected.extend(old.differences(new));
+            new_states.push((bucket, decoded));
         }
 
         let mut old_weights = Vec::new();
@@ -66,11 +67,12 @@ impl Decoder {
             old_weights.extend(old.split(';').filter_map(parse_weight));
             new_weights.extend(new.split(';').filter_map(parse_weight));
         }
-        targets.extend(old_weights.iter().chain(&new_weights).map(|(id, _)| *id));
+        affected.extend(old_weights.iter().chain(&new_weights).map(|(id, _)| *id));
 
-        let mut previous: BTreeMap<_, _> = targets.iter().map(|id| (*id, self.get(*id))).collect();
+        // An observation combines a state and a weight, so it is read before either is replaced.
+        let mut previous: BTreeMap<_, _> = affected.iter().map(|id| (*id, self.get(*id))).collect();
 
-        for (bucket, decoded) in states {
+        for (bucket, decoded) in new_states {
             self.store_bucket(layout, bucket, decoded);
         }
         for (target, _) in &old_weights {
