@@ -24,7 +24,7 @@ use hamesh_state::log_status::LogFault;
 use hamesh_state::membership::Membership;
 use openraft::error::RaftError;
 use openraft::impls::ProgressResponder;
-use openraft::raft::ClientWriteResult;
+use openraft::raft::{ClientWriteResponse, ClientWriteResult};
 use openraft::{ChangeMembers, EmptyNode, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,6 +46,15 @@ pub struct Applied {
     pub index: u64,
     /// The result of the command.
     pub outcome: Outcome,
+}
+
+impl Applied {
+    fn from_response(response: ClientWriteResponse<TypeConfig>) -> Self {
+        Self {
+            index: response.log_id.index,
+            outcome: response.data,
+        }
+    }
 }
 
 /// The fate of the nodes that lose their vote in a membership change.
@@ -211,10 +220,7 @@ impl Raft {
                 .map_err(|_| Stopped("shut down during a proposal".into()))?;
             let written = response.map_err(write_error)?;
 
-            Ok(Applied {
-                index: written.log_id.index,
-                outcome: written.data,
-            })
+            Ok(Applied::from_response(written))
         })
     }
 
@@ -307,10 +313,7 @@ impl Raft {
                 .await
                 .map_err(change_error)?;
 
-            Ok(Applied {
-                index: written.log_id.index,
-                outcome: written.data,
-            })
+            Ok(Applied::from_response(written))
         })
     }
 
@@ -381,10 +384,7 @@ impl Raft {
             })?;
             let written = result.map_err(change_error)?;
 
-            Ok(Applied {
-                index: written.log_id.index,
-                outcome: written.data,
-            })
+            Ok(Applied::from_response(written))
         })
     }
 
