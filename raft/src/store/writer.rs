@@ -209,11 +209,9 @@ impl Worker {
 
             if is_probe_due {
                 self.reserve_space();
-            }
-            self.report_flushed();
-            if is_probe_due {
                 probe_at = Instant::now() + PROBE_INTERVAL;
             }
+            self.report_flushed();
         }
     }
 
