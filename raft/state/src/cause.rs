@@ -25,7 +25,7 @@ pub enum ReleaseCause {
         /// The priority of the candidate at that time.
         successor: u8,
     },
-    /// The holder asked to be replaced, by lowering its priority to 0.
+    /// The holder requested a transfer by lowering its priority to 0.
     #[display("priority 0")]
     PriorityZero,
     /// The other directors could not reach the holder on the group's LAN.

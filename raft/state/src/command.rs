@@ -519,8 +519,8 @@ pub struct Release {
     pub group: GroupName,
     /// The grant that ends, which is the holder's or the successor's.
     pub token: FencingToken,
-    /// The next holder, chosen by the leader. It is ignored during a transfer. If it is the holder
-    /// itself, that remains a candidate and receives a new token.
+    /// The next holder, chosen by the leader. It is ignored during a transfer. A holder that is
+    /// named here itself remains a candidate and receives a new token.
     pub to: Option<SessionId>,
     /// Why the session gives the group up.
     pub cause: ReleaseCause,

@@ -31,7 +31,7 @@ pub struct Followers {
     /// The send time of the last request that each follower has accepted. An idle leader advances
     /// it to the next request; see [`Self::contact_end`].
     accepted: BTreeMap<NodeId, Instant>,
-    /// Since when each follower has been asked to confirm the committed entries, and has not. This
+    /// Since when each follower's confirmation of the committed entries has been outstanding. This
     /// is the send time of the first request after its last confirmation.
     unconfirmed_since: BTreeMap<NodeId, Instant>,
     /// The last entry that each follower has acknowledged. Heartbeats carry it, so that a follower

@@ -39,7 +39,7 @@ impl ResolvedNames {
 pub struct LinkState {
     /// The member's advertised address on this link.
     pub address: DialAddress,
-    /// Whether a datagram has arrived from that address within the last two seconds.
+    /// Whether a datagram has arrived from that address within the last 2.5 s.
     pub up: bool,
 }
 

@@ -91,9 +91,10 @@ pub enum PoolChange {
     },
     /// Forgets the servers that have drained.
     FinishDrains {
-        /// The latest [`Drain::since`] to end, so that a delayed command does not end a later drain.
+        /// Only the drains that began at or before this log index end, so that a delayed command
+        /// does not end a later drain.
         until: u64,
-        /// Those of the servers that the configuration lists.
+        /// The draining servers that the configuration lists.
         configured: BTreeSet<SocketAddr>,
     },
 }
@@ -215,12 +216,15 @@ impl Pool {
                 continue;
             }
 
-            // An excluded server has drained already, or does so with its earlier start.
             let former = Some((source.clone(), entry));
             if !self.excluded.contains(&server) {
-                let since = index;
-                self.draining.insert(server, Drain { since, former });
+                let drain = Drain {
+                    since: index,
+                    former,
+                };
+                self.draining.insert(server, drain);
             } else if let Some(drain) = self.draining.get_mut(&server) {
+                // The drain began with the exclusion, and does not start again.
                 drain.former = former;
             }
         }

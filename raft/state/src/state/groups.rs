@@ -199,8 +199,8 @@ impl State {
 
     /// Withdraws the candidacies of `node`, except for the groups that are granted or pinned to it.
     ///
-    /// A new process that resumes a session may not request these groups yet, and would release
-    /// them.
+    /// A new process that resumes a session may not request the withdrawn groups yet. It would then
+    /// release a grant of one of them.
     pub(super) fn withdraw_standby(&mut self, node: NodeId) {
         for (sid, session) in &self.sessions {
             if session.node != node {

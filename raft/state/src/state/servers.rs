@@ -9,7 +9,8 @@ use crate::pool::PoolChange;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Directors can be left with different CAs by this many interrupted rotations in a row.
+/// The number of sealed keys that are kept. Each interrupted CA rotation can leave a director with
+/// another CA, which needs a key of its own.
 const MAX_SEALED_KEYS: usize = 16;
 
 impl State {
@@ -33,7 +34,7 @@ impl State {
         let before = pool.clone();
         Arc::make_mut(&mut pool).apply(change, index)?;
 
-        // Another machine may get the address of a server that is gone.
+        // The override of a drained server is deleted, because another machine may get its address.
         if let PoolChange::FinishDrains { configured, .. } = change {
             for &server in before.draining.keys() {
                 let is_in_use = pool.is_in_use(server, configured.contains(&server));
