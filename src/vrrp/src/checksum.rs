@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 /// The position of the checksum in a VRRP message.
-const CHECKSUM_FIELD: Range<usize> = 6..8;
+pub(super) const CHECKSUM_FIELD: Range<usize> = 6..8;
 
 /// The data that the checksum covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

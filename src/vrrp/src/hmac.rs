@@ -11,7 +11,7 @@
 //! receiver rejects numbers that do not increase or that lie outside its time window.
 
 use super::advert::{AUTH_DATA_LEN, Discard, HEADER_LEN, IpHeader};
-use super::checksum::{self, ChecksumMode};
+use super::checksum::{self, CHECKSUM_FIELD, ChecksumMode};
 use ring::hmac::{self, Context, HMAC_SHA256};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -27,8 +27,7 @@ const TRAILER_TYPE: u8 = 1;
 const PREFIX_LEN: usize = 12;
 const DIGEST_LEN: usize = 16;
 const TRAILER_LEN: usize = PREFIX_LEN + DIGEST_LEN;
-const CHECKSUM_OFFSET: usize = 6;
-const CHECKSUM_LEN: usize = 2;
+const CHECKSUM_LEN: usize = CHECKSUM_FIELD.end - CHECKSUM_FIELD.start;
 /// The version is the upper half of an advertisement's first byte.
 const VERSION_SHIFT: u32 = 4;
 const IPV4_LEN: usize = 4;
@@ -329,7 +328,7 @@ fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
     for part in [
         &identifiers[..],
         &padded_source[..],
-        &message[..CHECKSUM_OFFSET],
+        &message[..CHECKSUM_FIELD.start],
         &[0; CHECKSUM_LEN],
         &message[HEADER_LEN..],
         &[0; DIGEST_LEN],

@@ -469,11 +469,7 @@ impl Router {
             return false;
         }
 
-        let State::Backup {
-            substate: BackupState::Following(master),
-            ..
-        } = self.state
-        else {
+        let Some(master) = self.state.followed_master() else {
             return true;
         };
 
