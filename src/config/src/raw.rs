@@ -9,7 +9,7 @@ use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify,
     IpvsConfig, LeaseProfile, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
     ResourceConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays,
-    VipMode,
+    VipMode, common_port,
 };
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_model::route::Routing;
@@ -570,7 +570,5 @@ pub fn single_port(listen: &[Spanned<SocketAddr>], marks: &[Spanned<Mark>]) -> O
         return None;
     }
 
-    let port = listen.first()?.value.port();
-    let is_shared = listen.iter().all(|address| address.value.port() == port);
-    (port > 0 && is_shared).then_some(port)
+    common_port(listen.iter().map(|address| address.value.port()))
 }

@@ -127,25 +127,21 @@ impl ServiceConfig {
             return Err(UnusableServer::OtherFamily);
         }
 
-        match (forwarding, self.single_port()) {
-            (Forwarding::Nat, _) if self.anycast => Err(UnusableServer::AnycastNat),
-            (Forwarding::Nat, Some(_)) if address.port() == 0 => Err(UnusableServer::NoPort),
-            (Forwarding::Nat, _) | (_, None) => Ok(()),
-            (_, Some(port)) if port == address.port() => Ok(()),
-            (_, Some(port)) => Err(UnusableServer::OtherPort(port)),
-        }
-    }
-
-    /// The service's only port. `None` if it has several, the wildcard 0 or a firewall mark.
-    fn single_port(&self) -> Option<u16> {
-        let port_of = |key: &ServiceKey| match key {
+        let service_port = common_port(self.listen.iter().map(|key| match key {
             ServiceKey::Address(_, endpoint) => endpoint.port,
+            // A firewall mark matches all ports.
             ServiceKey::Mark(..) => 0,
-        };
+        }));
+        if forwarding == Forwarding::Nat {
+            if self.anycast {
+                return Err(UnusableServer::AnycastNat);
+            }
+            if service_port.is_some() && address.port() == 0 {
+                return Err(UnusableServer::NoPort);
+            }
+        }
 
-        let port = port_of(self.listen.first()?);
-        let is_shared = self.listen.iter().all(|key| port_of(key) == port);
-        (port > 0 && is_shared).then_some(port)
+        check_server_port(address.port(), service_port, forwarding)
     }
 
     /// Returns the group under which the service is added to IPVS: its instance, or standalone.
@@ -166,6 +162,30 @@ impl ServiceConfig {
             _ => format!("[{}]:0", name.split('/').next().unwrap_or(name)),
         }
     }
+}
+
+/// Returns the only port of a service that listens on `ports`. `None` if it has several, or the
+/// wildcard 0.
+pub(crate) fn common_port(mut ports: impl Iterator<Item = u16>) -> Option<u16> {
+    let port = ports.next()?;
+    let is_common = ports.all(|other| other == port);
+    (port > 0 && is_common).then_some(port)
+}
+
+/// Checks that packets for the only port of a service, if it has one, arrive at a server's `port`.
+pub(crate) fn check_server_port(
+    port: u16,
+    service_port: Option<u16>,
+    forwarding: Forwarding,
+) -> Result<(), UnusableServer> {
+    if let Some(service_port) = service_port
+        && service_port != port
+        && forwarding != Forwarding::Nat
+    {
+        return Err(UnusableServer::OtherPort(service_port));
+    }
+
+    Ok(())
 }
 
 /// The reason why a service cannot use a real server.

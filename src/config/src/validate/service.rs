@@ -4,7 +4,7 @@ use super::anycast_service;
 use super::instance::find_instance;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{Destination, RawInstance, RawService, single_port};
-use crate::schema::{Check, ServerName, ServiceConfig, UnusableServer, VipMode};
+use crate::schema::{Check, ServerName, ServiceConfig, UnusableServer, VipMode, check_server_port};
 use hamesh_model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_state::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
@@ -228,11 +228,8 @@ fn check_names(service: &RawService, cx: &ParseContext) {
         }
 
         if let ServerName::Host { port, .. } = name
-            && let Some(service_port) = service_port
-            && value.settings.forwarding != Forwarding::Nat
-            && service_port != *port
+            && let Err(cause) = check_server_port(*port, service_port, value.settings.forwarding)
         {
-            let cause = UnusableServer::OtherPort(service_port);
             cx.error(span, format!("`{name}` cannot be used: {cause}"));
         }
     }
@@ -313,9 +310,8 @@ fn check_servers(service: &RawService, cx: &ParseContext) {
             cx.error(span, format!("invalid server address `{ip}`"));
         }
 
-        if let Some(port) = service_port
-            && forwarding != Forwarding::Nat
-            && port != address.port()
+        if let Err(UnusableServer::OtherPort(port)) =
+            check_server_port(address.port(), service_port, forwarding)
         {
             let message = format!(
                 "`{address}` would receive packets on port {port}: only `nat` can change the port"
