@@ -682,3 +682,24 @@ fn ipvs_sync_cannot_follow_an_anycast_group() {
     assert!(check("vip = \"web\"").contains("cannot follow the anycast group `web`"));
     assert_eq!(check(""), "");
 }
+
+#[test]
+fn server_at_run_time_needs_a_unicast_address_and_the_port_of_the_service() {
+    let config = load_cluster(&format!(
+        "{WEB}[service.s]\nlisten = \"203.0.113.10:80\"\nforwarding = \"direct\"\n"
+    ));
+    let service = &config.services["s"];
+    let forwarding = service.server_defaults.as_ref().unwrap().forwarding;
+
+    for (address, expected) in [
+        ("10.0.5.11:80", Ok(())),
+        ("255.255.255.255:80", Err(UnusableServer::NotUnicast)),
+        ("224.0.0.1:80", Err(UnusableServer::NotUnicast)),
+        ("0.0.0.0:80", Err(UnusableServer::NotUnicast)),
+        ("[2001:db8::1]:80", Err(UnusableServer::OtherFamily)),
+        ("10.0.5.11:8080", Err(UnusableServer::OtherPort(80))),
+    ] {
+        let result = service.check_server(address.parse().unwrap(), forwarding);
+        assert_eq!(result, expected, "{address}");
+    }
+}
