@@ -7,8 +7,9 @@ use std::str::FromStr;
 
 /// The maximum number of links of a node. Each link carries a copy of all mesh traffic.
 pub const MAX_LINKS: usize = 4;
-/// The maximum length of a host name in text form (RFC 1035 section 2.3.4).
+/// The maximum length of a host name in text form, without a final dot (RFC 1035 section 2.3.4).
 const MAX_HOST_NAME_LEN: usize = 253;
+const MAX_LABEL_LEN: usize = 63;
 
 /// An invalid address or list of addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -151,12 +152,20 @@ impl FromStr for DialAddress {
     }
 }
 
-fn is_host_name(host: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    // Requiring a letter rejects a mistyped IPv4 address.
-    let has_letter = host.chars().any(|c| c.is_ascii_alphabetic());
+/// Whether `text` is a host name, with an optional final dot. Underscores are allowed, because SRV
+/// names have them.
+///
+/// A mistyped IPv4 address is rejected, because its last label is a number (RFC 3696 section 2).
+pub fn is_host_name(text: &str) -> bool {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let is_label = |label: &str| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        (1..=MAX_LABEL_LEN).contains(&label.len()) && label.chars().all(is_allowed)
+    };
 
-    host.len() <= MAX_HOST_NAME_LEN && host.chars().all(is_allowed) && has_letter
+    let last_label = name.rsplit('.').next().unwrap_or_default();
+    let ends_with_number = last_label.chars().all(|c| c.is_ascii_digit());
+    name.len() <= MAX_HOST_NAME_LEN && name.split('.').all(is_label) && !ends_with_number
 }
 
 impl TryFrom<String> for DialAddress {
@@ -198,6 +207,8 @@ mod tests {
             "w.example.com",
             "w:65536",
             "10.0.0.256:7112",
+            "1O.0.0.1:7112",
+            "w..example.com:7112",
             "fd00::1:7112",
             "w\n:7112",
         ] {
