@@ -14,9 +14,12 @@ mod vrrp;
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
 use super::format::FileFormat;
 use super::keepalived::{self, ParseMode};
-use super::schema::{Config, NodeConfig};
+use super::schema::{
+    BfdConfig, Config, InstanceConfig, IpvsConfig, NotifyConfig, ServiceConfig, StaticConfig,
+    SyncGroup, TrackScript, UpDownDelays,
+};
 use super::source::Disk;
-use super::validate::{Validated, validate};
+use super::validate::validate;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -42,6 +45,19 @@ pub struct ConvertOptions<'a> {
     pub config_id: Option<&'a str>,
     /// Whether to keep the scripts that keepalived ignores because they cannot run on this host.
     pub keeps_scripts: bool,
+}
+
+/// The parts of a configuration that a conversion writes, in the order of their sections.
+struct Parts<'a> {
+    notify: &'a NotifyConfig,
+    instances: &'a BTreeMap<String, InstanceConfig>,
+    sync_groups: &'a BTreeMap<String, SyncGroup>,
+    scripts: &'a BTreeMap<String, TrackScript>,
+    bfd: &'a BTreeMap<String, BfdConfig>,
+    services: &'a BTreeMap<String, ServiceConfig>,
+    interface_delays: &'a BTreeMap<String, UpDownDelays>,
+    statics: &'a StaticConfig,
+    ipvs: &'a IpvsConfig,
 }
 
 /// Returns the text of a `cluster.toml`, with the parser's warnings as comments.
@@ -76,8 +92,20 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
     let namespace = raw.net_namespace.clone();
     let config = validate(raw, None, &[], &cx);
 
+    let parts = Parts {
+        notify: &config.notify,
+        instances: &config.instances,
+        sync_groups: &config.sync_groups,
+        scripts: &config.scripts,
+        bfd: &config.bfd,
+        services: &config.services,
+        interface_delays: &config.interface_delays,
+        statics: &config.statics,
+        ipvs: &config.ipvs,
+    };
+
     cx.finish(|warnings| {
-        let body = render_body(&config, &node);
+        let body = render_body(&parts, &node);
 
         let mut output = render_header(path, &warnings, namespace.as_deref());
         output += INSTRUCTIONS;
@@ -89,39 +117,19 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
 }
 
 /// Returns the sections of a `cluster.toml` for `config`, which comes from a `keepalived.conf`.
-pub fn convert_loaded(config: Config) -> String {
-    let Config {
-        node: NodeConfig { name, .. },
-        lease,
-        health,
-        instances,
-        sync_groups,
-        file_order,
-        services,
-        scripts,
-        bfd,
-        interface_delays,
-        statics,
-        notify,
-        ipvs,
-        ..
-    } = config;
-
-    let validated = Validated {
-        lease,
-        health,
-        instances,
-        sync_groups,
-        file_order,
-        services,
-        scripts,
-        bfd,
-        interface_delays,
-        statics,
-        notify,
-        ipvs,
+pub fn convert_loaded(config: &Config) -> String {
+    let parts = Parts {
+        notify: &config.notify,
+        instances: &config.instances,
+        sync_groups: &config.sync_groups,
+        scripts: &config.scripts,
+        bfd: &config.bfd,
+        services: &config.services,
+        interface_delays: &config.interface_delays,
+        statics: &config.statics,
+        ipvs: &config.ipvs,
     };
-    render_body(&validated, &name)
+    render_body(&parts, &config.node.name)
 }
 
 /// Returns the contents of the password and key files that the conversion of `config` names.
@@ -163,33 +171,33 @@ fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) 
 }
 
 /// Returns all sections of the `cluster.toml`. Per-node values are written for `node`.
-fn render_body(config: &Validated, node: &str) -> String {
-    let mut body = notify::global(&config.notify).section(&["notify"]);
+fn render_body(parts: &Parts<'_>, node: &str) -> String {
+    let mut body = notify::global(parts.notify).section(&["notify"]);
 
-    for (name, instance) in &config.instances {
+    for (name, instance) in parts.instances {
         body += &vrrp::instance(name, instance, node).section(&["vip", name]);
     }
-    for (name, group) in &config.sync_groups {
+    for (name, group) in parts.sync_groups {
         body += &vrrp::sync_group(group).section(&["sync", name]);
     }
 
-    for (name, script) in &config.scripts {
+    for (name, script) in parts.scripts {
         body += &vrrp::track_script(script).section(&["track_script", name]);
     }
-    for (name, session) in &config.bfd {
+    for (name, session) in parts.bfd {
         body += &vrrp::bfd(session, node).section(&["bfd", name]);
     }
 
-    for (name, service) in &config.services {
+    for (name, service) in parts.services {
         body += &service::service(service).section(&["service", name]);
     }
 
-    for (name, delays) in &config.interface_delays {
+    for (name, delays) in parts.interface_delays {
         let table = Table::with("down_delay", delays.down).set("up_delay", delays.up);
         body += &table.section(&["interface", name]);
     }
-    body += &vrrp::statics(&config.statics).section(&["static", node]);
-    body += &service::ipvs(&config.ipvs).section(&["ipvs"]);
+    body += &vrrp::statics(parts.statics).section(&["static", node]);
+    body += &service::ipvs(parts.ipvs).section(&["ipvs"]);
 
     body
 }

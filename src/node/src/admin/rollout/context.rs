@@ -121,7 +121,7 @@ impl Rollout {
         let config = self.config();
         let is_converted = config.uses_keepalived_conf;
         let text = if is_converted {
-            hamesh_config::convert_loaded(Config::clone(&config))
+            hamesh_config::convert_loaded(&config)
         } else {
             self.running_text()
         };
