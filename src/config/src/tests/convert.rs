@@ -121,6 +121,16 @@ const EXAMPLES: &[&str] = &[
      virtual_ipaddress { 10.0.${N}.1 } \\\n }\n~SEQ(N,1,9) $VI\n",
 ];
 
+/// Converts the file at `path` for the node `lb1`, and keeps the scripts that this host lacks.
+fn convert_for_lb1(path: &Path) -> String {
+    let options = ConvertOptions {
+        node: Some("lb1"),
+        config_id: None,
+        keeps_scripts: true,
+    };
+    convert(path, options).unwrap_or_else(|errors| panic!("{errors}"))
+}
+
 /// Formats `value` as if its scripts had the native rules. The output of a conversion states that
 /// difference.
 fn with_native_rules(value: &impl std::fmt::Debug) -> String {
@@ -152,15 +162,7 @@ fn converted_file_loads_to_the_same_configuration() {
             &format!("{head}keepalived_config = \"k.conf\"\n"),
         );
         write("new.toml", &format!("{head}cluster = \"c.toml\"\n"));
-        let converted = convert(
-            &dir.path().join("k.conf"),
-            ConvertOptions {
-                node: Some("lb1"),
-                keeps_scripts: true,
-                ..Default::default()
-            },
-        )
-        .unwrap_or_else(|e| panic!("{e}"));
+        let converted = convert_for_lb1(&dir.path().join("k.conf"));
         write("c.toml", &converted);
         let load = |name: &str| {
             load(&dir.path().join(name)).unwrap_or_else(|e| panic!("{e}\n{converted}"))
@@ -209,15 +211,7 @@ fn converted_file_loads_to_the_same_configuration() {
 #[test]
 fn output_omits_passwords_and_includes_warnings() {
     let (text, dir) = in_temp_dir(&[("k.conf", EXAMPLES[1])], |dir| {
-        convert(
-            &dir.join("k.conf"),
-            ConvertOptions {
-                node: Some("lb1"),
-                keeps_scripts: true,
-                ..Default::default()
-            },
-        )
-        .unwrap()
+        convert_for_lb1(&dir.join("k.conf"))
     });
     assert!(!text.contains("secret"), "{text}");
     assert!(text.contains("pass_file = \"old.one.pass\""), "{text}");
@@ -254,15 +248,7 @@ fn toml_input_is_rejected() {
 fn tolerated_mistakes_become_comments() {
     let text = "vrrp_instance VI:1 {\ninterface eth0\nvirtual_router_id 1\npriority x\nvirtual_ipaddress {\n10.0.0.1\n10.0.0.1\n";
     let (toml, _) = in_temp_dir(&[("k.conf", text)], |dir| {
-        convert(
-            &dir.join("k.conf"),
-            ConvertOptions {
-                node: Some("lb1"),
-                keeps_scripts: true,
-                ..Default::default()
-            },
-        )
-        .unwrap()
+        convert_for_lb1(&dir.join("k.conf"))
     });
     assert!(
         toml.contains("k.conf:4:10: `priority` must be between 1 and 255; 100 is used"),
