@@ -141,8 +141,7 @@ pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config
 /// Like [`load_from`], but also reads the scripts of a `keepalived.conf`, and warns about those
 /// that need the real keepalived.
 ///
-/// This parses shell, Python and Perl only to give advice. The daemon and the supervisor
-/// therefore never call it.
+/// The scan only gives advice, so the daemon and the supervisor never call this.
 pub fn load_with_script_scan(
     files: impl FileSource + 'static,
     path: &Path,

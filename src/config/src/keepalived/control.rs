@@ -9,7 +9,7 @@
 
 use super::lexer::Statement;
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
-use crate::source::{FileKind, SourceFile};
+use crate::source::SourceFile;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -81,28 +81,11 @@ pub(super) fn report(scripts: &[(Statement, Vec<String>)], cx: &ParseContext) {
         for word in command_line.split_whitespace() {
             let path = Path::new("/").join(word);
             let is_new = scanned.insert(path.clone());
-            if is_new && let Some(file) = read_script(&path, cx) {
+            if is_new && let Some(file) = cx.read_script(&path, MAX_SCRIPT_LEN) {
                 report_file(&file, line.span(), cx);
             }
         }
     }
-}
-
-/// Reads the file at `path`, unless it is not a text file.
-fn read_script(path: &Path, cx: &ParseContext) -> Option<Arc<SourceFile>> {
-    if !matches!(cx.files.kind(path)?, FileKind::File | FileKind::Executable) {
-        return None;
-    }
-
-    let bytes = cx.files.read_start(path, MAX_SCRIPT_LEN).ok()?;
-    if bytes.contains(&0) {
-        return None;
-    }
-
-    Some(Arc::new(SourceFile {
-        path: path.to_owned(),
-        text: String::from_utf8_lossy(&bytes).into_owned(),
-    }))
 }
 
 fn report_file(file: &Arc<SourceFile>, origin: &Span, cx: &ParseContext) {
