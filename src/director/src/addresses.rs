@@ -9,8 +9,8 @@ use super::context::{Context, earliest};
 use super::instance::Instance;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
-use hamesh_model::address::{Interface, Vip};
-use std::collections::{BTreeMap, BTreeSet};
+use hamesh_model::address::{AddressIdentity, Interface, Vip};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The shortest time between two refreshes of the addresses. This is safe with any lease duration,
@@ -42,11 +42,16 @@ pub(super) struct Addresses {
     persistent_gate: bool,
     /// The addresses and routes of each instance that should be on the host.
     installed: BTreeMap<InstanceName, AddressSet>,
+    /// Indexes the addresses in `installed`, so that a removal need not search all instances.
+    in_use: AddressCounts,
     /// The installed instances whose addresses are announced as routes. Such addresses attract
     /// traffic until they expire, so their lifetime must stay short.
     announced: BTreeSet<InstanceName>,
-    /// The removals that are queued, running or waiting for a retry.
-    removals: Vec<Removal>,
+    /// The removals that start once fewer than [`MAX_CONCURRENT_REMOVALS`] are running.
+    queued_removals: VecDeque<Removal>,
+    running_removals: BTreeMap<OperationId, Removal>,
+    /// The removals that have failed, and wait to be queued again.
+    retries: Vec<Retry>,
     /// Interfaces on which another process may have deleted an address.
     unverified: BTreeSet<String>,
     /// The first renewal after this instant refreshes the addresses.
@@ -63,31 +68,41 @@ pub(super) struct Addresses {
 struct Removal {
     instance: InstanceName,
     set: AddressSet,
-    stage: RemovalStage,
     /// Why the last attempt failed. It is kept during the retry.
     error: Option<HostError>,
 }
 
-/// The progress of the current attempt of a [`Removal`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RemovalStage {
-    /// Starts once fewer than [`MAX_CONCURRENT_REMOVALS`] are running.
-    Queued,
-    Running(OperationId),
-    /// Has failed, and is queued again at this instant.
-    RetryAt(LeaseInstant),
+/// A failed removal, and the time of its next attempt.
+struct Retry {
+    removal: Removal,
+    due: LeaseInstant,
 }
 
-impl Removal {
-    fn is_running(&self) -> bool {
-        matches!(self.stage, RemovalStage::Running(_))
+/// Counts the sets that contain each address. Two do while a reload moves it between instances.
+#[derive(Default)]
+struct AddressCounts(BTreeMap<AddressKey, usize>);
+
+/// The index of an interface, and an address on it.
+type AddressKey = (u32, AddressIdentity);
+
+impl AddressCounts {
+    fn add(&mut self, set: &AddressSet) {
+        for key in address_keys(set) {
+            *self.0.entry(key).or_default() += 1;
+        }
     }
 
-    fn retry_at(&self) -> Option<LeaseInstant> {
-        match self.stage {
-            RemovalStage::RetryAt(instant) => Some(instant),
-            RemovalStage::Queued | RemovalStage::Running(_) => None,
+    fn remove(&mut self, set: &AddressSet) {
+        for key in address_keys(set) {
+            let count = self.0.remove(&key).unwrap_or(0);
+            if count > 1 {
+                self.0.insert(key, count - 1);
+            }
         }
+    }
+
+    fn contains(&self, interface: &Interface, vip: &Vip) -> bool {
+        self.0.contains_key(&(interface.index, vip.identity()))
     }
 }
 
@@ -98,8 +113,11 @@ impl Addresses {
             lease_extension: Duration::ZERO,
             persistent_gate,
             installed: BTreeMap::new(),
+            in_use: AddressCounts::default(),
             announced: BTreeSet::new(),
-            removals: Vec::new(),
+            queued_removals: VecDeque::new(),
+            running_removals: BTreeMap::new(),
+            retries: Vec::new(),
             unverified: BTreeSet::new(),
             refresh_after: LeaseInstant::default(),
             shortest_lifetime: Duration::MAX,
@@ -116,8 +134,12 @@ impl Addresses {
     /// Records the instance's addresses as installed, without adding them. They are then refreshed,
     /// and later removed.
     pub(super) fn adopt(&mut self, instance: &Instance) {
-        self.installed
-            .insert(instance.name().clone(), instance.address_set());
+        let set = instance.address_set();
+        self.in_use.add(&set);
+        if let Some(replaced) = self.installed.insert(instance.name().clone(), set) {
+            self.in_use.remove(&replaced);
+        }
+
         if !instance.config().uses_vrrp() {
             self.announced.insert(instance.name().clone());
         }
@@ -145,6 +167,7 @@ impl Addresses {
     pub(super) fn remove(&mut self, name: &str) {
         self.announced.remove(name);
         if let Some(set) = self.installed.remove(name) {
+            self.in_use.remove(&set);
             self.queue_removal(name, set);
         }
     }
@@ -159,7 +182,10 @@ impl Addresses {
         if *installed == new {
             return;
         }
+
         let mut old = std::mem::replace(installed, new.clone());
+        self.in_use.remove(&old);
+        self.in_use.add(&new);
 
         let conflicting = find_conflicting(&old, &new);
         if !conflicting.is_empty() {
@@ -186,12 +212,11 @@ impl Addresses {
         };
 
         for set in [routes, addresses] {
-            let is_retrying = |queued: &Removal| queued.retry_at().is_some() && queued.set == set;
-            if !set.is_empty() && !self.removals.iter().any(is_retrying) {
-                self.removals.push(Removal {
+            let is_retrying = self.retries.iter().any(|retry| retry.removal.set == set);
+            if !set.is_empty() && !is_retrying {
+                self.queued_removals.push_back(Removal {
                     instance: name.to_owned(),
                     set,
-                    stage: RemovalStage::Queued,
                     error: None,
                 });
             }
@@ -272,15 +297,10 @@ impl Addresses {
             self.restore = None;
         }
 
-        let Some(position) = self
-            .removals
-            .iter()
-            .position(|removal| removal.stage == RemovalStage::Running(id))
-        else {
+        let Some(mut removal) = self.running_removals.remove(&id) else {
             return;
         };
 
-        let mut removal = self.removals.remove(position);
         if let Err(error) = result {
             if removal.error.is_none() {
                 tracing::error!(
@@ -290,13 +310,13 @@ impl Addresses {
             }
 
             removal.error = Some(error.clone());
-            removal.stage = RemovalStage::RetryAt(cx.now() + RETRY_INTERVAL);
-            self.removals.push(removal);
+            let due = cx.now() + RETRY_INTERVAL;
+            self.retries.push(Retry { removal, due });
         }
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        earliest(self.removals.iter().map(Removal::retry_at))
+        earliest(self.retries.iter().map(|retry| Some(retry.due)))
     }
 
     /// Starts the pending check for deleted addresses, and the removals that are due.
@@ -310,30 +330,34 @@ impl Addresses {
 
     /// Starts queued removals up to [`MAX_CONCURRENT_REMOVALS`], and drops obsolete ones.
     fn start_removals(&mut self, cx: &mut Context) {
-        let is_running = |removal: &&Removal| removal.is_running();
-        let mut running = self.removals.iter().filter(is_running).count();
-
-        for removal in &mut self.removals {
-            if removal.retry_at().is_some_and(|due| cx.now().reached(due)) {
-                removal.stage = RemovalStage::Queued;
-            }
-            if removal.stage != RemovalStage::Queued || running >= MAX_CONCURRENT_REMOVALS {
-                continue;
-            }
-
-            // Any instance may have claimed some of the addresses since the removal was queued.
-            for in_use in self.installed.values() {
-                subtract(&mut removal.set, in_use);
-            }
-
-            if !removal.set.is_empty() {
-                let id = cx.start(Operation::RemoveAddresses(removal.set.clone()));
-                removal.stage = RemovalStage::Running(id);
-                running += 1;
-            }
+        let now = cx.now();
+        for retry in self.retries.extract_if(.., |retry| now.reached(retry.due)) {
+            self.queued_removals.push_back(retry.removal);
         }
 
-        self.removals.retain(|removal| !removal.set.is_empty());
+        while self.running_removals.len() < MAX_CONCURRENT_REMOVALS {
+            let Some(mut removal) = self.queued_removals.pop_front() else {
+                break;
+            };
+
+            // Any instance may have claimed some of the addresses since the removal was queued.
+            self.subtract_installed(&mut removal.set);
+            if !removal.set.is_empty() {
+                let id = cx.start(Operation::RemoveAddresses(removal.set.clone()));
+                self.running_removals.insert(id, removal);
+            }
+        }
+    }
+
+    /// Removes the addresses, routes and rules of all installed instances from `set`.
+    fn subtract_installed(&self, set: &mut AddressSet) {
+        retain_addresses(set, |interface, vip| !self.in_use.contains(interface, vip));
+
+        if !set.routing.is_empty() {
+            for installed in self.installed.values() {
+                subtract_routing(set, installed);
+            }
+        }
     }
 
     /// Starts an operation that adds missing addresses on the unverified interfaces, and
@@ -374,24 +398,34 @@ impl Addresses {
 
     /// Retries the failed removals immediately.
     pub(super) fn retry_removals(&mut self) {
-        for removal in &mut self.removals {
-            if !removal.is_running() {
-                removal.stage = RemovalStage::Queued;
-            }
+        for retry in self.retries.drain(..) {
+            self.queued_removals.push_back(retry.removal);
+        }
+
+        let running = self.running_removals.values_mut();
+        for removal in running.chain(&mut self.queued_removals) {
             removal.error = None;
         }
     }
 
+    /// The removals that are running, queued or waiting for a retry.
+    fn removals(&self) -> impl Iterator<Item = &Removal> {
+        let retries = self.retries.iter().map(|retry| &retry.removal);
+        self.running_removals
+            .values()
+            .chain(&self.queued_removals)
+            .chain(retries)
+    }
+
     /// The progress of all removals. Routes that remain do not count as a failure.
     pub(super) fn removal_progress(&self) -> HostProgress {
-        // A removal that succeeds leaves the list, so one without an error has no result yet.
-        if self.removals.iter().any(|removal| removal.error.is_none()) {
+        // A removal that succeeds is dropped, so one without an error has no result yet.
+        if self.removals().any(|removal| removal.error.is_none()) {
             return HostProgress::Pending;
         }
 
         let error = self
-            .removals
-            .iter()
+            .removals()
             .find(|removal| !removal.set.placements.is_empty())
             .and_then(|removal| removal.error.clone());
         match error {
@@ -403,8 +437,7 @@ impl Addresses {
     /// The number of the instance's addresses whose removal has failed.
     pub(super) fn failed_removals(&self, name: &str) -> usize {
         let failed = self
-            .removals
-            .iter()
+            .removals()
             .filter(|removal| removal.error.is_some() && removal.instance == name);
         failed.map(|removal| count_addresses(&removal.set)).sum()
     }
@@ -449,6 +482,16 @@ fn count_addresses(set: &AddressSet) -> usize {
         .sum()
 }
 
+fn address_keys(set: &AddressSet) -> impl Iterator<Item = AddressKey> {
+    set.placements.iter().flat_map(|placement| {
+        let index = placement.interface.index;
+        placement
+            .vips
+            .iter()
+            .map(move |vip| (index, vip.identity()))
+    })
+}
+
 /// Looks up the entry of `set` that has the address of `vip` on `interface`.
 fn find_vip<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a Vip> {
     let placement = set
@@ -475,7 +518,11 @@ fn subtract(set: &mut AddressSet, other: &AddressSet) {
     retain_addresses(set, |interface, vip| {
         find_vip(other, interface, vip).is_none()
     });
+    subtract_routing(set, other);
+}
 
+/// Removes the routes and rules of `other` from `set`.
+fn subtract_routing(set: &mut AddressSet, other: &AddressSet) {
     for routing in &mut set.routing {
         for removed in &other.routing {
             *routing = routing.without(removed);
