@@ -145,17 +145,7 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
         }
     }
 
-    for (name, instance) in &config.instances {
-        for resource in &instance.resources {
-            let mut commands = resource.agent.commands().into_iter();
-            if let Err(error) = commands.try_for_each(check_runnable) {
-                let resource = &resource.name;
-                warnings.push(format!(
-                    "resource {resource} of vip.{name} will fail: {error}"
-                ));
-            }
-        }
-    }
+    warnings.extend(resource_warnings(config));
 
     if let Some(fencing) = &config.power_fencing
         && let Err(error) = check_runnable(&fencing.off.command)
@@ -181,6 +171,28 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
     warnings
 }
 
+/// Describes each resource of this node that has a command which cannot run.
+fn resource_warnings(config: &Config) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for name in config.instances.keys() {
+        let Some(instance) = config.local_instance(name) else {
+            continue;
+        };
+
+        for resource in &instance.resources {
+            let mut commands = resource.agent.commands().into_iter();
+            if let Err(error) = commands.try_for_each(check_runnable) {
+                let resource = &resource.name;
+                warnings.push(format!(
+                    "resource {resource} of vip.{name} will fail: {error}"
+                ));
+            }
+        }
+    }
+
+    warnings
+}
+
 /// Returns the distinct reasons why the check scripts of `service` cannot run.
 fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
     let mut errors = BTreeSet::new();
@@ -195,4 +207,38 @@ fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
     }
 
     errors
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_config::MemoryFiles;
+
+    const NODE: &str = "[node]\nname = 'lb1'\nlisten = '10.0.0.11:7112'\ncluster = 'cluster.toml'";
+
+    /// The warnings on lb1 about a missing OCF agent, for a VIP that only `candidate` may hold.
+    fn agent_warnings(candidate: &str) -> Vec<String> {
+        let cluster = format!(
+            "[vip.web]\ninterface = 'lo'\nvrid = 1\naddresses = ['10.0.0.100/24']\n\
+             priority = {{ {candidate} = 100 }}\nresources = [{{ ocf = 'none:missing' }}]"
+        );
+        let files = MemoryFiles::from_iter([
+            ("/etc/hamesh/hamesh.toml", NODE),
+            ("/etc/hamesh/cluster.toml", cluster.as_str()),
+        ]);
+        let config = hamesh_config::load_from(files, Path::new("/etc/hamesh/hamesh.toml")).unwrap();
+
+        let mut warnings = host_warnings(&config);
+        warnings.retain(|warning| warning.starts_with("resource "));
+        warnings
+    }
+
+    #[test]
+    fn missing_resource_agent_causes_a_warning_only_on_a_candidate() {
+        let expected = "resource missing of vip.web will fail: cannot run \
+                        /usr/lib/ocf/resource.d/none/missing: No such file or directory \
+                        (os error 2)";
+        assert_eq!(agent_warnings("lb1"), [expected]);
+        assert_eq!(agent_warnings("lb2"), Vec::<String>::new());
+    }
 }

@@ -73,7 +73,11 @@ fn list_commands(config: &Config) -> Vec<(String, &ScriptCommand)> {
         let section = match script.origin {
             ScriptOrigin::Tracked(name) => format!("track_script.{name}"),
             // This node never runs the scripts of an instance for which it has no priority.
-            ScriptOrigin::Instance(name) if config.local_instance(name).is_none() => continue,
+            ScriptOrigin::Instance(name) | ScriptOrigin::Resource(name)
+                if config.local_instance(name).is_none() =>
+            {
+                continue;
+            }
             ScriptOrigin::Instance(name) | ScriptOrigin::Resource(name) => format!("vip.{name}"),
             ScriptOrigin::SyncGroup(name) => format!("sync.{name}"),
             ScriptOrigin::Service(name) => format!("service.{name}"),
