@@ -16,9 +16,10 @@ const SCRIPT_DIFFERENCES: &str = "\
 
 /// Returns the comment on scripts for the converted text `body`, or nothing if it has no script.
 pub(super) fn script_notice(body: &str) -> &'static str {
-    match body.contains("command = [") {
-        true => SCRIPT_DIFFERENCES,
-        false => "",
+    if body.contains("command = [") {
+        SCRIPT_DIFFERENCES
+    } else {
+        ""
     }
 }
 

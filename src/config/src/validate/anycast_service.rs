@@ -105,10 +105,8 @@ fn check_servers(service: &RawService, reporter: &Reporter<'_>) {
         Some(*span)
     };
 
-    let sorry_server = service.sorry_server.as_ref();
-    let translated_sorry_server = sorry_server.filter(|sorry| sorry.value.1 == Forwarding::Nat);
-    let translated = find(|server| server.forwarding == Forwarding::Nat);
-    if let Some(span) = translated.or(translated_sorry_server.map(|sorry| &sorry.span)) {
+    let nat_server = find(|server| server.forwarding == Forwarding::Nat);
+    if let Some(span) = nat_server.or(find_nat_sorry_server(service)) {
         let cause = "replies must return through the director that translated the request, \
                      and routers may choose another";
         let help = "set `forwarding` to \"direct\" or a tunnel, or use mode = \"routed\"";
@@ -127,6 +125,13 @@ fn check_servers(service: &RawService, reporter: &Reporter<'_>) {
             "use `hamesh service drain` for a server, or the VIP group's `track` for a director";
         reporter.reject(span, "a file or process check", cause, help);
     }
+}
+
+/// Returns the location of the sorry server, if it is reached by NAT.
+fn find_nat_sorry_server(service: &RawService) -> Option<&Span> {
+    let server = service.sorry_server.as_ref()?;
+    let (_, forwarding) = server.value;
+    (forwarding == Forwarding::Nat).then_some(&server.span)
 }
 
 fn has_local_check(server: &RealServerConfig) -> bool {

@@ -386,10 +386,11 @@ fn check_other_groups(
     let is_on_other_link = |other: &RawInstance| {
         is_ipv6_link_local(ip) && other.interface_of(ip) != instance.interface_of(ip)
     };
-    let Some((other, first)) = earlier.iter().find_map(|other| {
-        let first = other.find_address(ip)?;
-        (!is_on_other_link(other)).then_some((other, first))
-    }) else {
+    let first_use = earlier
+        .iter()
+        .filter(|other| !is_on_other_link(other))
+        .find_map(|other| Some((other, other.find_address(ip)?)));
+    let Some((other, first)) = first_use else {
         return;
     };
 
