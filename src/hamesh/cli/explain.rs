@@ -121,9 +121,10 @@ fn render_summary(explanation: &Explanation) -> String {
 
     let mut text = format!("Mode:       {mode}\n{summary}");
     if !explanation.resources.is_empty() {
-        let resources = explanation.resources.iter();
-        let states: Vec<_> = resources
-            .map(|it| format!("{} {}", it.name, it.state))
+        let states: Vec<_> = explanation
+            .resources
+            .iter()
+            .map(|resource| format!("{} {}", resource.name, resource.state))
             .collect();
         text += &format!("\nResources:  {} on this node", states.join(", "));
     }

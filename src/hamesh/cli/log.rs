@@ -188,6 +188,13 @@ fn grants_suffix(state: &State, grants: &[(GroupName, SessionId)]) -> String {
     }
 }
 
+fn describe_declaration(declaration: &Declaration) -> String {
+    format!(
+        "{} with priority {}",
+        declaration.group, declaration.priority
+    )
+}
+
 /// Describes the release of one group.
 fn describe_release(state: &State, release: &Release) -> String {
     let Release {
@@ -273,14 +280,7 @@ fn describe_command(state: &State, command: &Command) -> (&'static str, String) 
             ),
         ),
         Command::DeclareCandidacy { sid, declarations } => {
-            let groups: Vec<_> = declarations
-                .iter()
-                .map(
-                    |Declaration {
-                         group, priority, ..
-                     }| format!("{group} with priority {priority}"),
-                )
-                .collect();
+            let groups: Vec<_> = declarations.iter().map(describe_declaration).collect();
             (
                 "candidate",
                 format!("{} is a candidate for {}", owner(sid), groups.join(", ")),
