@@ -469,7 +469,8 @@ impl Instance {
         self.yields = yields;
     }
 
-    /// The trackers do not run out of service, so the instance waits for them when it returns.
+    /// Trackers are stopped while the node is out of service. On its return, the instance therefore
+    /// stays in FAULT until they have new results.
     pub(super) fn set_in_service(&mut self, in_service: bool) {
         self.in_service = in_service;
         if in_service && !self.config.track.is_empty() {

@@ -24,7 +24,7 @@ struct InterfaceIndex {
     /// All instances that depend on the interface.
     users: BTreeSet<InstanceName>,
     /// The instances that have each key, oldest first. Only instances whose primary interface this
-    /// is are listed. Two share a key during a reload, or a VRID if they have different peers.
+    /// is are listed. Two can share any key during a reload, and a VRID if their peers differ.
     owners: BTreeMap<Key, Vec<InstanceName>>,
 }
 

@@ -230,7 +230,7 @@ impl Instances {
             let instance = self.instances.get(*name);
             instance.is_some_and(|instance| instance.config().is_recipient(&packet.header))
         };
-        // Another instance still validates the packet, and reports why it is discarded.
+        // A packet for none of them goes to the newest, which reports why it is discarded.
         let name = names.iter().rfind(is_recipient).or(names.last());
         let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else {
             return;
@@ -601,8 +601,8 @@ impl Instances {
         }
     }
 
-    /// Notifies the state of a group that is in FAULT, in case its routers have been there before.
-    /// No change of their state would then trigger the notification.
+    /// Sends the pending notifications of a group that is in FAULT. If its routers were already in
+    /// FAULT, no state change triggers them.
     fn notify_lasting_fault(&mut self, cx: &mut Context, group: &str) {
         if self.in_group(group).any(Instance::is_available) {
             return;

@@ -19,7 +19,7 @@ pub(super) struct StandaloneServices {
     in_service: bool,
     /// See [`Config::needs_lease_without_vips`].
     needs_lease: bool,
-    /// The value of `needs_lease` that the holder has.
+    /// The value of `needs_lease` that was last sent to the holder.
     holder_needs_lease: bool,
 }
 

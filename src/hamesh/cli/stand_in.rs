@@ -19,7 +19,8 @@ use std::{env, fs, process, thread};
 const PID_FILE: &str = "/run/keepalived.pid";
 /// How often the main process checks that hamesh still runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The unit's exit code if hamesh is gone. Only this end of the unit leaves the node in service.
+/// The exit code of the main process once hamesh has stopped. Any other exit takes the node out of
+/// service.
 const HAMESH_GONE: ErrorCode = ErrorCode::DaemonUnreachable;
 
 #[derive(clap::Subcommand)]

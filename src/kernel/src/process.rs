@@ -148,7 +148,8 @@ pub async fn run(job: &Job) -> Completion {
 
 /// As [`run`], with additional environment `variables`.
 ///
-/// They are not part of the [`Job`], because an unprivileged process can request one.
+/// They are not part of the [`Job`], because an unprivileged process can submit jobs, and must not
+/// choose their environment.
 pub async fn run_with(job: &Job, variables: &[(String, String)]) -> Completion {
     let (running, tail) = match start_job(job, variables).await {
         Ok(started) => started,

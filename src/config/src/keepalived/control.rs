@@ -20,7 +20,7 @@ const IGNORE_MARK: &str = "hamesh: ignore";
 const MAX_SCRIPT_LEN: usize = 256 << 10;
 /// The characters that separate shell commands.
 const SEPARATORS: [char; 6] = [';', '|', '&', '(', '`', '{'];
-/// The words that can precede the program of a command. So can any option.
+/// The words that can precede the program of a command, besides options.
 const PREFIXES: [&str; 10] = [
     "then", "else", "do", "sudo", "exec", "nohup", "setsid", "env", "sh", "bash",
 ];

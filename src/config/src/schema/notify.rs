@@ -18,7 +18,7 @@ pub struct InstanceNotify {
     pub priority_changes: bool,
     /// Whether to send mail on state changes.
     pub mail: bool,
-    /// The name in `keepalived.conf`, if hamesh uses another. Notifications have this one.
+    /// The name in `keepalived.conf`, if hamesh had to change it. Notifications use this name.
     pub original_name: Option<String>,
 }
 

@@ -37,7 +37,7 @@ pub struct Config {
     pub instances: BTreeMap<InstanceName, InstanceConfig>,
     /// Sets of instances that share a lease.
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
-    /// The order in which the files define them.
+    /// The order in which the files define the instances and sync groups.
     pub file_order: FileOrder,
     /// IPVS virtual services.
     pub services: BTreeMap<String, ServiceConfig>,

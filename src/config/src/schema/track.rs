@@ -25,8 +25,8 @@ pub struct Track {
     pub weight: i16,
     /// Negates the weight. With weight 0, swaps up and down.
     pub reverse: bool,
-    /// Whether the target selects the one node with some role, such as a database's primary. It is
-    /// then no problem that it fails on the others.
+    /// Whether the target selects the one node with some role, such as a database's primary. Its
+    /// failure on the other nodes is then not reported as a problem.
     pub is_role: bool,
 }
 
@@ -131,7 +131,7 @@ pub struct TrackScript {
     pub rise: u32,
     /// Consecutive failures that mark the script down, at least 1.
     pub fall: u32,
-    /// Whether the script counts as down until its first result, which decides by itself.
+    /// Whether the script counts as down until its first result. `rise` does not apply to that one.
     pub init_fail: bool,
 }
 

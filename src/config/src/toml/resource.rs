@@ -48,7 +48,7 @@ fn read_resource(section: &Section<'_>) -> Option<ResourceConfig> {
         (None, Some(ocf), None) => read_ocf(ocf, section)?,
         (None, None, Some(_)) => read_commands(section)?,
         _ => {
-            // The keys of the three kinds are not unknown.
+            // Reading these keys keeps them from being reported as unknown.
             for key in ["parameters", "check", "stop", "user"] {
                 section.get(key);
             }

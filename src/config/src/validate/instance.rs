@@ -126,7 +126,8 @@ fn may_receive_same_packets(one: &RawInstance, other: &RawInstance) -> bool {
         (None, None) => return multicast_group(one) == multicast_group(other),
         (Some(_), None) | (None, Some(_)) => return false,
     };
-    // The lists may include any node's own address, so they are only compared where both run.
+    // A list may include a node's own address, which only that node can rule out. The lists are
+    // therefore compared only on the nodes that run both instances.
     if one.priority.is_none() || other.priority.is_none() {
         return false;
     }

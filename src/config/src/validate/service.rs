@@ -169,7 +169,7 @@ fn check_options(service: &RawService, cx: &ParseContext) {
         );
     }
 
-    // The size of any other pool is known only at run time.
+    // The size of an empty pool, or of one with DNS names, is known only at run time.
     if service.named_servers.is_empty() && !service.servers.is_empty() {
         check_pool_size(service, cx);
     }

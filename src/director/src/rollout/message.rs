@@ -32,7 +32,7 @@ pub struct NodeCheck {
     pub in_use: BTreeMap<IpAddr, Mac>,
     /// The services whose new checks fail for every server, by name.
     pub failing_services: BTreeMap<String, ServiceFailure>,
-    /// The services whose servers the new text changes, but an operator has changed at run time.
+    /// The services whose servers are changed both by the new text and by an operator at run time.
     pub overridden_services: Vec<String>,
     /// The sync groups that the new text adds.
     pub added_sync_groups: Vec<GroupName>,

@@ -115,7 +115,8 @@ impl Resource {
         }
     }
 
-    /// Whether `config` describes this resource, so that it can stay as it is.
+    /// Whether `config` has the same name and agent. A reload then restarts nothing, even if it
+    /// changes `interval` or `timeout`.
     fn is_same_as(&self, config: &ResourceConfig) -> bool {
         self.config.name == config.name && self.config.agent == config.agent
     }
