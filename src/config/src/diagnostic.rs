@@ -145,13 +145,10 @@ impl Diagnostic {
             String::new()
         };
 
-        // The help for a script quotes parts of that script, which a summary must not contain.
-        let help = if self.blocks_migration {
-            Some("see `hamesh config check`")
-        } else {
-            self.help.as_deref()
+        let help = match &self.help {
+            Some(help) => format!("; {help}"),
+            None => String::new(),
         };
-        let help = help.map(|help| format!("; {help}")).unwrap_or_default();
 
         format!(
             "{}{position}: {}{help}",

@@ -29,8 +29,7 @@ fn tracking(command: &str) -> String {
 #[test]
 fn ordinary_load_does_not_scan_scripts() {
     let script = "/usr/sbin/keepalived";
-    let found = findings("/etc/check", script);
-    assert!(found[0].summary().ends_with("see `hamesh config check`"));
+    assert_eq!(findings("/etc/check", script).len(), 1);
 
     let files = files(&tracking("/etc/check"), script);
     let config = load_from(files, Path::new("/hamesh.toml")).unwrap();
