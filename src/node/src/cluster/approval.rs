@@ -7,6 +7,7 @@
 //! stores it in the replicated state, encrypted for the holders of the new CA key.
 
 use hamesh_mesh::pki::authority::Authority;
+use hamesh_mesh::pki::identity::Identity;
 use hamesh_state::pool::Approval;
 use hamesh_state::state::State;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -14,29 +15,50 @@ use ring::hmac;
 use std::net::SocketAddr;
 
 /// Computes and verifies [`Approval`]s.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ApprovalKey([u8; 32]);
+pub struct ApprovalKey {
+    secret: [u8; 32],
+    /// Derived from `secret` once, because a list can have a thousand servers.
+    signing_key: hmac::Key,
+}
+
+impl PartialEq for ApprovalKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.secret == other.secret
+    }
+}
 
 impl ApprovalKey {
-    /// Returns the cluster's key: the one that is sealed for `authority`, or else the one that
-    /// derives from it.
+    fn new(secret: [u8; 32]) -> Self {
+        Self {
+            secret,
+            signing_key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
+        }
+    }
+
+    /// Returns the cluster's key, or `None` if `identity` lacks the CA key, as on a witness.
+    pub fn of(identity: &Identity, state: &State) -> Option<Self> {
+        let credentials = identity.credentials();
+        let authority = credentials.authority.as_ref()?;
+        Some(Self::find(authority, state))
+    }
+
+    /// Returns the key that is sealed for `authority`, or else derives one from it.
     pub fn find(authority: &Authority, state: &State) -> Self {
         let mut sealed_keys = state.sealed_keys.iter();
         sealed_keys
             .find_map(|sealed| Self::open(authority, sealed))
-            .unwrap_or_else(|| Self(authority.derive_secret("server approval")))
+            .unwrap_or_else(|| Self::new(authority.derive_secret("server approval")))
     }
 
     /// Approves `server` for the service with this name.
     pub fn approve(&self, service: &str, server: SocketAddr) -> Approval {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
-        let tag = hmac::sign(&key, format!("{server} {service}").as_bytes());
+        let tag = hmac::sign(&self.signing_key, format!("{server} {service}").as_bytes());
         Approval(tag.as_ref().first_chunk().copied().unwrap_or_default())
     }
 
     /// Encrypts this key for the holders of the key of `authority`.
     pub fn seal(&self, authority: &Authority) -> Option<Vec<u8>> {
-        let mut sealed = self.0.to_vec();
+        let mut sealed = self.secret.to_vec();
         cipher(authority)?
             .seal_in_place_append_tag(fixed_nonce(), Aad::empty(), &mut sealed)
             .ok()?;
@@ -48,7 +70,7 @@ impl ApprovalKey {
         let plain = cipher(authority)?
             .open_in_place(fixed_nonce(), Aad::empty(), &mut buffer)
             .ok()?;
-        Some(Self(plain.try_into().ok()?))
+        Some(Self::new(plain.try_into().ok()?))
     }
 }
 

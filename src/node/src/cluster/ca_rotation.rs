@@ -105,7 +105,8 @@ pub async fn rotate(
     Ok(())
 }
 
-/// Stores the [`ApprovalKey`] for the holders of the `next` CA's key.
+/// Encrypts the [`ApprovalKey`] with a secret of the `next` CA, and stores it in the replicated
+/// state. The directors can then still verify the added real servers after the rotation.
 ///
 /// A cluster without pools has no approvals to keep, and so can rotate its CA without a quorum.
 async fn pass_on_approval_key(
@@ -114,10 +115,8 @@ async fn pass_on_approval_key(
     next: &Authority,
 ) -> Result<(), CaRotationError> {
     let state = certificates.cluster.state();
-    let credentials = certificates.identity.credentials();
-    let current = credentials.authority.as_ref();
-    let Some(sealed) = current.and_then(|current| ApprovalKey::find(current, &state).seal(next))
-    else {
+    let key = ApprovalKey::of(&certificates.identity, &state);
+    let Some(sealed) = key.and_then(|key| key.seal(next)) else {
         return Ok(());
     };
 

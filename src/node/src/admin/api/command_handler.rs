@@ -565,7 +565,7 @@ impl CommandHandler {
     async fn remove_server(&self, name: &str, server: SocketAddr) -> Result<String, AdminError> {
         let config = self.config.borrow().clone();
         let service = find_service(&config, name)?;
-        self.approval_key()?;
+        self.ensure_pool_access()?;
         if service.server_defaults.is_none() {
             return Err(AdminError::FixedPool);
         }
@@ -627,7 +627,7 @@ impl CommandHandler {
     }
 
     async fn reset_servers(&self, name: &str) -> Result<String, AdminError> {
-        self.approval_key()?;
+        self.ensure_pool_access()?;
 
         // The pool of a service outlasts its removal from the configuration.
         if !self.cluster.state().pools.contains_key(name) {
@@ -639,10 +639,13 @@ impl CommandHandler {
     }
 
     fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
-        let credentials = self.admission.identity.credentials();
-        let authority = credentials.authority.as_ref();
-        let authority = authority.ok_or(AdminError::PoolOnWitness)?;
-        Ok(ApprovalKey::find(authority, &self.cluster.state()))
+        let key = ApprovalKey::of(&self.admission.identity, &self.cluster.state());
+        key.ok_or(AdminError::PoolOnWitness)
+    }
+
+    /// Fails on a witness, whose changes to a pool the leader would refuse.
+    fn ensure_pool_access(&self) -> Result<(), AdminError> {
+        self.approval_key().map(drop)
     }
 
     /// Commits `change`, and waits until this node has applied it.

@@ -237,9 +237,7 @@ impl StatusCollector {
             return config;
         }
 
-        let credentials = self.identity.credentials();
-        let authority = credentials.authority.as_ref();
-        let key = authority.map(|authority| ApprovalKey::find(authority, state));
+        let key = ApprovalKey::of(&self.identity, state);
         apply_pools(&config, &state.pools, key.as_slice())
     }
 

@@ -164,15 +164,13 @@ impl EffectiveConfig {
 
     /// Returns true if the current approval key was not known before.
     fn learn_key(&mut self, state: &State) -> bool {
-        let credentials = self.identity.credentials();
-        let Some(authority) = &credentials.authority else {
-            return false;
-        };
         if state.pools.is_empty() {
             return false;
         }
+        let Some(key) = ApprovalKey::of(&self.identity, state) else {
+            return false;
+        };
 
-        let key = ApprovalKey::find(authority, state);
         let is_new = !self.keys.contains(&key);
         if is_new {
             self.keys.push(key);

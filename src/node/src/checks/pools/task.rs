@@ -161,10 +161,8 @@ impl PoolTask {
             return Err(PoolFull.to_string());
         }
 
-        let credentials = self.inputs.identity.credentials();
-        let authority = credentials.authority.as_ref();
-        let authority = authority.ok_or("this director has lost its CA key")?;
-        let key = ApprovalKey::find(authority, &self.inputs.cluster.state());
+        let key = ApprovalKey::of(&self.inputs.identity, &self.inputs.cluster.state());
+        let key = key.ok_or("this director has lost its CA key")?;
 
         let mut servers = ServerList::new();
         let mut problem = "it has no addresses".to_owned();
