@@ -19,9 +19,8 @@ use crate::checks::bfd::SessionStatus;
 use crate::checks::health::{
     HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
 };
-use crate::checks::pools::{LookupErrors, apply_pools};
+use crate::checks::pools::{EffectiveConfig, LookupErrors};
 use crate::checks::track::TrackHandle;
-use crate::cluster::approval::ApprovalKey;
 use crate::cluster::facts::{LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{History, Problem, Severity};
@@ -34,6 +33,7 @@ use chrono::{DateTime, Utc};
 use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_director::{InstanceStatus, PeerLinkState};
 use hamesh_gate::lease_now;
+use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
@@ -44,7 +44,7 @@ use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 /// Handles to the components of the daemon whose state appears in the status.
@@ -52,6 +52,8 @@ pub struct StatusCollector {
     pub identity: Arc<Identity>,
     pub cluster: ClusterHandle,
     pub config: watch::Receiver<Arc<Config>>,
+    /// Separate from that of the health checker, whose result can lag behind the state.
+    pub effective: Mutex<EffectiveConfig>,
     pub failover: Failover,
     pub lvs: Lvs,
     /// `None` on a witness.
@@ -233,12 +235,7 @@ impl StatusCollector {
     /// cannot verify their approvals, and so lists them all.
     pub fn effective_config(&self, state: &State) -> Arc<Config> {
         let config = self.config.borrow().clone();
-        if state.pools.is_empty() {
-            return config;
-        }
-
-        let key = ApprovalKey::of(&self.identity, state);
-        apply_pools(&config, &state.pools, key.as_slice())
+        lock(&self.effective).get(&config, state)
     }
 
     fn node_names(&self) -> NodeNames {

@@ -100,12 +100,12 @@ impl HealthChecker {
     /// resumed real servers keep their state.
     pub fn start(mut handles: HealthHandles) -> io::Result<Self> {
         let resumed = handles.lvs.take_resumed_services();
-        let identity = handles.identity.clone();
-        let mut effective = EffectiveConfig::new(identity, handles.incarnation, resumed.clone());
+        let mut effective = EffectiveConfig::new(handles.identity.clone());
+        effective.resume(resumed.clone(), handles.incarnation);
 
         let configured = handles.config.borrow_and_update().clone();
         let state = handles.view.borrow().state.clone();
-        let config = effective.update(&configured, &state).unwrap_or(configured);
+        let config = effective.get(&configured, &state);
 
         let mut monitor = HealthMonitor::new(lease_now(), handles.node, config.clone());
         monitor.resume(&resumed);
@@ -288,12 +288,14 @@ impl Driver {
             .record(report.elapsed);
     }
 
-    /// Passes the configuration to the monitor, if a reload or `state` has changed it.
+    /// Passes the configuration to the monitor after a reload, or when the pools in `state` have
+    /// changed its real servers.
     async fn apply_config(&mut self, state: &State, facts: &mut FactsReceiver) {
         let configured = self.handles.config.borrow_and_update().clone();
-        let Some(config) = self.effective.update(&configured, state) else {
+        let config = self.effective.get(&configured, state);
+        if Arc::ptr_eq(&config, &self.config) {
             return;
-        };
+        }
 
         // A monitor without services has not received the changes of the facts.
         self.apply_facts(facts).await;

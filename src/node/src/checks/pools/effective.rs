@@ -15,8 +15,9 @@ type Pools = BTreeMap<String, Arc<Pool>>;
 
 /// Returns `config` with the servers that `pools` add and remove. Draining servers are included.
 ///
-/// A listed server must have the approval of one of `keys`. Without any key, all are accepted.
-pub fn apply_pools(config: &Arc<Config>, pools: &Pools, keys: &[ApprovalKey]) -> Arc<Config> {
+/// A listed server must have the approval of one of `keys`. Only a node without the CA key, such as
+/// a witness, has no keys. It cannot verify the approvals, and accepts all servers.
+fn apply_pools(config: &Arc<Config>, pools: &Pools, keys: &[ApprovalKey]) -> Arc<Config> {
     let mut effective = config.clone();
     for (name, pool) in pools {
         let Some(service) = config.services.get(name) else {
@@ -110,56 +111,94 @@ fn listed_server(
     })
 }
 
-/// Follows the configuration and the replicated state on a director.
+/// Applies the pools to the configuration, and caches the result.
 pub struct EffectiveConfig {
     identity: Arc<Identity>,
-    /// The start counter of this process.
-    incarnation: u64,
     /// All keys that this process has found. During a CA rotation, it can receive the new CA before
     /// it has applied the entry with the sealed key.
     keys: Vec<ApprovalKey>,
-    /// The IPVS table of the previous process, until this one has registered.
-    ///
-    /// The state that is read from disk can lack the last changes. The servers in the table are
-    /// therefore kept, so that a restart drops no connection.
-    resumed: Option<Table>,
-    /// The inputs of the last result.
-    inputs: Option<(Arc<Config>, Pools)>,
+    /// Set from [`Self::resume`] until this process has registered.
+    resumed: Option<ResumedTable>,
+    cached: Option<CachedResult>,
+}
+
+/// The IPVS services that the previous process has left.
+struct ResumedTable {
+    table: Table,
+    /// The start counter of this process.
+    incarnation: u64,
+}
+
+/// An effective configuration and its inputs.
+struct CachedResult {
+    config: Arc<Config>,
+    pools: Pools,
+    effective: Arc<Config>,
 }
 
 impl EffectiveConfig {
-    /// `resumed` has the IPVS services that the previous process has left.
-    pub fn new(identity: Arc<Identity>, incarnation: u64, resumed: Table) -> Self {
+    pub fn new(identity: Arc<Identity>) -> Self {
         Self {
             identity,
-            incarnation,
             keys: Vec::new(),
-            resumed: (!resumed.is_empty()).then_some(resumed),
-            inputs: None,
+            resumed: None,
+            cached: None,
         }
     }
 
-    /// Returns the configuration to use, unless it equals the previous result.
-    pub fn update(&mut self, config: &Arc<Config>, state: &State) -> Option<Arc<Config>> {
+    /// Keeps the servers in `table` until this node has registered with `incarnation`. Call this
+    /// before [`Self::get`].
+    ///
+    /// The state that is read from disk can lack the last changes. A restart would otherwise drop
+    /// the connections of a server that has just been added.
+    pub fn resume(&mut self, table: Table, incarnation: u64) {
+        if !table.is_empty() {
+            self.resumed = Some(ResumedTable { table, incarnation });
+        }
+    }
+
+    /// Returns `config` with the servers that the pools in `state` add and remove.
+    ///
+    /// The result is the same `Arc` for as long as the inputs are unchanged.
+    pub fn get(&mut self, config: &Arc<Config>, state: &State) -> Arc<Config> {
         let has_new_key = self.learn_key(state);
+        let has_caught_up = self.finish_resuming(state);
 
-        let member = state.members.get(&self.identity.record.id);
-        let is_registered = member.is_some_and(|member| member.incarnation == self.incarnation);
-        let has_caught_up = self.resumed.take_if(|_| is_registered).is_some();
-
-        let is_unchanged = self.inputs.as_ref().is_some_and(|(old_config, old_pools)| {
-            Arc::ptr_eq(old_config, config) && *old_pools == state.pools
-        });
-        if is_unchanged && !has_new_key && !has_caught_up {
-            return None;
+        // Without a cached copy, a reload frees the old configuration at once.
+        if state.pools.is_empty() && self.resumed.is_none() {
+            self.cached = None;
+            return config.clone();
         }
 
-        self.inputs = Some((config.clone(), state.pools.clone()));
+        if !has_new_key
+            && !has_caught_up
+            && let Some(cached) = &self.cached
+            && Arc::ptr_eq(&cached.config, config)
+            && cached.pools == state.pools
+        {
+            return cached.effective.clone();
+        }
+
         let mut effective = apply_pools(config, &state.pools, &self.keys);
-        if let Some(table) = &self.resumed {
-            keep_programmed_servers(&mut effective, table);
+        if let Some(resumed) = &self.resumed {
+            keep_programmed_servers(&mut effective, &resumed.table);
         }
-        Some(effective)
+
+        self.cached = Some(CachedResult {
+            config: config.clone(),
+            pools: state.pools.clone(),
+            effective: effective.clone(),
+        });
+        effective
+    }
+
+    /// Drops the resumed table once `state` lists this process. Returns true if it does so now.
+    fn finish_resuming(&mut self, state: &State) -> bool {
+        let member = state.members.get(&self.identity.record.id);
+        let registered = member.map(|member| member.incarnation);
+        self.resumed
+            .take_if(|resumed| registered == Some(resumed.incarnation))
+            .is_some()
     }
 
     /// Returns true if the current approval key was not known before.

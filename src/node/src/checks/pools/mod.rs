@@ -9,5 +9,5 @@ mod dns;
 mod effective;
 mod task;
 
-pub use effective::{EffectiveConfig, apply_pools};
+pub use effective::EffectiveConfig;
 pub use task::{LookupErrors, PoolInputs, start};

@@ -22,7 +22,7 @@ use crate::admin::status::host_check::HostFinding;
 use crate::admin::status::{counters, host_check, monitor, survey};
 use crate::checks::bfd::Bfd;
 use crate::checks::health::{HealthChecker, HealthHandles};
-use crate::checks::pools::{self, LookupErrors, PoolInputs};
+use crate::checks::pools::{self, EffectiveConfig, LookupErrors, PoolInputs};
 use crate::checks::track::{self, TrackHandle, TrackInputs};
 use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::handle::ClusterHandle;
@@ -688,6 +688,7 @@ impl Wiring<'_> {
             cluster: cluster.handle.clone(),
             identity: cluster.identity.clone(),
             config: self.config.clone(),
+            effective: EffectiveConfig::new(cluster.identity.clone()).into(),
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),
             health: checks.health.clone(),
