@@ -21,7 +21,6 @@ use hamesh_state::pool::{
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -49,8 +48,14 @@ pub struct PoolInputs {
     pub identity: Arc<Identity>,
 }
 
-/// Starts the thread. It sets no timer without DNS names and draining servers.
-pub fn start(inputs: PoolInputs) -> io::Result<watch::Receiver<LookupErrors>> {
+/// Starts the thread as soon as this director has a service. Call this on a runtime.
+///
+/// The thread sets no timer without DNS names and draining servers.
+pub fn start(inputs: PoolInputs) -> watch::Receiver<LookupErrors> {
+    let mut configs = inputs.config.clone();
+    // The pool of a removed service can still have drains to end.
+    let has_pools = !inputs.cluster.state().pools.is_empty();
+
     let (errors, receiver) = watch::channel(LookupErrors::new());
     let task = PoolTask {
         inputs,
@@ -58,13 +63,17 @@ pub fn start(inputs: PoolInputs) -> io::Result<watch::Receiver<LookupErrors>> {
         errors,
     };
 
-    thread::spawn("pools", move || async move {
-        tokio::select! {
-            () = task.follow_names() => {}
-            () = task.finish_drains() => {}
+    tokio::spawn(async move {
+        let needed = configs.wait_for(|config| has_pools || !config.services.is_empty());
+        if needed.await.is_err() {
+            return;
         }
-    })?;
-    Ok(receiver)
+
+        if let Err(error) = thread::spawn("pools", move || task.run()) {
+            tracing::error!(%error, "cannot start the pools thread");
+        }
+    });
+    receiver
 }
 
 struct PoolTask {
@@ -72,6 +81,16 @@ struct PoolTask {
     /// The value of [`LOOKUPS`].
     results: watch::Sender<LookupResults>,
     errors: watch::Sender<LookupErrors>,
+}
+
+impl PoolTask {
+    /// Runs until the daemon stops.
+    async fn run(self) {
+        tokio::select! {
+            () = self.follow_names() => {}
+            () = self.finish_drains() => {}
+        }
+    }
 }
 
 /// The key of `name` in the fact [`LOOKUPS`].

@@ -627,7 +627,7 @@ impl Wiring<'_> {
             proposer: self.cluster.proposer.clone(),
             identity: self.cluster.identity.clone(),
         };
-        let lookup_errors = pools::start(pool_inputs).context("cannot start the pools thread")?;
+        let lookup_errors = pools::start(pool_inputs);
 
         Ok(Checks {
             health: Some(health),

@@ -18,7 +18,7 @@
 //! | `raft-store` | Writes the Raft log, repeats failed writes, and tests the disk every 10 s |
 //! | `ipvs`, `checks`, `track`, `bfd` | The modules `lvs`, `health`, `track` and `bfd` |
 //! | `ipvs-resync`, `ipvs-replay` | Replay IPVS connections to the sync daemon and to peers |
-//! | `pools` | Looks up the names of real servers, and ends the drains of removed ones |
+//! | `pools` | Resolves real servers, and ends their drains; starts with the first service |
 //! | `mail` | Sends notifications by SMTP |
 //! | `admin`, `http` | Requests on the admin socket and on TCP; reloads and rollouts |
 //! | `render-*` | Build the expensive responses, each with at most a quarter of a CPU |
