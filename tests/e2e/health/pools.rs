@@ -38,7 +38,7 @@ pub fn cases() -> Vec<TestCase> {
         .needs(&["curl"]),
         TestCase::new("health::pool_follows_dns", pool_follows_dns)
             .full()
-            .needs(&["dnsmasq"])
+            .needs(&["curl", "dnsmasq"])
             .needs_root(),
     ]
 }
@@ -70,6 +70,15 @@ fn service(bed: &Testbed, node: usize, arguments: &str) -> Result<String> {
         .chain(arguments.split(' '))
         .collect();
     bed.cluster.command(node, &words)
+}
+
+/// Sends `replace_servers` with comma-separated JSON objects to lb2, and returns the response.
+fn replace_servers(bed: &Testbed, servers: &str) -> Result<String> {
+    let body = format!(r#"{{"replace_servers": {{"service": "web", "servers": [{servers}]}}}}"#);
+    let socket = bed.cluster.socket(LB2);
+    bed.host(LB2).bash(&format!(
+        "curl --silent --unix-socket {socket:?} --json '{body}' http://localhost/v1/commands"
+    ))
 }
 
 fn pool_changes_reach_all_directors_and_last(dir: &Path) -> Result<()> {
@@ -121,14 +130,7 @@ fn pool_changes_reach_all_directors_and_last(dir: &Path) -> Result<()> {
 
 fn pool_is_replaced_through_the_api(dir: &Path) -> Result<()> {
     let bed = Testbed::form_without_ipvs(network(dir)?, &config(ONE_SERVER))?;
-    let replace = |servers: &str| {
-        let body =
-            format!(r#"{{"replace_servers": {{"service": "web", "servers": [{servers}]}}}}"#);
-        let socket = bed.cluster.socket(LB2);
-        bed.host(LB2).bash(&format!(
-            "curl --silent --unix-socket {socket:?} --json '{body}' http://localhost/v1/commands"
-        ))
-    };
+    let replace = |servers: &str| replace_servers(&bed, servers);
 
     replace(r#"{"address": "10.9.0.2:80"}, {"address": "10.9.0.3:80", "weight": 4}"#)?;
     wait_table(&bed, "1=0 2=1 3=4")?;
@@ -188,6 +190,9 @@ fn pool_follows_dns(dir: &Path) -> Result<()> {
     let servers = "server = [{ address = 'web.test:80' }, { address = '_web._tcp.test' }]\n";
     let mut bed = Testbed::form_without_ipvs(topology, &config(servers))?;
     wait_table(&bed, "1=1 2=1 9=9")?;
+
+    let refusal = replace_servers(&bed, r#"{"address": "10.9.0.4:80"}"#)?;
+    ensure_contains(&refusal, &["follow the DNS name"])?;
 
     // After its return, this server must still leave with its record.
     service(&bed, LB1, "remove web 10.9.0.1:80")?;
