@@ -347,7 +347,8 @@ fn format_history(revisions: &[RevisionEntry]) -> String {
             Some(reason) => format!("{}: {reason}", entry.state),
             None => entry.state.to_string(),
         };
-        let digest = entry.digest.chars().take(DIGEST_CHARS).collect();
+        let digest = entry.digest.as_deref().unwrap_or("-");
+        let digest = digest.chars().take(DIGEST_CHARS).collect();
 
         let cells = [
             entry.number.to_string(),

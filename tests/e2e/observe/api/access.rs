@@ -27,6 +27,13 @@ pub fn group_access(dir: &Path) -> Result<()> {
         None::<&str>,
     )?;
     let bed = single_node(dir, "")?;
+
+    let text = fs::read_to_string(bed.cluster.cluster_file(LB1))?;
+    let edited = dir.join("edited.toml");
+    fs::write(&edited, text + "\n# edited\n")?;
+    bed.cluster
+        .command(LB1, &["config", "apply", &edited.display().to_string()])?;
+
     let run_as_user = |groups: &str, arguments: &str| {
         bed.host(LB1).bash(&format!(
             "mount -t tmpfs tmpfs /etc; mkdir -m 700 /etc/hamesh
@@ -48,6 +55,15 @@ pub fn group_access(dir: &Path) -> Result<()> {
         ensure_contains(&run_as_user("4711", arguments)?, &["read-only", "exit 5"])?;
     }
     ensure_contains(&run_as_user("4712", "status")?, &["group hamesh", "exit 5"])?;
+
+    // Readers see the revisions, but not the digests of their texts.
+    let history = bed.cluster.command(LB1, &["config", "history", "--json"])?;
+    ensure_contains(&history, &[r#""digest": ""#])?;
+    let history = run_as_user("4711", "config history --json")?;
+    ensure_contains(&history, &["confirmed", r#""digest": null"#])?;
+    let history = expect(bed.host(LB1), "GET /v1/config/revisions", 200)?;
+    ensure_contains(&history, &["confirmed", r#""digest":null"#])?;
+
     ensure!(
         bed.status_json(LB1)?["vips"][0]["pinned"].is_null(),
         "a reader has pinned the VIP"
@@ -96,7 +112,6 @@ pub fn token(dir: &Path) -> Result<()> {
     for request in [
         "GET /v1/config",
         "POST /v1/config",
-        "GET /v1/config/revisions",
         "POST /v1/config/decision",
     ] {
         let (status, body) = receive(send(

@@ -38,17 +38,24 @@ impl Peer {
         }
     }
 
+    /// Whether the client is root or the daemon's user, on the admin socket.
+    pub(super) fn is_local_operator(self) -> bool {
+        match self {
+            Self::Unix(user) => user.is_root() || user == Uid::effective(),
+            Self::Tcp { .. } => false,
+        }
+    }
+
     /// Succeeds if a request with `headers` may send commands.
     pub(super) fn authorize_command(
         self,
         headers: &HeaderMap,
         token: Option<&ApiToken>,
     ) -> Result<(), ApiError> {
-        if let Self::Unix(user) = self {
-            if user.is_root() || user == Uid::effective() {
-                return Ok(());
-            }
-
+        if self.is_local_operator() {
+            return Ok(());
+        }
+        if matches!(self, Self::Unix(_)) {
             let reason = "this user has read-only access. Run the command as root";
             return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
         }

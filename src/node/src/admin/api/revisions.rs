@@ -24,8 +24,9 @@ pub struct RevisionList {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RevisionEntry {
     pub number: u64,
-    /// The SHA-256 of the text, in hexadecimal.
-    pub digest: String,
+    /// The SHA-256 of the text, in hexadecimal. Null for a client that may not read the text,
+    /// because the digest would let it test guesses of a password in that text.
+    pub digest: Option<String>,
     /// The user and node that applied it, as `root@lb1`.
     pub author: String,
     pub time: DateTime<Utc>,
@@ -75,7 +76,7 @@ impl From<&Revision> for RevisionEntry {
 
         Self {
             number: revision.number,
-            digest: revision.digest.to_string(),
+            digest: Some(revision.digest.to_string()),
             author: revision.author.clone(),
             time,
             state,

@@ -13,12 +13,13 @@ use crate::admin::api::http::Connection;
 use crate::admin::api::revisions::{
     ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList,
 };
-use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, RolloutError};
+use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, Rollout, RolloutError};
 use crate::cluster::proposer::ProposalError;
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequestParts, Query, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
@@ -30,8 +31,8 @@ const MAX_CHANGE_BYTES: usize = 3 * MAX_TEXT_BYTES;
 
 /// Extracts an operator on the admin socket, and rejects any other client.
 ///
-/// These routes are not served over TCP, because `cluster.toml` can contain secrets, and names
-/// scripts that run as root.
+/// Only this client may read or change `cluster.toml`, which can contain secrets, and names scripts
+/// that run as root.
 pub(super) struct LocalOperator(Peer);
 
 impl FromRequestParts<Api> for LocalOperator {
@@ -127,7 +128,7 @@ pub(super) async fn apply_config(
     Ok(Json(plan))
 }
 
-/// Lists the recent revisions. Not permitted over TCP.
+/// Lists the recent revisions, without their texts.
 #[utoipa::path(
     get,
     path = "/v1/config/revisions",
@@ -135,10 +136,28 @@ pub(super) async fn apply_config(
 )]
 pub(super) async fn list_revisions(
     State(api): State<Api>,
-    _: LocalOperator,
+    Extension(peer): Extension<Peer>,
     _: Query<NoParameters>,
-) -> Json<RevisionList> {
-    let rollout = &api.commands.rollout;
+) -> Result<Response, ApiError> {
+    let rollout = api.commands.rollout.clone();
+    if peer.is_local_operator() {
+        let list = collect_revisions(&rollout).await;
+        return Ok(Json(list).into_response());
+    }
+
+    // The renderer limits the requests that readers can cause on the directors during a trial.
+    let collect = async move {
+        let mut list = collect_revisions(&rollout).await;
+        for entry in &mut list.revisions {
+            entry.digest = None;
+        }
+        Ok(list)
+    };
+    api.surveys.json("revisions".to_owned(), collect).await
+}
+
+/// Lists the revisions, and queries the directors for the progress of a pending one.
+async fn collect_revisions(rollout: &Rollout) -> RevisionList {
     let mut revisions = Vec::new();
     for revision in rollout.state().revisions.iter() {
         let mut entry = RevisionEntry::from(revision);
@@ -148,7 +167,7 @@ pub(super) async fn list_revisions(
         revisions.push(entry);
     }
 
-    Json(RevisionList { revisions })
+    RevisionList { revisions }
 }
 
 /// Confirms a pending revision or rolls it back. Not permitted over TCP.

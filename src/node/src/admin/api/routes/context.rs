@@ -22,7 +22,8 @@ pub(in crate::admin::api) struct Api {
     pub listings: Renderer,
     /// Renders only `/readyz`, which thus never waits for another page. The listeners share it.
     pub readiness: Renderer,
-    /// Renders only the survey, which can wait for unresponsive peers. The listeners share it.
+    /// Renders the survey and the revisions, which can wait for unresponsive peers. The listeners
+    /// share it.
     pub surveys: Renderer,
     /// Renders all other pages. Each listener has its own, so that TCP clients cannot delay the
     /// command line.
