@@ -188,6 +188,8 @@ impl Pool {
     ) -> Result<(), PoolFull> {
         self.replace_list(Source::Operator, servers.clone(), index)?;
 
+        // The list of a DNS name stays until every director has dropped the name from its
+        // configuration. Its servers must not remain in use meanwhile.
         let mut unwanted = configured.clone();
         unwanted.extend(self.lists.values().flat_map(ServerList::keys));
         unwanted.retain(|server| !servers.contains_key(server));

@@ -570,16 +570,18 @@ impl CommandHandler {
             return Err(AdminError::FixedPool);
         }
 
-        // A server that the directors ignore can be removed too, and so can a removed one.
+        // `find_server` would miss a server that is excluded already, or that the directors ignore.
         let state = self.cluster.state();
         let pool = state.pools.get(name);
-        if !service.has_server(server) && !pool.is_some_and(|pool| pool.is_listed(server)) {
+        let is_configured = service.has_server(server);
+        let is_listed = pool.is_some_and(|pool| pool.is_listed(server));
+        if !is_configured && !is_listed {
             self.find_server(name, server)?;
         }
 
         let change = PoolChange::Remove {
             server,
-            is_configured: service.has_server(server),
+            is_configured,
         };
         self.change_pool(name, change).await?;
         Ok(format!(
@@ -614,13 +616,10 @@ impl CommandHandler {
             }
         }
 
+        let configured = service.servers.iter().map(|server| server.address);
         let change = PoolChange::Replace {
             servers: list,
-            configured: service
-                .servers
-                .iter()
-                .map(|server| server.address)
-                .collect(),
+            configured: configured.collect(),
         };
         self.change_pool(name, change).await?;
         Ok(format!("servers of {name}: {}", servers.len()))
@@ -660,7 +659,8 @@ impl CommandHandler {
             Err(error) => return Err(AdminError::PoolChangeUnconfirmed(error)),
         }
 
-        // A change that is in effect changes nothing, unless another has overtaken it.
+        // The change has been applied once repeating it has no effect. If a later change has
+        // already undone it, the wait ends with the timeout.
         let is_applied = |view: &ClusterView, _: &RaftStatus| {
             let pool = view.state.pools.get(service).cloned().unwrap_or_default();
             let mut changed = Pool::clone(&pool);

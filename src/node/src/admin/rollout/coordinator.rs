@@ -77,9 +77,7 @@ pub enum RolloutError {
 impl Rollout {
     /// Fetches the running configuration of every director, by node name.
     pub async fn export_all(&self) -> Result<BTreeMap<String, ExportedConfig>, RolloutError> {
-        if !self.is_director(self.inputs.cluster.node) {
-            return Err(RolloutError::Witness);
-        }
+        self.ensure_director()?;
 
         let state = self.state();
         let mut configs = BTreeMap::new();

@@ -227,13 +227,10 @@ fn keep_programmed_servers(config: &mut Arc<Config>, table: &Table) {
         };
 
         let mut missing = BTreeMap::clone(&programmed.servers);
-        let sorry_server = service.sorry_server.map(|(address, _)| address);
-        for address in service
-            .servers
-            .iter()
-            .map(|it| it.address)
-            .chain(sorry_server)
-        {
+        for server in &service.servers {
+            missing.remove(&server.address.into());
+        }
+        if let Some((address, _)) = service.sorry_server {
             missing.remove(&address.into());
         }
 

@@ -1,8 +1,9 @@
 //! The thread that looks up DNS names, and proposes the changes to the pools that need no operator.
 //!
-//! Every director looks up every name, and gossips whether that works. Only the first of the
-//! working directors proposes its result, because resolvers can differ for a while. Each director
-//! ends a drain once it has seen it for long enough, which needs no common clock.
+//! Every director looks up every name, and gossips whether that has succeeded. Resolvers can differ
+//! for a while, so only the successful director with the lowest ID proposes its result.
+//!
+//! Each director times a drain from the moment it first sees it, which needs no common clock.
 
 use super::dns;
 use crate::cluster::approval::ApprovalKey;
@@ -153,12 +154,17 @@ impl PoolTask {
             let result = self.look_up(service, settings, named).await;
             self.record_result(service, &name, result.as_ref().err());
 
-            let mut pause = RETRY_INTERVAL;
-            if let Ok((servers, ttl)) = result
-                && self.publish_list(service, &name, servers).await
-            {
-                pause = ttl.clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL);
-            }
+            let Ok((servers, ttl)) = result else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+
+            let is_published = self.publish_list(service, &name, servers).await;
+            let pause = if is_published {
+                ttl.clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL)
+            } else {
+                RETRY_INTERVAL
+            };
             sleep(pause).await;
         }
     }
@@ -217,8 +223,8 @@ impl PoolTask {
         }
     }
 
-    /// Proposes `servers` if they are new, and if that falls to this director. Returns false if the
-    /// list in the replicated state still differs, so that the name is soon looked up again.
+    /// Proposes `servers` if they are new, unless a director with a lower ID can resolve the name.
+    /// Returns whether the replicated state now has this list.
     async fn publish_list(&self, service: &str, name: &str, servers: ServerList) -> bool {
         let cluster = &self.inputs.cluster;
         let state = cluster.state();
@@ -244,8 +250,10 @@ impl PoolTask {
             .await
     }
 
-    /// Drains the servers of the names that no director has any more, and returns when none is
-    /// left. This waits until the names that replace them have servers.
+    /// Drains the servers of the DNS names that no director has in its configuration any more.
+    /// Returns when no such name is left.
+    ///
+    /// A service keeps those servers until all its current names have been resolved.
     async fn empty_unused_lists(&self, config: &Config) {
         loop {
             // The state and the facts of the other directors take a moment to arrive after a start.

@@ -196,7 +196,8 @@ impl DataDir {
         !self.has(Marker::OutOfService)
     }
 
-    /// Sets the value of [`Self::is_in_service`], durably.
+    /// Removes the marker file `out-of-service` if `in_service` is true, and otherwise creates it.
+    /// The change survives a power loss.
     pub fn set_in_service(&self, in_service: bool) -> Result<()> {
         if in_service == self.is_in_service() {
             Ok(())
