@@ -63,7 +63,7 @@ pub enum Request {
     /// Has no reply. The connection then carries the [`Statuses`](crate::host::resources::Statuses)
     /// of the resources, at once and after each change.
     Resources,
-    /// Stops all resources for good, and replies when that is done.
+    /// Stops all resources permanently, and replies when that is done.
     StopResources,
     /// Stops the resources that the files on disk have changed or removed, and replies when that is
     /// done.

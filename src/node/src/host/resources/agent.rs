@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 use tokio::fs;
 
-/// Has a file `INSTANCE.env` for each instance with a unit, which systemd starts in an environment
-/// of its own. Only root may write here, because the files set variables for other services.
+/// Contains a file `INSTANCE.env` for each instance with a unit, because a unit inherits no
+/// variables from `systemctl`. Only root may write here: the files set variables for services.
 const TOKEN_DIRECTORY: &str = "/run/hamesh-tokens";
 /// The exit code of an OCF agent's `monitor` for a resource that is cleanly stopped.
 const OCF_NOT_RUNNING: i32 = 7;

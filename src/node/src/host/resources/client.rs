@@ -45,16 +45,18 @@ fn summarize(statuses: &Statuses, instance: &str) -> ResourceReport {
 
 /// Stops all resources, before this node hands over its VIPs at a stop.
 pub async fn stop_resources(config: &Config) {
-    wait_within_limit(config, &Request::StopResources).await;
+    request_stop(config, &Request::StopResources).await;
 }
 
 /// Stops the resources that the files on disk have changed or removed, before a restart in place.
 /// The next supervisor would not know their commands.
 pub async fn stop_changed_resources(config: &Config) {
-    wait_within_limit(config, &Request::StopChangedResources).await;
+    request_stop(config, &Request::StopChangedResources).await;
 }
 
-async fn wait_within_limit(config: &Config, request: &Request) {
+/// Sends `request`, and waits for the reply for as long as the resources of `config` may take to
+/// stop. Sends nothing if there are no resources.
+async fn request_stop(config: &Config, request: &Request) {
     let instances = config.instances.values();
     let limit = instances.map(InstanceConfig::resource_stop_limit).max();
     let Some(limit) = limit.filter(|limit| !limit.is_zero()) else {

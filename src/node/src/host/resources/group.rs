@@ -39,13 +39,20 @@ pub(super) enum Goal {
     Stop,
 }
 
+impl Goal {
+    /// Whether the resources should run.
+    pub fn is_run(self) -> bool {
+        matches!(self, Self::Run(_))
+    }
+}
+
 /// A command of an agent.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
 #[display(rename_all = "lowercase")]
 pub(super) enum Operation {
     Start,
     Check,
-    /// A check of a resource whose state is unknown. That it does not run is no failure.
+    /// A check of a resource whose state is unknown. A stopped resource is not a failure here.
     #[display("check")]
     Probe,
     Stop,
@@ -199,8 +206,8 @@ impl Group {
     /// Changes the goal. Returns [`Action::Cancel`] if the running command serves the old one.
     pub fn set_goal(&mut self, now: LeaseInstant, goal: Goal) -> Option<Action> {
         let previous = std::mem::replace(&mut self.goal, goal);
-        let was_running = matches!(previous, Goal::Run(_));
-        let is_running = matches!(goal, Goal::Run(_));
+        let was_running = previous.is_run();
+        let is_running = goal.is_run();
         if goal == previous || !(was_running || is_running) {
             return None;
         }
@@ -249,8 +256,7 @@ impl Group {
         let Some(Running { index, operation }) = self.running.take() else {
             return;
         };
-        let describe = |cause| format!("{operation} failed: {cause}");
-        let is_holder = matches!(self.goal, Goal::Run(_));
+        let is_holder = self.goal.is_run();
         let resource = &mut self.resources[index];
 
         match (operation, outcome) {
@@ -273,7 +279,7 @@ impl Group {
                 _,
                 Outcome::NotRunning(cause) | Outcome::Inconclusive(cause) | Outcome::Failure(cause),
             ) => {
-                resource.error = Some(describe(cause));
+                resource.error = Some(format!("{operation} failed: {cause}"));
                 match operation {
                     // A standby never stops a resource that it has not seen running.
                     Operation::Probe if !is_holder => resource.retry_stop_later(now),
@@ -364,7 +370,7 @@ impl Group {
             .count()
     }
 
-    /// Selects the last resource that must not run, but may.
+    /// Selects the last resource that must not run, and is not known to be stopped.
     fn next_stop(&self, now: LeaseInstant) -> Option<Running> {
         let kept = match self.goal {
             Goal::Run(_) => self
@@ -374,7 +380,7 @@ impl Group {
         };
 
         let mut others = self.resources.iter().enumerate().skip(kept);
-        let is_holder = matches!(self.goal, Goal::Run(_));
+        let is_holder = self.goal.is_run();
         let (index, resource) = others.rfind(|(index, resource)| {
             // The holder probes a resource that stays configured before it starts it.
             let awaits_probe = is_holder
@@ -437,7 +443,7 @@ impl Group {
             .iter()
             .position(|resource| !is_started(resource));
 
-        let is_holder = matches!(self.goal, Goal::Run(_));
+        let is_holder = self.goal.is_run();
         let resources = self
             .resources
             .iter()
@@ -448,7 +454,7 @@ impl Group {
         })
     }
 
-    /// When [`Self::poll`] has work. Valid after that has been called.
+    /// When [`Self::poll`] must next be called. Valid after a poll.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let mut deadlines = Vec::from_iter(self.yielding.as_ref().and_then(|it| it.until));
         if self.running.is_none() {
@@ -467,13 +473,14 @@ impl Group {
         deadlines.into_iter().reduce(LeaseInstant::earlier)
     }
 
-    /// Whether each resource that must not run has had its stop. Valid after [`Self::poll`].
+    /// Whether each resource that must not run has stopped, or has failed to stop at least once.
+    /// Valid after [`Self::poll`].
     pub fn has_finished_stops(&self) -> bool {
         if self.goal == Goal::Undecided {
             return true;
         }
 
-        let is_stopping = self.running.is_some() && !matches!(self.goal, Goal::Run(_));
+        let is_stopping = self.running.is_some() && !self.goal.is_run();
         let mut replaced = self.resources.iter().skip(self.unchanged_count());
         !is_stopping && replaced.all(|resource| resource.stop_retry.is_some())
     }

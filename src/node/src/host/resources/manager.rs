@@ -66,7 +66,7 @@ impl Manager {
         }
     }
 
-    /// Learns from an instance's first state that it has resumed no lease.
+    /// Stops the resources of an instance whose first state is not MASTER: it has resumed no lease.
     pub fn on_event(&mut self, event: &Event) {
         let is_standby = event.kind.is_transition() && event.kind != EventKind::Master;
         if is_standby && let Subject::Instance(name) = &event.subject {
@@ -79,7 +79,7 @@ impl Manager {
         self.report(&event.subject, Goal::Stop);
     }
 
-    /// Stops all resources for good, because the node stops.
+    /// Stops all resources permanently, because the node stops.
     pub fn stop(&mut self) {
         self.is_stopping = true;
     }
@@ -126,7 +126,7 @@ impl Manager {
     }
 
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let is_running = |name: &InstanceName| matches!(self.goal(now, name), Goal::Run(_));
+        let is_running = |name: &InstanceName| self.goal(now, name).is_run();
         let lease_end = self
             .lease_end
             .filter(|end| !now.reached(*end) && self.groups.keys().any(is_running));
@@ -135,7 +135,7 @@ impl Manager {
         deadlines.chain(lease_end).reduce(LeaseInstant::earlier)
     }
 
-    /// Whether each resource that must not run has had its stop. Valid after [`Self::poll`].
+    /// Whether [`Group::has_finished_stops`] holds for all groups. Valid after [`Self::poll`].
     pub fn has_finished_stops(&self) -> bool {
         self.groups.values().all(Group::has_finished_stops)
     }

@@ -16,7 +16,7 @@ pub struct GroupStatus {
     pub resources: Vec<ResourceStatus>,
     /// The repeated failure because of which this node leaves the VIP to other directors.
     pub yields_for: Option<ResourceFailure>,
-    /// The token of a lease that is being handed over, once each resource has had its `stop`.
+    /// The token of a lease that is being handed over, once every `stop` has succeeded or failed.
     pub stopped_token: Option<u64>,
 }
 

@@ -26,7 +26,7 @@ pub struct Resources {
     /// Wakes [`Self::run`] after an input.
     input: Notify,
     statuses: watch::Sender<Statuses>,
-    /// Whether each resource that must not run has had its stop. An input resets it.
+    /// The last result of [`Manager::has_finished_stops`]. An input resets it.
     has_finished_stops: watch::Sender<bool>,
 }
 
@@ -51,7 +51,7 @@ impl Resources {
         self.update(|manager| manager.on_demotion(event));
     }
 
-    /// Stops all resources for good, and waits as [`Self::wait_for_stops`] does.
+    /// Stops all resources permanently, and waits as [`Self::wait_for_stops`] does.
     pub async fn stop(&self) {
         self.update(Manager::stop);
         self.wait_for_stops().await;
@@ -72,7 +72,7 @@ impl Resources {
         }
     }
 
-    /// Waits until each resource that must not run has had its stop, but at most for
+    /// Waits until each resource that must not run has stopped or failed to stop, but at most for
     /// [`MAX_RESOURCE_STOP_TIME`].
     pub async fn wait_for_stops(&self) {
         if !lock(&self.manager).is_in_use() {
@@ -103,7 +103,8 @@ impl Resources {
 
     /// Runs the commands, and never returns.
     ///
-    /// `read_reports` must deliver all that the daemon has reported, because renewals wake nobody.
+    /// `read_reports` must deliver the daemon's pending reports, because a renewal does not wake
+    /// the supervisor.
     pub async fn run(&self, read_reports: impl Fn()) {
         let mut commands = Commands::default();
         loop {
