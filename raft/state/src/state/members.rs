@@ -13,6 +13,12 @@ impl State {
         self.members.get(&node).is_some_and(|member| member.drained)
     }
 
+    /// Whether `node` is a member whose process with this `incarnation` has registered.
+    pub fn is_registered(&self, node: NodeId, incarnation: u64) -> bool {
+        let member = self.members.get(&node);
+        member.is_some_and(|member| member.incarnation == incarnation)
+    }
+
     /// Whether the cluster consists of two directors.
     pub fn is_pair(&self) -> bool {
         self.members.len() == 2

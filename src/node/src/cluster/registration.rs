@@ -102,12 +102,7 @@ pub async fn register(
         rack: config.rack.clone(),
         address: config.address.clone(),
     };
-    let is_registered = |view: &ClusterView| {
-        view.state
-            .members
-            .get(&node)
-            .is_some_and(|member| member.incarnation == incarnation)
-    };
+    let is_registered = |view: &ClusterView| view.state.is_registered(node, incarnation);
 
     let mut view = raft.view();
     while !is_registered(&view.borrow()) {

@@ -20,7 +20,6 @@ use hamesh_kernel::files::boot_id;
 use hamesh_mesh::wall_now;
 use hamesh_state::ClusterView;
 use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId};
-use hamesh_state::state::State;
 use hamesh_vrrp::neighbour::Tag;
 use hamesh_vrrp::reachability;
 use serde::{Deserialize, Serialize};
@@ -145,8 +144,8 @@ impl TieBreakerDriver {
         previous: Option<&ClusterView>,
     ) -> Option<Mandate> {
         // If the tie-breaker is newer than this process, the peer has had no time to take over.
-        let is_newer_than_process =
-            previous.is_some_and(|previous| self.is_registered(&previous.state));
+        let is_newer_than_process = previous
+            .is_some_and(|previous| previous.state.is_registered(self.node, self.incarnation));
         if !is_newer_than_process {
             return self.file.mandate;
         }
@@ -155,14 +154,6 @@ impl TieBreakerDriver {
             confirmed_at: now,
             pending_epoch: None,
         })
-    }
-
-    /// Whether `state` lists this node with its current incarnation.
-    fn is_registered(&self, state: &State) -> bool {
-        state
-            .members
-            .get(&self.node)
-            .is_some_and(|member| member.incarnation == self.incarnation)
     }
 
     /// Collects the state machine's inputs. Returns `None` until this node has a view

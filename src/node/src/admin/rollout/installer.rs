@@ -105,8 +105,7 @@ async fn wait_before_retry(
 /// Whether `view` lists this node with the incarnation of the running process.
 fn is_registered(rollout: &Rollout, view: &ClusterView) -> bool {
     let cluster = &rollout.inputs.cluster;
-    let member = view.state.members.get(&cluster.node);
-    member.is_some_and(|member| member.incarnation == cluster.incarnation)
+    view.state.is_registered(cluster.node, cluster.incarnation)
 }
 
 /// Whether the members that this node can reach form a quorum.

@@ -194,10 +194,9 @@ impl EffectiveConfig {
 
     /// Drops the resumed table once `state` lists this process. Returns true if it does so now.
     fn finish_resuming(&mut self, state: &State) -> bool {
-        let member = state.members.get(&self.identity.record.id);
-        let registered = member.map(|member| member.incarnation);
+        let node = self.identity.record.id;
         self.resumed
-            .take_if(|resumed| registered == Some(resumed.incarnation))
+            .take_if(|resumed| state.is_registered(node, resumed.incarnation))
             .is_some()
     }
 

@@ -147,11 +147,7 @@ impl RefusalHandler {
             return 0;
         }
 
-        let is_registered = view
-            .state
-            .members
-            .get(&node)
-            .is_some_and(|member| member.incarnation == self.incarnation);
+        let is_registered = view.state.is_registered(node, self.incarnation);
         if is_registered && view.effective.is_quorum(&members) {
             members.len()
         } else {
