@@ -3,7 +3,7 @@
 //! At startup, [`replay_membership`] and [`last_known_members`] find the peers to contact. The
 //! first node of a new cluster calls [`bootstrap`], and every node announces its start with
 //! [`register`]. A node whose Raft log is unusable must first give up its vote with
-//! [`request_demotion`]. A node that leaves the cluster for good calls [`deregister`].
+//! [`request_demotion`]. A node that leaves the cluster permanently calls [`deregister`].
 //!
 //! Each start of a node is identified by its *incarnation*, a number that grows with every start.
 

@@ -291,7 +291,7 @@ impl StatusCache {
         }
     }
 
-    /// The earliest time at which the lease thread may be asked for another snapshot.
+    /// The earliest time at which another snapshot may be requested from the lease thread.
     fn next_request_at(&self) -> Instant {
         let instances = u32::try_from(self.status.director.instances.len()).unwrap_or(u32::MAX);
         self.requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances

@@ -1,5 +1,5 @@
-//! Privilege separation: how the daemon gives up root, and asks its supervisor for the operations
-//! that need it.
+//! Privilege separation: how the daemon gives up root, and requests the operations that need it
+//! from its supervisor.
 //!
 //! The daemon's standard input is a socket to the supervisor. For each [`Request`], the daemon
 //! creates a socket pair and passes one end over it. Requests therefore need no identifiers, any

@@ -32,12 +32,13 @@ const MARKER_MODE: u32 = 0o600;
 /// | `raft.redb` | The log, the vote and the incarnation | `hamesh_raft::store` |
 /// | `raft.redb.damaged` | The last corrupt log | This type |
 /// | `bootstrap`, `recover`, `takeover`, `refused`, `leave` | See `Marker` | This type |
+/// | `out-of-service` | See `Marker` | This type |
 /// | `power-fencing.json` | The stage of power fencing | `cluster::power_fencing` |
 /// | `events.jsonl` | The event history | `cluster::history` |
 /// | `revisions.json`, `cluster-*.toml` | The replicated configuration | `admin::rollout` |
 /// | `off-lan.json` | The VIPs that belong to another LAN | `failover` |
 /// | `ipvs` | The IPVS services of this daemon | `host::lvs` |
-/// | `migration.toml` | The state before `hamesh migrate` | `commands::setup` |
+/// | `migration.toml` | The state before `hamesh migrate` | `hamesh migrate` |
 /// | `.spare-*` | Space for writes to a full disk | `hamesh_kernel::files` |
 #[derive(Clone, Debug)]
 pub struct DataDir {
@@ -53,7 +54,7 @@ pub(super) enum Marker {
     Recover,
     /// Exists from a decision of the tie-breaker until the new log is complete.
     Takeover,
-    /// Contains the reason why the cluster refused this directory for good, for example as a clone.
+    /// Contains the reason for a permanent refusal of this directory, for example as a clone.
     Refused,
     /// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that
     /// succeeds.
@@ -219,7 +220,7 @@ impl DataDir {
         stopped.map(|()| was_removed)
     }
 
-    /// Records that the cluster has refused this directory for good, and returns the error
+    /// Records that the cluster has refused this directory permanently, and returns the error
     /// to exit with.
     ///
     /// The marker prevents further starts. Without it, a clone could replace the original node

@@ -226,7 +226,7 @@ impl RefusalHandler {
     /// Fails if no member has accepted this process, and one has reported it as a duplicate.
     ///
     /// A director gets no verdict from the report of a witness, because a witness must not be
-    /// able to disable it for good. After a change of address it may still be a clone, so
+    /// able to disable it permanently. After a change of address it may still be a clone, so
     /// this start fails.
     fn check_not_reported_as_clone(&self) -> Result<()> {
         let is_accepted = self
@@ -359,7 +359,7 @@ impl RefusalHandler {
 
     /// Writes the consequences of `verdict` to the data directory, and returns how to restart.
     ///
-    /// Fails with the refusal if the verdict is to stop for good.
+    /// Fails with the refusal if the verdict is to stop permanently.
     async fn store_verdict(&self, verdict: Verdict) -> Result<RestartRequired> {
         // The status comes first. A crash must not leave a new incarnation or log origin on a log
         // that still counts as usable.
@@ -423,9 +423,9 @@ impl RefusalHandler {
 impl RefusalHandler {
     /// Takes this process into the cluster.
     ///
-    /// With a usable log, registers the process and never returns. With an unusable log, asks the
-    /// leader to demote the node to a learner, and then returns, so that the next process begins
-    /// with an empty log.
+    /// With a usable log, registers the process and never returns. With an unusable log, requests
+    /// the node's demotion to a learner, and then returns, so that the next process begins with an
+    /// empty log.
     pub(super) async fn enter(
         &self,
         raft: &Raft,

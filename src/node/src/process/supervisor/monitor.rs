@@ -47,7 +47,7 @@ pub enum Ending {
     Final,
     /// It has reported an error that another start may resolve.
     Failed,
-    /// A signal has ended it, or it has asked to be started again.
+    /// A signal has ended it, or it has requested a restart.
     Interrupted,
 }
 

@@ -114,6 +114,7 @@ impl Server {
                 reply_blocking(connection, move || process::list_command_lines(&name)).await
             }
             Request::FindKeepalived => reply_blocking(connection, is_keepalived_running).await,
+
             Request::Resources => self.serve_resource_statuses(connection).await,
             Request::StopResources => {
                 state.resources.stop().await;
@@ -122,6 +123,7 @@ impl Server {
             Request::StopChangedResources => {
                 connection.reply(self.stop_changed_resources().await).await
             }
+
             Request::OpenFile(path) => {
                 let permission = state.authorize_file(&path);
                 let open = move || permission.and_then(|()| open_regular(&path));
@@ -239,6 +241,7 @@ impl Server {
         Ok(())
     }
 
+    /// Switches the resources to the files on disk, and waits until the changed ones have stopped.
     async fn stop_changed_resources(&self) -> io::Result<()> {
         let snapshot = ConfigSnapshot::new(&self.state.node_file, None);
         let load = move || LoadedConfig::load(snapshot).map_err(|_| ErrorKind::InvalidInput.into());
