@@ -158,7 +158,7 @@ fn is_served(service: &ServiceStatus, director: &DirectorStatus) -> bool {
 /// passed. Also true for a service that is no longer configured.
 fn service_starts_down(config: &Config, name: &str) -> bool {
     let service = config.services.get(name);
-    service.is_none_or(|service| service.servers.iter().any(|server| server.alpha))
+    service.is_none_or(|service| service.server_settings().any(|server| server.alpha))
 }
 
 fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
@@ -226,4 +226,22 @@ fn tracker_starts_down(config: &Config, target: &TrackTarget) -> bool {
 
     let script = config.scripts.get(name);
     script.is_some_and(|script| script.init_fail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::resolve_config;
+
+    #[test]
+    fn service_starts_down_if_its_dns_name_has_alpha() {
+        for alpha in [false, true] {
+            let config = resolve_config(&format!(
+                "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
+                 check = {{ tcp = {{}} }}\n\
+                 server = [{{ address = 'app.example.com:80', alpha = {alpha} }}]"
+            ));
+            assert_eq!(service_starts_down(&config, "web"), alpha);
+        }
+    }
 }
