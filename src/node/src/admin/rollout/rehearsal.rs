@@ -204,8 +204,9 @@ fn needs_test(old: &Config, new: &Config, name: &str, service: &ServiceConfig) -
         .get(name)
         .is_some_and(|running| has_common_server(running, service));
 
-    // With `min_up`, failed servers stay in the pool.
-    is_local && !keeps_server && service.min_up == 0
+    // With `min_up`, failed servers stay in the pool. The servers of a DNS name are not known here,
+    // and may be healthy even if all others fail.
+    is_local && !keeps_server && service.min_up == 0 && service.named_servers.is_empty()
 }
 
 /// Whether both versions of a service have a real server with the same address and checks.
@@ -378,4 +379,24 @@ async fn probe_source(lan: &Lan, target: IpAddr) -> Option<IpAddr> {
 
     // ARP also works without a source address (RFC 5227 section 2.1.1).
     target.is_ipv4().then_some(Ipv4Addr::UNSPECIFIED.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::resolve_config;
+
+    #[test]
+    fn service_with_a_dns_name_is_not_judged_by_its_other_servers() {
+        let old = resolve_config("");
+        for (address, expected) in [("10.0.5.2:80", true), ("app.example.com:80", false)] {
+            let new = resolve_config(&format!(
+                "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
+                 check = {{ tcp = {{}} }}\n\
+                 server = [{{ address = '10.0.5.1:80' }}, {{ address = '{address}' }}]"
+            ));
+            let is_tested = needs_test(&old, &new, "web", &new.services["web"]);
+            assert_eq!(is_tested, expected, "{address}");
+        }
+    }
 }
