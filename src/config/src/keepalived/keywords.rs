@@ -422,7 +422,7 @@ mod tests {
 
     #[test]
     fn manual_lists_every_unsupported_keyword() {
-        let manual = include_str!("../../../../deploy/docs/how-to/migrating-from-keepalived.md");
+        let manual = include_str!("../../../../deploy/docs/reference/keepalived.md");
         let (_, lists) = manual
             .split_once("## Rejected keywords")
             .expect("a section of rejected keywords");
