@@ -1,5 +1,8 @@
-//! Validates the configuration examples and relative links in `README.md`, `deploy/docs/` and
-//! `deploy/examples/`.
+//! Validates the relative links of all Markdown files, the manual's table of contents, and the
+//! configuration examples in `README.md`, `deploy/docs/` and `deploy/examples/`.
+//!
+//! The packages install `deploy/` without `deploy/package/`, so a page in that part may link only
+//! to files in it.
 //!
 //! Every fenced `toml` and `keepalived` block must load without errors:
 //!
@@ -18,13 +21,25 @@ use anyhow::{Context, Result, bail, ensure};
 use regex::Regex;
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use tempfile::TempDir;
 use toml::{Table, Value};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// Has a directory with a `README.md` and a `cluster.toml` for each recipe.
 const RECIPES: &str = "deploy/examples";
+const MANUAL: &str = "deploy/docs";
+/// The entries at the top of the repository that can contain Markdown.
+const SOURCES: &[&str] = &[
+    "README.md",
+    ".github",
+    "deploy",
+    "fencing",
+    "gossip",
+    "raft",
+    "src",
+    "tests",
+];
 
 /// The node that loads `cluster.toml` and `keepalived.conf` examples.
 const NODE_FIXTURE: &str = r#"
@@ -48,7 +63,7 @@ vrrp_instance fixture {
 #[test]
 fn configuration_examples_are_valid() -> Result<()> {
     let loader = ExampleLoader::new()?;
-    let pages = read_manual()?;
+    let pages = read_pages(&["README.md", MANUAL, RECIPES])?;
     assert!(
         pages
             .iter()
@@ -71,7 +86,7 @@ fn configuration_examples_are_valid() -> Result<()> {
 #[test]
 fn relative_links_resolve() -> Result<()> {
     let mut failures = Vec::new();
-    for page in read_manual()? {
+    for page in read_pages(SOURCES)? {
         failures.extend(check_links(&page)?);
     }
     assert!(
@@ -79,6 +94,48 @@ fn relative_links_resolve() -> Result<()> {
         "broken links:\n{}",
         failures.join("\n")
     );
+    Ok(())
+}
+
+#[test]
+fn summary_lists_every_page() -> Result<()> {
+    let manual = Path::new(ROOT).join(MANUAL);
+    let deploy = Path::new(ROOT).join("deploy");
+    let summary = Page::read(&manual.join("SUMMARY.md"))?;
+
+    let mut missing = Vec::new();
+    for page in read_pages(&[MANUAL, RECIPES])? {
+        let link = match page.path.strip_prefix(&manual) {
+            Ok(path) => path.display().to_string(),
+            Err(_) => format!("../{}", page.path.strip_prefix(&deploy)?.display()),
+        };
+        if page.path != summary.path && !summary.links_to(&link) {
+            missing.push(link);
+        }
+    }
+
+    assert!(missing.is_empty(), "SUMMARY.md omits {missing:?}");
+    Ok(())
+}
+
+#[test]
+fn links_to_unpackaged_files_are_reported() -> Result<()> {
+    let text = "[packaged](../hamesh.toml)
+[outside](../../README.md)
+[not packaged](../package)
+[leaves and returns](../../deploy/hamesh.toml)
+";
+    let packaged = Page::parse(&Path::new(ROOT).join(MANUAL).join("page.md"), text)?;
+    let failures = check_links(&packaged)?;
+    let lines: Vec<_> = failures
+        .iter()
+        .filter_map(|failure| failure.split(':').nth(1))
+        .collect();
+    assert_eq!(lines, ["2", "3", "4"], "{failures:#?}");
+
+    let unpackaged = Page::parse(&Path::new(ROOT).join("deploy/package/page.md"), text)?;
+    let failures = check_links(&unpackaged)?;
+    assert!(failures.is_empty(), "{failures:#?}");
     Ok(())
 }
 
@@ -159,11 +216,19 @@ unknown_keyword
     Ok(())
 }
 
-fn read_manual() -> Result<Vec<Page>> {
+/// Reads the Markdown files at or below `paths`, which are relative to the repository.
+fn read_pages(paths: &[&str]) -> Result<Vec<Page>> {
     let mut pages = Vec::new();
-    let mut pending =
-        Vec::from(["README.md", "deploy/docs", RECIPES].map(|path| Path::new(ROOT).join(path)));
+    let mut pending: Vec<PathBuf> = paths
+        .iter()
+        .map(|path| Path::new(ROOT).join(path))
+        .collect();
     while let Some(path) = pending.pop() {
+        // A crate outside the workspace can have its own build directory.
+        if path.ends_with("target") {
+            continue;
+        }
+
         if path.is_dir() {
             for entry in fs::read_dir(&path)? {
                 pending.push(entry?.path());
@@ -433,11 +498,41 @@ fn resolve_link(page: &Page, target: &str) -> Result<()> {
         .context("page has no directory")?
         .join(file);
     ensure!(path.exists(), "no such file");
+    ensure_link_works_in_package(&page.path, Path::new(file))?;
     if !anchor.is_empty() && is_markdown(&path) {
         ensure!(
             Page::read(&path)?.anchors().contains(anchor),
             "no such heading"
         );
     }
+    Ok(())
+}
+
+/// Fails if the packages install `page`, and the relative path `link` leaves the installed files.
+fn ensure_link_works_in_package(page: &Path, link: &Path) -> Result<()> {
+    let Ok(page) = page.strip_prefix(Path::new(ROOT).join("deploy")) else {
+        return Ok(());
+    };
+    if page.starts_with("package") {
+        return Ok(());
+    }
+
+    let mut target = page.parent().context("page has no directory")?.to_owned();
+    for component in link.components() {
+        match component {
+            Component::CurDir => {}
+            Component::Normal(name) => target.push(name),
+            Component::ParentDir => {
+                let is_inside = target.pop();
+                ensure!(is_inside, "the packages contain only deploy/");
+            }
+            Component::RootDir | Component::Prefix(_) => bail!("the path is absolute"),
+        }
+    }
+
+    ensure!(
+        !target.starts_with("package"),
+        "the packages omit deploy/package/"
+    );
     Ok(())
 }
