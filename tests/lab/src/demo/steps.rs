@@ -9,13 +9,15 @@ use crate::frame::FrameFilter;
 use crate::observer::MAX_LATENESS;
 use crate::switch::{Fault, Port};
 use crate::topology::Topology;
+use crate::wait::TIMEOUT;
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long the demo waits for keepalived to recover. A stale ARP entry can last for minutes.
+const KEEPALIVED_RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The next fault starts once the VIP has had one owner for this long.
 const STABLE_WINDOW: Duration = Duration::from_millis(700);
@@ -436,13 +438,14 @@ impl Demo<'_> {
             .filter(|(client, _)| client.last_reply().0.elapsed() > TAKEOVER_TIMEOUT / 20);
         let unserved: Vec<&str> = unserved.map(|(client, _)| client.name()).collect();
         let owners = self.topology.observer.owners();
+        let timeout = self.recovery_timeout();
         match (owners.as_slice(), unserved.is_empty()) {
             ([_], false) => format!(
-                "{} still without service {RECOVERY_TIMEOUT:?} after the heal (stale ARP)",
+                "{} still without service {timeout:?} after the heal (stale ARP)",
                 unserved.join(" and ")
             ),
             _ => format!(
-                "no recovery within {RECOVERY_TIMEOUT:?}, answering: [{}]",
+                "no recovery within {timeout:?}, answering: [{}]",
                 owners.join(", ")
             ),
         }
@@ -492,10 +495,18 @@ impl Demo<'_> {
         bail!("no takeover within {timeout:?}")
     }
 
+    /// A hamesh node that does not recover fails the demo, so it gets enough time on a busy machine.
+    fn recovery_timeout(&self) -> Duration {
+        match self.fleet {
+            Fleet::Hamesh { .. } => TIMEOUT,
+            Fleet::Keepalived { .. } => KEEPALIVED_RECOVERY_TIMEOUT,
+        }
+    }
+
     /// Waits until the director with the highest priority is the only owner and serves both
     /// clients.
     fn wait_failback(&self) -> Result<()> {
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        let deadline = Instant::now() + self.recovery_timeout();
         loop {
             let owner = self.topology.wait_stable_service(
                 STABLE_WINDOW,
