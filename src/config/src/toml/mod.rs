@@ -3,6 +3,8 @@
 //! `reader` provides typed access to TOML tables, and each other module reads some sections with
 //! it. [`parse_node`] and [`parse_cluster`] return raw values, which `validate` checks against each
 //! other. The `load_*` functions then read the secrets that `hamesh.toml` refers to.
+//!
+//! A new key also needs an entry in `deploy/schema/` and in the manual. `schema_tests` checks both.
 
 mod admin;
 mod check;
@@ -13,6 +15,8 @@ mod notify;
 mod power_fencing;
 mod reader;
 mod resource;
+#[cfg(test)]
+mod schema_tests;
 mod service;
 mod track;
 

@@ -16,6 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
+#[cfg(test)]
+thread_local! {
+    /// The dotted name and the known keys of each table read, to compare with the JSON Schemas.
+    pub static READ_TABLES: RefCell<Vec<(String, Vec<&'static str>)>> = RefCell::default();
+}
+
 /// Parses a TOML document, and passes its root table to `read`, as [`Section::read`] does.
 ///
 /// Returns `None` if the document has syntax errors.
@@ -181,6 +187,9 @@ impl<'a> Section<'a> {
         let result = read(&self);
 
         let known_keys = self.known_keys.borrow();
+        #[cfg(test)]
+        READ_TABLES.with_borrow_mut(|tables| tables.push((self.name.clone(), known_keys.clone())));
+
         for (key, value) in self.entries() {
             if known_keys.contains(&key.value.as_str()) {
                 continue;
