@@ -1,10 +1,13 @@
-//! `hamesh generate`: writes the man pages and shell completions for the packages.
+//! `hamesh generate`: writes the man pages, shell completions and JSON Schemas for the packages.
 
-use super::exit::Failure;
+mod config_pages;
+mod markdown;
+
+use super::exit::{ErrorCode, Failure};
 use clap::Command;
 use clap_complete::Shell;
 use clap_mangen::Man;
-use clap_mangen::roff::{Roff, roman};
+use clap_mangen::roff::{Roff, bold, roman};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,6 +17,74 @@ const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions/hamesh"),
     (Shell::Fish, "fish/vendor_completions.d/hamesh.fish"),
     (Shell::Zsh, "zsh/site-functions/_hamesh"),
+];
+
+/// The JSON Schemas of the configuration files, by their paths below /usr/share.
+const SCHEMAS: [(&str, &str); 2] = [
+    (
+        "hamesh/schema/hamesh.schema.json",
+        include_str!("../../../deploy/schema/hamesh.schema.json"),
+    ),
+    (
+        "hamesh/schema/cluster.schema.json",
+        include_str!("../../../deploy/schema/cluster.schema.json"),
+    ),
+];
+
+/// The program and version in the footer of each man page.
+const SOURCE: &str = concat!("hamesh ", env!("CARGO_PKG_VERSION"));
+
+const EXIT_STATUSES: [(u8, &str); 9] = [
+    (0, "Success."),
+    (
+        ErrorCode::Failed as u8,
+        "A failure without a more specific status.",
+    ),
+    (2, "The command line is invalid."),
+    (
+        ErrorCode::DaemonUnreachable as u8,
+        "The daemon does not run, or does not respond.",
+    ),
+    (
+        ErrorCode::NoQuorum as u8,
+        "The command needs a quorum, which this node does not have.",
+    ),
+    (ErrorCode::NotPermitted as u8, "Permission denied."),
+    (
+        ErrorCode::NotFound as u8,
+        "The VIP, node, service, server or token does not exist.",
+    ),
+    (
+        ErrorCode::Refused as u8,
+        "Refused by the cluster or by a safety check.",
+    ),
+    (
+        ErrorCode::Unusable as u8,
+        "The daemon cannot run with this configuration, data directory or host.",
+    ),
+];
+
+const FILES: [(&str, &str); 5] = [
+    (
+        "/etc/hamesh/hamesh.toml",
+        "The settings of this node; see hamesh.toml(5).",
+    ),
+    (
+        "/etc/hamesh/cluster.toml",
+        "VIPs and services, identical on all nodes; see cluster.toml(5).",
+    ),
+    (
+        "/var/lib/hamesh/",
+        "The node's keys, certificates and Raft log.",
+    ),
+    (
+        "/run/hamesh/hamesh.sock",
+        "The socket through which commands reach the daemon.",
+    ),
+    (
+        "/usr/share/hamesh/schema/",
+        "JSON Schemas of both configuration files, for editors.",
+    ),
 ];
 
 #[derive(clap::Args)]
@@ -34,13 +105,22 @@ impl GenerateArgs {
             write_file(&self.directory.join(file), &script)?;
         }
 
+        for (file, schema) in SCHEMAS {
+            write_file(&self.directory.join(file), schema.as_bytes())?;
+        }
+
+        for page in config_pages::PAGES {
+            let file = format!("man/man5/{}.5", page.name);
+            write_file(&self.directory.join(file), page.render(SOURCE).as_bytes())?;
+        }
+
         write_man_pages(&root, &self.directory.join("man/man1"))
     }
 }
 
 /// Writes the pages of `command` and, recursively, of its visible subcommands.
 fn write_man_pages(command: &Command, directory: &Path) -> Result<(), Failure> {
-    let man = Man::new(command.clone()).source(concat!("hamesh ", env!("CARGO_PKG_VERSION")));
+    let man = Man::new(command.clone()).source(SOURCE);
     write_file(
         &directory.join(man.get_filename()),
         &render_man_page(&man, command)?,
@@ -71,6 +151,11 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
 
     // `.SH` starts a section, and the lines between `.nf` and `.fi` are not rewrapped.
     let mut roff = Roff::new();
+    if command.get_name() == "hamesh" {
+        append_definitions(&mut roff, "EXIT STATUS", &EXIT_STATUSES);
+        append_definitions(&mut roff, "FILES", &FILES);
+    }
+
     roff.control("SH", ["EXAMPLES"]).control("nf", []);
     let examples = command
         .get_after_help()
@@ -82,12 +167,21 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
 
     roff.control("fi", []).control("SH", ["SEE ALSO"]);
     roff.text([roman(
-        "The manual in /usr/share/doc/hamesh/docs/, \
+        "hamesh.toml(5), cluster.toml(5), the manual in /usr/share/doc/hamesh/docs/, \
          and the recipes in /usr/share/doc/hamesh/examples/.",
     )]);
 
     roff.to_writer(&mut page)?;
     Ok(page)
+}
+
+/// Appends a section that lists terms with their meanings.
+fn append_definitions(roff: &mut Roff, title: &str, definitions: &[(impl ToString, &str)]) {
+    roff.control("SH", [title]);
+    for (term, meaning) in definitions {
+        roff.control("TP", []).text([bold(term.to_string())]);
+        roff.text([roman(*meaning)]);
+    }
 }
 
 /// Writes a file, and creates its directory if necessary.
