@@ -6,6 +6,7 @@ mod maintenance;
 mod migration;
 mod recipes;
 mod resources;
+mod schemas;
 mod setup;
 mod stand_in;
 mod unit;
@@ -20,6 +21,7 @@ pub fn cases() -> Vec<TestCase> {
         setup::cases(),
         recipes::cases(),
         resources::cases(),
+        schemas::cases(),
         stand_in::cases(),
         unit::cases(),
     ];
