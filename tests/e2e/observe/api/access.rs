@@ -75,6 +75,7 @@ pub fn token(dir: &Path) -> Result<()> {
     let bed = single_node(dir, "")?;
     let host = bed.host(LB1);
     ensure_contains(&expect_command(host, TOKEN, PIN, 403)?, &["read-only"])?;
+    expect(host, "GET /v1/config", 403)?;
     ensure_contains(
         &expect(host, "GET /v1/access", 200)?,
         &[r#""write":false,"token_accepted":false"#],
@@ -86,6 +87,7 @@ pub fn token(dir: &Path) -> Result<()> {
         &[r#""write":false,"token_accepted":true"#],
     )?;
     expect(host, "POST /v1/commands", 401)?;
+    expect(host, "GET /v1/config", 401)?;
     expect_command(host, &TOKEN[1..], PIN, 401)?;
     ensure_contains(&expect(host, "GET /v1/status", 200)?, &[r#""pinned":null"#])?;
     ensure_contains(&expect_command(host, TOKEN, PIN, 200)?, &["web is on lb1"])?;
@@ -110,8 +112,8 @@ pub fn token(dir: &Path) -> Result<()> {
     }
     expect(host, "GET /v1/tokens", 403)?;
     for request in [
-        "GET /v1/config",
         "POST /v1/config",
+        "GET /v1/config/members",
         "POST /v1/config/decision",
     ] {
         let (status, body) = receive(send(

@@ -1,6 +1,7 @@
-//! Decides what a client may do. Every client that can connect may read.
+//! Decides what a client may do. Every client that can connect may read the status.
 //!
-//! Commands need either the admin socket and a privileged user, or TCP and the API token.
+//! Commands and the text of the configuration need either the admin socket and a privileged user,
+//! or TCP and the API token.
 
 use super::error::ApiError;
 use axum::Extension;
@@ -72,7 +73,7 @@ impl Peer {
         let reason = match bearer_token(headers) {
             Some(presented) if token.matches(presented) => return Ok(()),
             Some(_) => "the token does not match admin.token_file",
-            None => "commands need the header `Authorization: Bearer TOKEN`",
+            None => "this request needs the header `Authorization: Bearer TOKEN`",
         };
         Err(ApiError::new(StatusCode::UNAUTHORIZED, reason))
     }

@@ -21,6 +21,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use hamesh_config::redact_lines;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use utoipa::IntoParams;
@@ -31,8 +32,8 @@ const MAX_CHANGE_BYTES: usize = 3 * MAX_TEXT_BYTES;
 
 /// Extracts an operator on the admin socket, and rejects any other client.
 ///
-/// Only this client may read or change `cluster.toml`, which can contain secrets, and names scripts
-/// that run as root.
+/// The routes that use it are not served over TCP, because they return secrets, or change which
+/// scripts run as root.
 pub(super) struct LocalOperator(Peer);
 
 impl FromRequestParts<Api> for LocalOperator {
@@ -82,19 +83,25 @@ pub(super) struct TextParameters {
     revision: Option<u64>,
 }
 
-/// Returns the text of a `cluster.toml`. Not permitted over TCP.
+/// Returns the text of a `cluster.toml`. Over TCP, it needs the token, and passwords are redacted.
 #[utoipa::path(
     get,
     path = "/v1/config",
+    security(("token" = [])),
     params(TextParameters),
     responses((status = OK, description = "The text", body = ConfigText))
 )]
 pub(super) async fn get_config(
     State(api): State<Api>,
-    _: LocalOperator,
+    Operator(peer): Operator,
     Query(query): Query<TextParameters>,
 ) -> Result<Json<ConfigText>, ApiError> {
     let text = api.commands.rollout.text(query.revision).await?;
+    let text = match peer {
+        Peer::Unix(_) => text,
+        Peer::Tcp { .. } => redact_lines(&text, 0..text.len()),
+    };
+
     Ok(Json(ConfigText { text }))
 }
 
