@@ -27,20 +27,24 @@ export function buildUrl(segments, parameters = {}) {
   return segments.map(encodeURIComponent).join("/") + (query && `?${query}`);
 }
 
-/** Returns the parsed body, or throws an ApiError. */
-export function get(url) {
-  return request(url, READ_TIMEOUT_MS, { cache: "no-store" });
+/** Returns the parsed body, or throws an ApiError. `token` is optional. */
+export function get(url, token) {
+  return request(url, READ_TIMEOUT_MS, { cache: "no-store", headers: authorization(token) });
 }
 
 /** Sends an AdminCommand and returns the daemon's message, or throws an ApiError. */
 export async function sendCommand(command, token) {
-  const headers = { "Content-Type": "application/json", ...(token && { Authorization: `Bearer ${token}` }) };
+  const headers = { "Content-Type": "application/json", ...authorization(token) };
   const reply = await request("v1/commands", COMMAND_TIMEOUT_MS, {
     method: "POST",
     headers,
     body: JSON.stringify(command),
   });
   return reply.output;
+}
+
+function authorization(token) {
+  return token ? { Authorization: `Bearer ${token}` } : {};
 }
 
 async function request(url, timeoutMs, options) {

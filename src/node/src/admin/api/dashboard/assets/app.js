@@ -1,26 +1,33 @@
 // The entry point: selects the page, and draws the header and the banners around it.
 //
-// A page is `{ requests(route), render(context) }`. `requests` returns the URLs to poll, by name. The context has the
+// A page is `{ requests(route), render(context) }`. `requests` returns the URLs to load, by name. The context has the
 // route's `name` and `query`, the `status`, the `now` of that status in milliseconds, and the polled `resources`.
 
 import { nodeTime } from "./api.js";
+import { configurationPage, revisionPage } from "./configuration.js";
+import { detailsPage } from "./details.js";
 import { h, render } from "./dom.js";
 import { eventsPage } from "./events.js";
 import { formatDuration, formatTime } from "./format.js";
 import { LiveData } from "./live.js";
 import { overviewPage } from "./overview.js";
 import { currentRoute, href } from "./route.js";
-import { servicePage, servicesPage } from "./services.js";
+import { hasServices, servicePage, servicesPage } from "./services.js";
 import { timelinePage } from "./timeline.js";
+import { hasTrackers, trackersPage } from "./trackers.js";
 import { vipPage, vipsPage } from "./vips.js";
-import { HEALTH, badge, icon, note } from "./widgets.js";
+import { HEALTH, UNKNOWN, badge, icon, note } from "./widgets.js";
 
+/** A tab with `hasContent` is offered only if that function accepts the status. */
 const TABS = [
   { path: "", label: "Overview", list: overviewPage },
   { path: "vips", label: "VIPs", list: vipsPage, detail: vipPage },
   { path: "timeline", label: "Timeline", list: timelinePage },
-  { path: "services", label: "Services", list: servicesPage, detail: servicePage },
   { path: "events", label: "Events", list: eventsPage },
+  { path: "services", label: "Services", list: servicesPage, detail: servicePage, hasContent: hasServices },
+  { path: "trackers", label: "Trackers", list: trackersPage, hasContent: hasTrackers },
+  { path: "configuration", label: "Configuration", list: configurationPage, detail: revisionPage },
+  { path: "details", label: "Details", list: detailsPage },
 ];
 const CLOCK_INTERVAL_MS = 1000;
 
@@ -44,7 +51,7 @@ function navigate() {
 function draw() {
   const { data: status, time: now } = live.status;
   const isStale = status !== null && live.isStale;
-  const health = status && !isStale ? HEALTH[status.health] : { tone: "unknown", label: "Unknown" };
+  const health = status && !isStale ? HEALTH[status.health] : UNKNOWN;
   document.title = status ? `${isStale ? "Stale" : health.label} · ${status.cluster.name} · hamesh` : "hamesh";
   const content = status
     ? page.render({ ...route, status, now, isStale, resources: live.resources })
@@ -57,8 +64,9 @@ function draw() {
 }
 
 function header(status, health, isStale) {
-  const links = TABS.map((item) =>
-    h("a", { href: href([item.path]), "aria-current": item === tab && "page" }, item.label),
+  const isOffered = (item) => item === tab || !item.hasContent || (status && item.hasContent(status));
+  const links = TABS.filter(isOffered).map((item) =>
+    h("a", { key: item.path, href: href([item.path]), "aria-current": item === tab && "page" }, item.label),
   );
   const clusterName = status?.cluster.name !== "hamesh" && status?.cluster.name;
   const freshness = isStale ? `${formatDuration(nodeTime() - live.status.time)} old` : "live";
@@ -82,7 +90,7 @@ function banner(status, isStale) {
     return show("Stale data.", `The last update from ${status.node} was at ${time} (${cause}). ${advice}`);
   }
   if (status.cluster.quorum) return null;
-  return show(`${status.node} has no quorum.`, "Holders and standbys are the last known ones, and may be out of date.");
+  return show(`${status.node} has no quorum.`, "The VIPs are shown as last known. Try another node's dashboard.");
 }
 
 addEventListener("hashchange", navigate);

@@ -4,11 +4,10 @@ import { get, sendCommand } from "./api.js";
 import { h, render } from "./dom.js";
 import { formatCount, formatList } from "./format.js";
 import { eligibleNodes, isAnycast, isRedundant } from "./placement.js";
-import { icon } from "./widgets.js";
+import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
+import { callout } from "./widgets.js";
 
 const dialog = document.getElementById("command");
-/** The last accepted bearer token. It is kept only in memory, until the page is reloaded. */
-let acceptedToken = "";
 /** The open dialog. A response to an earlier one must not replace it. */
 let current = null;
 
@@ -62,8 +61,7 @@ export function confirmDrain(node, status) {
     text: [
       held.length > 0 && `${formatCount(held.length, "VIP")} will move to other nodes: ${names(held)}.`,
       announced.length > 0 && `${node.name} will withdraw ${names(announced)}.`,
-      held.length + announced.length === 0 && `${node.name} holds no VIP.`,
-      node.name === status.cluster.leader && "Another node will become the leader.",
+      held.length + announced.length === 0 && `${node.name} serves no VIP.`,
       `${node.name} stays drained until you undrain it.`,
     ],
     warning:
@@ -85,7 +83,7 @@ export function confirmUndrain(node) {
 }
 
 async function openDialog(request) {
-  const state = { request, choice: request.choices?.[0]?.value, token: acceptedToken };
+  const state = { request, choice: request.choices?.[0]?.value, token: currentToken() };
   current = state;
   draw(state);
   dialog.showModal();
@@ -103,7 +101,7 @@ async function submit(state) {
   draw(state);
   try {
     state.output = await sendCommand(state.request.command(state.choice), state.token.trim());
-    acceptedToken = state.token;
+    saveToken(state.token);
   } catch (error) {
     const advice = error.status === 0 ? ". The command may still take effect; check the events" : "";
     state.error = `${state.request.action} failed: ${error.message}${advice}`;
@@ -121,7 +119,7 @@ function draw(state) {
     event.preventDefault();
     if (canSend) submit(state);
   };
-  const callout = (tone, text) => h("p.callout", { class: tone }, icon(tone), h("span.message", text));
+  const oninput = (event) => (state.token = event.target.value);
   render(
     dialog,
     h(
@@ -132,7 +130,7 @@ function draw(state) {
         h("p", request.text.filter(Boolean).join(" ")),
         request.warning && callout("warning", request.warning),
         request.choices && targetField(state),
-        canSend && !access.write && tokenField(state),
+        canSend && !access.write && tokenField({ value: state.token, oninput }),
         access && !canSend && readOnlyHelp(state),
       ],
       h("div", { role: "status" }, error && callout("critical", error), output && callout("ok", output)),
@@ -164,39 +162,11 @@ function targetField(state) {
   return h("label", "Move to", h("select", { required: true, value: state.choice ?? "", onchange }, options));
 }
 
-function tokenField(state) {
-  const oninput = (event) => (state.token = event.target.value);
-  // A header cannot carry other characters.
-  const props = {
-    type: "password",
-    required: true,
-    pattern: "[ -~]+",
-    autocomplete: "off",
-    value: state.token,
-    oninput,
-  };
-  return h(
-    "label",
-    "API token",
-    h("input", props),
-    h("span.muted", "The content of the node's ", h("code", "admin.token_file"), "."),
-  );
-}
-
 function readOnlyHelp({ request, choice }) {
   return h(
     "div.help",
     h("p", h("strong", "This listener is read-only. "), "Run the command as root on any node:"),
     h("pre", request.cli(choice)),
-    h(
-      "p",
-      "To allow changes from the dashboard, set ",
-      h("code", "admin.token_file"),
-      " in ",
-      h("code", "hamesh.toml"),
-      " to a file with a secret token, and run ",
-      h("code", "hamesh reload"),
-      ". A listener that is not on loopback also needs TLS.",
-    ),
+    tokenSetupHelp("allow changes from the dashboard"),
   );
 }

@@ -77,11 +77,11 @@ export function eventTable(events) {
     h(
       "tr",
       { key: sequence },
-      h("td", timestamp(time)),
-      h("td", h("span.kind", icon(severity, severity), kind)),
+      h("td.bare", timestamp(time)),
+      h("td.bare", h("span.kind", icon(severity, severity), kind)),
       h("th", { scope: "row" }, vips.includes(subject) ? vipLink(subject) : subject),
       h("td.wide.message", message),
-      h("td.muted", node),
+      h("td.actions.muted", node),
     );
   return table(["Time", "Kind", "Subject", "Message", "Recorded by"], events.map(row), "No events.");
 }

@@ -9,6 +9,7 @@ const DURATION_UNITS = [
 ];
 const SI_PREFIXES = ["", "k", "M", "G", "T"];
 const numberFormat = new Intl.NumberFormat("en");
+const alternativesFormat = new Intl.ListFormat("en-GB", { type: "disjunction" });
 
 export function formatNumber(value) {
   return numberFormat.format(value);
@@ -23,6 +24,11 @@ export function formatCount(count, noun) {
 export function formatList(items, limit = 3) {
   const rest = items.length - limit;
   return items.slice(0, limit).join(", ") + (rest > 0 ? ` and ${formatNumber(rest)} more` : "");
+}
+
+/** "a, b or c". */
+export function formatAlternatives(items) {
+  return alternativesFormat.format(items);
 }
 
 /** "1.5 Mbit/s". */

@@ -18,10 +18,16 @@ class Resource {
   time = 0;
   /** Whether the event stream has reported a change to this resource since it was last requested. */
   isOutdated = true;
-  #loading = false;
+  isLoading = false;
 
-  constructor(url) {
+  constructor(url, token = null) {
     this.url = url;
+    this.token = token;
+  }
+
+  /** Polling would send the token to any process that takes over the port while hamesh is stopped. */
+  get isPolled() {
+    return this.token === null;
   }
 
   /** Whether this is a list of events that can contain `kind`. */
@@ -32,17 +38,17 @@ class Resource {
 
   /** Returns false if an earlier request is still in progress. */
   async load() {
-    if (this.#loading) return false;
-    this.#loading = true;
+    if (this.isLoading) return false;
+    this.isLoading = true;
     this.isOutdated = false;
     try {
-      this.data = await get(this.url);
+      this.data = await get(this.url, this.token);
       this.error = null;
       this.time = nodeTime();
     } catch (error) {
       this.error = error;
     }
-    this.#loading = false;
+    this.isLoading = false;
     return true;
   }
 }
@@ -67,13 +73,16 @@ export class LiveData {
     return this.status.error !== null || Date.now() - this.#statusReceived > POLL_INTERVAL_MS + STALE_AFTER_MS;
   }
 
-  /** Selects the URLs to poll, as `{ name: url }`. With `keepData`, old data is shown until the new data arrives. */
-  watch(urls, { keepData }) {
-    const entries = Object.entries(urls).map(([name, url]) => {
+  /**
+   * Selects the resources, by name. A URL is polled, and a `{ url, token }` is requested once per call.
+   * With `keepData`, the old response is shown until the new one arrives.
+   */
+  watch(requests, { keepData }) {
+    const entries = Object.entries(requests).map(([name, request]) => {
       const previous = this.resources[name];
-      if (previous?.url === url) return [name, previous];
-      const resource = new Resource(url);
-      if (keepData) resource.data = previous?.data ?? null;
+      if (previous?.url === request) return [name, previous];
+      const resource = typeof request === "string" ? new Resource(request) : new Resource(request.url, request.token);
+      if (keepData && previous) Object.assign(resource, { data: previous.data, error: previous.error });
       this.#load(resource);
       return [name, resource];
     });
@@ -95,7 +104,7 @@ export class LiveData {
     for (const resource of Object.values(this.resources)) {
       // Event lists can be long, so they are requested only after a change.
       const isCurrent = isStreaming && resource.listsEvents() && !resource.isOutdated && !resource.error;
-      if (!isCurrent) this.#load(resource);
+      if (resource.isPolled && !isCurrent) this.#load(resource);
     }
   }
 

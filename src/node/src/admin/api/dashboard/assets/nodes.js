@@ -1,65 +1,55 @@
-// The nodes, grouped by rack.
+// The table of nodes.
 
 import { confirmDrain, confirmUndrain } from "./commands.js";
 import { h } from "./dom.js";
-import { formatCount, formatList, formatNumber } from "./format.js";
+import { formatCount, formatList } from "./format.js";
 import { holders } from "./placement.js";
+import { causes } from "./problems.js";
 import { href } from "./route.js";
-import { badge, tag } from "./widgets.js";
+import { badge, servingBadge, table, tag } from "./widgets.js";
 
-const MAX_REASONS = 3;
+const MAX_NAMED_VIPS = 2;
 
-export function nodesByRack(status) {
-  const racks = [...new Set(status.nodes.map((node) => node.rack))].sort();
-  const rack = (name) => {
-    const cards = status.nodes.filter((node) => node.rack === name).map((node) => nodeCard(node, status));
-    return h("div.rack", { key: name }, h("h3", name ? `Rack ${name}` : "No rack"), h("div.cards", cards));
+export function nodeTable(status) {
+  const hasRacks = new Set(status.nodes.map((node) => node.rack)).size > 1;
+  const row = (node) => {
+    const state = nodeState(node, status);
+    return h(
+      "tr",
+      { key: node.name, "data-node": node.name },
+      h("th", { scope: "row" }, node.name),
+      h("td.bare", badge(state), node.drained && state.label !== "Drained" && tag("drained")),
+      h("td.bare", servedVips(node, status)),
+      h("td.unlabelled", node.role),
+      hasRacks && h("td.rack.unlabelled", node.rack),
+      h("td.mono.unlabelled", node.address),
+      h("td.actions", drainButton(node, status)),
+    );
   };
-  return h("div.racks", racks.map(rack));
+  const headers = ["Node", "State", "VIPs", "Role", hasRacks && "Rack", "Address", h("span.hidden", "Actions")];
+  return table(headers, status.nodes.map(row), "This node has not received the list of members yet.");
 }
 
 function nodeState(node, status) {
   if (!node.reachable) return { tone: "critical", label: "Unreachable" };
   if (node.faults.length > 0) return { tone: "critical", label: "Fault" };
   if (node.drained) return { tone: "info", label: "Drained" };
-  const hasProblem = status.problems.some((problem) => problem.node === node.name && problem.severity !== "info");
-  if (hasProblem || node.lagging || !node.lease_port_reachable) return { tone: "warning", label: "Degraded" };
-  return { tone: "ok", label: "Up" };
+
+  const isOwnProblem = (problem) => problem.node === node.name && problem.severity !== "info";
+  const isDegraded = causes(status.problems).some(isOwnProblem) || node.lagging || !node.lease_port_reachable;
+  return isDegraded ? { tone: "warning", label: "Degraded" } : { tone: "ok", label: "Up" };
 }
 
-function nodeCard(node, status) {
-  const state = nodeState(node, status);
-  const held = status.vips.filter((vip) => holders(vip).includes(node.name)).map((vip) => vip.name);
-  const reasons = node.reachable ? node.faults : [node.reason ?? `No connection from ${status.node}`];
-  const hidden = reasons.length - MAX_REASONS;
-  const heldVips = held.length > 2 ? formatCount(held.length, "VIP") : formatList(held);
-  const holding = `${status.cluster.quorum ? "Holds" : "Last held"} ${heldVips}`;
+function servedVips(node, status) {
+  const names = status.vips.filter((vip) => holders(vip).includes(node.name)).map((vip) => vip.name);
+  if (names.length === 0) return null;
+
+  const vips = names.length > MAX_NAMED_VIPS ? formatCount(names.length, "VIP") : formatList(names);
+  const label = status.cluster.quorum ? servingBadge(`Serves ${vips}`) : `Last served ${vips}`;
+  return h("a", { href: href(["vips"], { holder: node.name }) }, label);
+}
+
+function drainButton(node, status) {
   const [action, confirm] = node.drained ? ["Undrain", confirmUndrain] : ["Drain", confirmDrain];
-  return h(
-    "article.node",
-    { key: node.name, class: state.tone, "data-node": node.name },
-    h("div.row", h("h4", node.name), badge(state)),
-    h(
-      "p.tags",
-      node.name === status.cluster.leader && h("span.tag.accent", "leader"),
-      tag(node.role),
-      h("span.tag", { title: node.reachable && node.reason }, node.voter ? "voter" : "non-voter"),
-      node.drained && state.label !== "Drained" && tag("drained"),
-      node.version && node.version !== status.version && tag(`version ${node.version}`),
-    ),
-    h("p.muted.mono", node.address),
-    reasons.length > 0 &&
-      h(
-        "ul.reasons",
-        reasons.slice(0, MAX_REASONS).map((reason) => h("li.message", reason)),
-        hidden > 0 && h("li", `and ${formatNumber(hidden)} more`),
-      ),
-    h(
-      "div.row.footer",
-      held.length > 0
-        ? h("a", { href: href(["vips"], { holder: node.name }) }, holding)
-        : h("span.muted", "Holds no VIP"),
-      h("button", { "aria-label": `${action} ${node.name}`, onclick: () => confirm(node, status) }, `${action}…`),
-    ),
-  );
+  return h("button", { "aria-label": `${action} ${node.name}`, onclick: () => confirm(node, status) }, `${action}…`);
 }

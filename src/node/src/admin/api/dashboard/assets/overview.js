@@ -1,100 +1,89 @@
-// The first page: health and problems, then nodes, VIPs and recent changes.
+// The first page: who serves each VIP and whether it survives the next failure, then the problems and the nodes.
 
-import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
-import { eventTable, newestFirst } from "./events.js";
 import { formatCount, formatNumber } from "./format.js";
-import { nodesByRack } from "./nodes.js";
-import { holders, isRedundant } from "./placement.js";
-import { problemSection } from "./problems.js";
+import { nodeTable } from "./nodes.js";
+import { holders, isExposed, isServed } from "./placement.js";
+import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
+import { serviceTable, sortServices } from "./services.js";
 import { timeline, transfersUrl } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
-import { HEALTH, icon, section, whenLoaded } from "./widgets.js";
+import { HEALTH, UNKNOWN, icon, note, section, whenLoaded } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 
 export const overviewPage = {
-  requests: () => ({ transfers: transfersUrl(), events: buildUrl(["v1", "events"], { limit: PREVIEW_ROWS }) }),
+  requests: () => ({ transfers: transfersUrl() }),
 
   render(context) {
     const { status, query, resources } = context;
+    const { vips, services } = status;
     const link = (page, text) => h("a", { href: href([page]) }, text);
+    const linkToRest = (page, items, noun) =>
+      items.length > PREVIEW_ROWS && link(page, `All ${formatCount(items.length, noun)}`);
     return [
-      summary(context),
-      problemSection(status.problems, query),
-      section("nodes", "Nodes", null, nodesByRack(status)),
+      verdict(context),
       section(
         "vips",
         "VIPs",
-        link("vips", status.vips.length > PREVIEW_ROWS ? `All ${formatCount(status.vips.length, "VIP")}` : "All VIPs"),
-        vipTable(sortVips(status.vips).slice(0, PREVIEW_ROWS), status),
+        linkToRest("vips", vips, "VIP"),
+        vipTable(sortVips(vips).slice(0, PREVIEW_ROWS), status),
+        tieBreakerNote(status.cluster),
       ),
+      problemSection(causes(status.problems), query),
+      section("nodes", "Nodes", null, nodeTable(status)),
+      services.length > 0 &&
+        section(
+          "services",
+          "Services",
+          linkToRest("services", services, "service"),
+          serviceTable(sortServices(services).slice(0, PREVIEW_ROWS)),
+        ),
       section(
         "timeline",
-        "Ownership",
+        "Timeline",
         link("timeline", "Full timeline"),
-        whenLoaded(resources.transfers, ({ events }) =>
-          timeline(context, status.vips, events, { maxRows: PREVIEW_ROWS }),
-        ),
-      ),
-      section(
-        "events",
-        "Latest events",
-        link("events", "All events"),
-        whenLoaded(resources.events, ({ events }) => eventTable(newestFirst(events))),
+        whenLoaded(resources.transfers, ({ events }) => timeline(context, vips, events, { maxRows: PREVIEW_ROWS })),
       ),
     ];
   },
 };
 
-function summary({ status, isStale }) {
-  const { cluster, nodes, vips, services, problems } = status;
-  const { tone, label } = isStale ? { tone: "unknown", label: "Unknown" } : HEALTH[status.health];
-  const count = problems.filter((problem) => problem.severity !== "info").length;
-  const detail = isStale
-    ? `Last known: ${HEALTH[status.health].label}`
-    : count
-      ? formatCount(count, "problem")
-      : "No problems";
-
-  const voters = nodes.filter((node) => node.voter);
-  const reachable = voters.filter((node) => node.lease_port_reachable).length;
-  const held = vips.filter((vip) => holders(vip).length > 0).length;
-  const unprotected = vips.filter((vip) => !isRedundant(vip)).length;
-  const servers = (state) => services.reduce((sum, service) => sum + service.server_counts[state], 0);
-  const [up, down, unknown] = ["up", "down", "unknown"].map(servers);
-  const ratio = (part, total) => `${formatNumber(part)} of ${formatNumber(total)}`;
-
-  return h(
-    "div.summary",
-    h("div.panel.verdict", { class: tone }, icon(tone), h("div", h("h1", { tabindex: -1 }, label), h("p", detail))),
-    tile(
-      !cluster.quorum ? "No quorum" : reachable * 2 > voters.length ? "Quorum" : "No quorum on the lease port",
-      !cluster.quorum || reachable * 2 <= voters.length ? "critical" : reachable < voters.length ? "warning" : "ok",
-      `${ratio(reachable, voters.length)} voters`,
-      cluster.leader ? `Leader ${cluster.leader}, term ${cluster.term}` : "No leader",
-    ),
-    tile(
-      "VIPs",
-      !cluster.quorum ? "unknown" : held < vips.length ? "critical" : unprotected ? "warning" : "ok",
-      cluster.quorum ? `${ratio(held, vips.length)} held` : "Unknown",
-      !cluster.quorum
-        ? "Leases need a quorum"
-        : unprotected
-          ? `${formatNumber(unprotected)} without redundancy`
-          : "Each is redundant",
-    ),
-    services.length > 0 &&
-      tile(
-        "Real servers",
-        down ? "warning" : up ? "ok" : "unknown",
-        `${ratio(up, up + down + unknown)} up`,
-        `${formatNumber(down)} down${unknown ? `, ${formatNumber(unknown)} without a check result` : ""}`,
-      ),
-  );
+function verdict({ status, isStale }) {
+  const health = HEALTH[status.health];
+  const { tone, label } = isStale ? UNKNOWN : health;
+  const text = isStale ? `Last known: ${health.label}.` : summarizeVips(status);
+  return h("div.panel.verdict", { class: tone }, icon(tone), h("div", h("h1", { tabindex: -1 }, label), h("p", text)));
 }
 
-function tile(label, tone, value, detail) {
-  return h("div.panel.tile", h("p.label", icon(tone, tone), label), h("p.value", value), h("p.muted", detail));
+/** Covers all VIPs, also those for which the table has no room. */
+function summarizeVips({ node, health, cluster, vips }) {
+  if (vips.length === 0) return "No VIP is configured.";
+  if (!cluster.quorum) return `${node} cannot determine who serves the VIPs.`;
+
+  const down = vips.filter((vip) => !isServed(vip));
+  const exposed = vips.filter(isExposed);
+  const present = down.length > 0 ? stateOf(down, vips, "down") : stateOf(vips, vips, "served");
+  if (health === "critical" && down.length === 0) return `${present}, but there is a critical problem.`;
+  if (exposed.length === vips.length) return `${present}, but the next failure can cause an outage.`;
+  if (exposed.length === 1) return `${present}. The next failure can take down ${exposed[0].name}.`;
+  if (exposed.length > 1) return `${present}. The next failure can take down ${formatCount(exposed.length, "VIP")}.`;
+  if (vips.some((vip) => holders(vip).length === 0)) return `${present}.`;
+  return `${present}, and would survive the failure of any one node.`;
+}
+
+/** "web is down", "2 of 5 VIPs are down", "All 5 VIPs are served". */
+function stateOf(some, all, state) {
+  if (some.length === 1) return `${some[0].name} is ${state}`;
+  if (some.length < all.length) return `${formatNumber(some.length)} of ${formatCount(all.length, "VIP")} are ${state}`;
+  return `${all.length === 2 ? "Both" : `All ${formatNumber(all.length)}`} VIPs are ${state}`;
+}
+
+/** A tie-breaker is a weaker guarantee than a quorum, so it is not left to the details. */
+function tieBreakerNote({ guarantee, tie_breaker: address }) {
+  if (guarantee !== "tie_breaker") return null;
+  return note(
+    `This pair uses ${address} as its tie-breaker. Both nodes serve if it answers both halves of a split LAN.`,
+  );
 }

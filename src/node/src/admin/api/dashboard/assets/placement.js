@@ -18,3 +18,13 @@ export function eligibleNodes(vip) {
 export function isRedundant(vip) {
   return holders(vip).length > 1 || vip.standbys.length > 0;
 }
+
+/** Whether a node of the cluster, or a router outside it, serves `vip`. */
+export function isServed(vip) {
+  return holders(vip).length > 0 || vip.external_master !== null;
+}
+
+/** Whether the failure of one node can take `vip` down, by leaving it without a standby or without a quorum. */
+export function isExposed(vip) {
+  return vip.single_points_of_failure.length > 0;
+}

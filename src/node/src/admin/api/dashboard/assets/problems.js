@@ -1,30 +1,34 @@
 // The list of current problems.
 
 import { h } from "./dom.js";
-import { formatNumber } from "./format.js";
-import { icon, paged, section, tag, vipLink, worstFirst } from "./widgets.js";
+import { icon, paged, section, tag, vipLinks } from "./widgets.js";
 
-const PROBLEMS_PER_PAGE = 8;
-const MAX_VIP_LINKS = 3;
+const PAGING = { size: 8, parameter: "problems" };
 
-/** Returns null if there are no problems. */
-export function problemSection(problems, query) {
-  if (problems.length === 0) return null;
-  const faultsFirst = [...problems].sort((a, b) => b.fault - a.fault);
-  const sorted = worstFirst(faultsFirst, (problem) => problem.severity);
-  const list = (page) => h("ul.problems", page.map(problemItem));
-  return section("problems", "Problems", null, paged(sorted, query, list, PROBLEMS_PER_PAGE));
+/** The problems that no other problem explains. */
+export function causes(problems) {
+  return problems.filter((problem) => !problem.consequence);
 }
 
-function problemItem({ severity, node, vips, fault, message, advice }) {
-  const others = vips.length - MAX_VIP_LINKS;
+/** Keeps the daemon's order, which is also that of `hamesh status`. Returns null if there are no problems. */
+export function problemSection(problems, query, title = "Problems") {
+  if (problems.length === 0) return null;
+  const list = (page) => h("ul.problems", page.map(problemItem));
+  return section("problems", title, null, paged(problems, query, list, PAGING));
+}
+
+function problemItem({ code, severity, node, vips, fault, consequence, message, advice }) {
+  const subject = node ?? (vips.length > 0 && vipLinks(vips));
   return h(
     "li",
-    { key: `${node} ${vips[0]} ${message}` },
+    { key: `${node} ${vips[0]} ${message}`, "data-problem": code },
     icon(severity, severity),
-    tag(node ?? "cluster"),
-    h("div.message", h("p", fault && h("strong", "FAULT: "), message), advice && h("p.muted", withCode(advice))),
-    h("span.links", vips.slice(0, MAX_VIP_LINKS).map(vipLink), others > 0 && `and ${formatNumber(others)} more`),
+    h(
+      "div.message",
+      h("p", subject && h("strong", subject, ": "), fault && "FAULT, ", message, consequence && tag("consequence")),
+      advice && h("p.muted", withCode(advice)),
+    ),
+    node && vips.length > 0 && h("p.affected", "Affects ", vipLinks(vips)),
   );
 }
 

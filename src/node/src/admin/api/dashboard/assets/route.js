@@ -2,7 +2,7 @@
 
 import { buildUrl } from "./api.js";
 
-/** Returns `{ page, name, query }`. `name` is the VIP or service of a detail page. */
+/** Returns `{ page, name, query }`. `name` is the VIP, service or revision of a detail page. */
 export function currentRoute() {
   const [path, ...query] = location.hash.replace(/^#\/?/, "").split("?");
   const [page, name] = path.split("/").map(decodeSegment);

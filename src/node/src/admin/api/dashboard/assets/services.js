@@ -45,8 +45,7 @@ export const servicesPage = {
     ];
     const services = sortServices(status.services.filter(isMatch));
     const title = `${formatNumber(services.length)} of ${formatNumber(status.services.length)}`;
-    const content =
-      status.services.length > 0 ? paged(services, query, serviceTable) : note("No service is configured.");
+    const content = hasServices(status) ? paged(services, query, serviceTable) : note("No service is configured.");
     return [pageTitle("Services"), witnessNote(status), section("services", title, controls, content)];
   },
 };
@@ -109,6 +108,10 @@ export const servicePage = {
   },
 };
 
+export function hasServices(status) {
+  return status.services.length > 0;
+}
+
 export function sortServices(services) {
   return worstFirst(services, (service) => serviceState(service).tone.replace("unknown", "ok"));
 }
@@ -119,9 +122,9 @@ export function serviceTable(services) {
       "tr",
       { key: service.name },
       h("th", { scope: "row" }, h("a", { href: href(["services", service.name]) }, service.name)),
-      h("td", badge(serviceState(service))),
+      h("td.bare", badge(serviceState(service))),
       h("td", serverCounts(service)),
-      h("td.mono.wide", `${service.listen} ${service.protocol}`),
+      h("td.mono.line", `${service.listen} ${service.protocol}`),
       h("td", service.vip ? vipLink(service.vip) : "–"),
       h("td", service.scheduler),
     );
@@ -174,7 +177,7 @@ function healthMatrix(servers, status) {
       "tr",
       { key: server.address },
       h("th.mono", { scope: "row" }, server.address),
-      h("td", badge(SERVER_STATES[server.state]), server.override && tag(server.override), explanation(server)),
+      h("td.bare", badge(SERVER_STATES[server.state]), server.override && tag(server.override), explanation(server)),
       directors.map((director) => result(server, director)),
       h(
         "td",

@@ -39,7 +39,7 @@ export const timelinePage = {
     const vips = status.vips.filter((vip) => matchesSearch(query, [vip.name, ...vip.addresses]));
     const controls = [searchBox(query, "Search name or address"), rangeSelect(query)];
     const content = whenLoaded(resources.transfers, ({ events }) => timeline(context, vips, events));
-    return [pageTitle("Timeline"), section("timeline", "Ownership, most recently moved first", controls, content)];
+    return [pageTitle("Timeline"), section("timeline", "Most recently moved first", controls, content)];
   },
 };
 
@@ -91,7 +91,7 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
 
   const lastMoved = new Map(vips.map((vip) => [vip, Date.parse(byVip.get(vip.name).at(-1)?.time) || 0]));
   const sorted = [...vips].sort((a, b) => lastMoved.get(b) - lastMoved.get(a));
-  return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, ROWS_PER_PAGE);
+  return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE });
 }
 
 /** Returns the current `holder` and the `transfers` of each lease. Those of an anycast VIP each have a `director`. */
@@ -135,7 +135,7 @@ function bar(period, start, end, { label, colour }) {
       "aria-label": `${title}. ${cause}`,
       onkeydown: (event) => event.key === "Escape" && event.target.blur(),
     },
-    h("span.name", holder),
+    h("div.name", h("span", holder)),
     h("div.tooltip", h("strong", title), h("p.message", cause)),
   );
 }

@@ -4,24 +4,27 @@ import { buildUrl } from "./api.js";
 import { confirmMove, confirmUnpin } from "./commands.js";
 import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
-import { formatList, formatNumber } from "./format.js";
-import { holders, isAnycast } from "./placement.js";
+import { formatAlternatives, formatList, formatNumber } from "./format.js";
+import { holders, isAnycast, isExposed, isServed } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
 import { rangeSelect, timeline, transfersUrl } from "./timeline.js";
+import { resourceSection, trackerTable } from "./trackers.js";
 import {
   HEALTH,
   PAGE_SIZE,
   badge,
   facts,
   filterSelect,
+  icon,
   matchesSearch,
   note,
   pageTitle,
   paged,
   searchBox,
   section,
+  servingBadge,
   table,
   tag,
   timestamp,
@@ -32,8 +35,7 @@ import {
 
 const MAX_LISTED_HOLDERS = 4;
 const STANDINGS = {
-  holder: { tone: "ok", label: "Holder" },
-  standby: { tone: "info", label: "Standby" },
+  standby: { tone: "unknown", label: "Standby" },
   ineligible: { tone: "warning", label: "Ineligible" },
 };
 
@@ -42,13 +44,13 @@ export const vipsPage = {
     const isMatch = (vip) =>
       matchesSearch(query, [vip.name, vip.sync, vip.mode, ...vip.addresses]) &&
       (!query.holder || holders(vip).includes(query.holder)) &&
-      (!query.health || vip.health !== "ok");
+      (!query.health || vip.health !== "ok" || isExposed(vip));
     const directors = status.nodes.filter((node) => node.role === "director");
     const controls = [
       searchBox(query, "Search name or address"),
-      filterSelect(query, "holder", "Holder", [
-        ["", "Any holder"],
-        ...directors.map(({ name }) => [name, `Held by ${name}`]),
+      filterSelect(query, "holder", "Served by", [
+        ["", "Any node"],
+        ...directors.map(({ name }) => [name, `Served by ${name}`]),
       ]),
       filterSelect(query, "health", "Health", [
         ["", "Any health"],
@@ -81,10 +83,10 @@ export const vipPage = {
     const ownership = ({ events }) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
-      pageTitle(name, badge(HEALTH[vip.health]), h("div.controls", actions(vip, status))),
+      pageTitle(name, healthBadge(vip, status), h("div.controls", actions(vip, status))),
       section(
         "explanation",
-        holderLabel(vip),
+        "Placement",
         null,
         whenLoaded(resources.explanation, (data) => explain(data, vip, status)),
       ),
@@ -92,7 +94,9 @@ export const vipPage = {
         status.problems.filter((problem) => problem.vips.includes(name)),
         query,
       ),
-      section("timeline", "Ownership", rangeSelect(query), whenLoaded(resources.transfers, ownership)),
+      section("timeline", "Timeline", rangeSelect(query), whenLoaded(resources.transfers, ownership)),
+      vip.track.length > 0 && section("trackers", `Trackers on ${status.node}`, null, trackerTable([vip], query)),
+      resourceSection([vip], status, query),
       services.length > 0 &&
         section(
           "services",
@@ -103,15 +107,17 @@ export const vipPage = {
       section(
         "events",
         "Latest events",
-        h("a", { href: href(["events"], { vip: name }) }, `All events of ${name}`),
+        h("a", { href: href(["events"], { vip: name }) }, "All events"),
         whenLoaded(resources.explanation, events),
       ),
     ];
   },
 };
 
+/** VIPs that are down come first, then the others by health. Within each, those at risk come first. */
 export function sortVips(vips) {
-  return worstFirst(vips, (vip) => HEALTH[vip.health].tone);
+  const urgentFirst = [...vips].sort((a, b) => isServed(a) - isServed(b) || isExposed(b) - isExposed(a));
+  return worstFirst(urgentFirst, (vip) => HEALTH[vip.health].tone);
 }
 
 export function vipTable(vips, status) {
@@ -119,20 +125,15 @@ export function vipTable(vips, status) {
     h(
       "tr",
       { key: vip.name, "data-vip": vip.name },
-      h("th", { scope: "row" }, vipLink(vip.name)),
-      h("td", badge(HEALTH[vip.health])),
-      h("td", vip.mode),
-      h("td.holder", holder(vip, status)),
+      h("th", { scope: "row" }, vipLink(vip.name), vip.mode !== "vrrp" && tag(vip.mode)),
+      h("td.mono.line", formatList(vip.addresses, 2)),
+      h("td.bare", healthBadge(vip, status)),
+      h("td.holder", servedBy(vip, status)),
       h("td", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
-      h("td.mono", formatList(vip.addresses, 2)),
-      h("td", vip.since && timestamp(vip.since)),
-      h(
-        "td.wide",
-        vip.faults.map(({ node, reason }) => h("p.message", h("strong", `${node}: `), reason)),
-      ),
+      h("td.outlook", nextFailure(vip, status)),
       h("td.actions", actions(vip, status)),
     );
-  const headers = ["VIP", "Health", "Mode", "Served by", "Standbys", "Addresses", "Since", "Faults"];
+  const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure"];
   return table(
     [...headers, h("span.hidden", "Actions")],
     vips.map(row),
@@ -140,18 +141,26 @@ export function vipTable(vips, status) {
   );
 }
 
-function holderLabel(vip) {
-  return vip.mode === "vrrp" ? "Holder" : "Announced by";
+function healthBadge(vip, status) {
+  if (status.cluster.quorum && !isServed(vip)) return badge({ tone: "critical", label: "Down" });
+  if (vip.health === "ok" && isExposed(vip)) return badge({ tone: "warning", label: "At risk" });
+  return badge(HEALTH[vip.health]);
 }
 
-function holder(vip, status) {
+function servedBy(vip, status) {
+  const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
-  const external = vip.external_master && `${vip.external_master} (external)`;
-  return [
-    names ? h("strong", names) : (external ?? h("span.bad", "none")),
-    names && !status.cluster.quorum && tag("last known"),
-    vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`),
-  ];
+  if (!names) return [vip.external_master ? `${vip.external_master} (external)` : h("span.bad", "none"), pin];
+  return [status.cluster.quorum ? servingBadge(names) : [names, tag("last known")], pin];
+}
+
+function nextFailure(vip, status) {
+  if (!status.cluster.quorum) return "unknown";
+  if (holders(vip).length === 0) return "–";
+  if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
+
+  const text = `Outage if ${formatAlternatives(vip.single_points_of_failure)} fails`;
+  return h("span.finding.warning", icon("warning"), text);
 }
 
 function actions(vip, status) {
@@ -163,25 +172,30 @@ function actions(vip, status) {
 
 function explain(explanation, vip, status) {
   const isWitness = (name) => status.nodes.some((node) => node.name === name && node.role === "witness");
-  const standings = isAnycast(vip) ? { ...STANDINGS, holder: { tone: "ok", label: "Announces" } } : STANDINGS;
+  const standingBadge = (node, standing) => {
+    if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
+    if (standing !== "holder") return badge(STANDINGS[standing]);
+    if (!status.cluster.quorum) return badge({ tone: "unknown", label: "Last served" });
+    return servingBadge(isAnycast(vip) ? "Announces" : "Serves");
+  };
   const row = ({ node, standing, priority, reason }) =>
     h(
       "tr",
       { key: node },
       h("th", { scope: "row" }, node),
-      h("td", badge(isWitness(node) ? { tone: "unknown", label: "Witness" } : standings[standing])),
+      h("td.bare", standingBadge(node, standing)),
       h("td", priority ?? "–"),
       h("td.wide.message", reason),
     );
   return [
     h("p.lead.message", `${explanation.reason}.`),
     facts([
-      ["Mode", vip.mode],
-      [holderLabel(vip), holder(vip, status)],
+      ["Served by", servedBy(vip, status)],
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],
       !isAnycast(vip) && ["Next in line", explanation.successor ?? h("span.bad", "none")],
-      [isAnycast(vip) ? `Fencing token of ${status.node}` : "Fencing token", explanation.token ?? "–"],
+      ["Next failure", nextFailure(vip, status)],
       ["Addresses", h("span.mono", formatList(vip.addresses, 20))],
+      ["Mode", vip.mode],
       vip.mode === "vrrp" && ["VRID", vip.vrid ?? "–"],
       vip.sync && ["Sync group", vip.sync],
     ]),

@@ -5,6 +5,7 @@ import { formatNumber, formatTime } from "./format.js";
 import { href, setQuery } from "./route.js";
 
 export const PAGE_SIZE = 50;
+const MAX_VIP_LINKS = 3;
 
 /** Each tone has its own shape as well as its own colour. The paths fit a 16 by 16 box. */
 const ICONS = {
@@ -22,6 +23,7 @@ export const HEALTH = {
   degraded: { tone: "warning", label: "Degraded" },
   critical: { tone: "critical", label: "Critical" },
 };
+export const UNKNOWN = { tone: "unknown", label: "Unknown" };
 
 /** Returns a copy of `items` with the worst first. Items of the same tone keep their order. */
 export function worstFirst(items, toneOf) {
@@ -38,6 +40,15 @@ export function badge({ tone, label }) {
   return h("span.badge", { class: tone }, icon(tone), label);
 }
 
+/** The only filled badge. It marks a node that serves a VIP, which keepalived calls MASTER. */
+export function servingBadge(text) {
+  return h("strong.serving", text);
+}
+
+export function callout(tone, text) {
+  return h("p.callout", { class: tone }, icon(tone), h("span.message", text));
+}
+
 export function tag(text) {
   return h("span.tag", text);
 }
@@ -52,6 +63,13 @@ export function timestamp(time) {
 
 export function vipLink(name) {
   return h("a", { href: href(["vips", name]) }, name);
+}
+
+/** "a, b, c and 7 more", with links. */
+export function vipLinks(names) {
+  const links = names.slice(0, MAX_VIP_LINKS).map((name, index) => [index > 0 && ", ", vipLink(name)]);
+  const rest = names.length - MAX_VIP_LINKS;
+  return [links, rest > 0 && ` and ${formatNumber(rest)} more`];
 }
 
 /** `id` names the section within its page. `controls` appear beside the title. */
@@ -72,16 +90,23 @@ export function facts(entries) {
   );
 }
 
+/**
+ * A narrow screen shows each row as a card, in which a cell is labelled with its header. Cells of the classes `bare`
+ * and `actions` join the card's title, and those of `line` and `wide` get a line of their own. None of these has a
+ * label, nor does an `unlabelled` cell.
+ */
 export function table(headers, rows, emptyText) {
   if (rows.length === 0) return note(emptyText);
-  const head = h(
-    "thead",
-    h(
-      "tr",
-      headers.filter(Boolean).map((header) => h("th", { scope: "col" }, header)),
-    ),
-  );
-  return h("div.scroll", h("table", head, h("tbody", rows)));
+
+  const columns = headers.filter(Boolean);
+  for (const row of rows) {
+    for (const [index, cell] of row.children.entries()) {
+      if (typeof columns[index] === "string") cell.props["data-label"] = columns[index];
+    }
+  }
+
+  const head = columns.map((header) => h("th", { scope: "col" }, header));
+  return h("div.scroll", h("table", h("thead", h("tr", head)), h("tbody", rows)));
 }
 
 /** Calls `show` with the data of `resource`, once it has any. */
@@ -109,23 +134,26 @@ export function filterSelect(query, name, label, options) {
   return h("select", { name, "aria-label": label, value: query[name] ?? "", onchange }, items);
 }
 
-/** The index of the first item of the requested page. */
-export function pageOffset(query, size = PAGE_SIZE) {
-  return Math.max((Number.parseInt(query.page, 10) || 1) - 1, 0) * size;
+/** The index of the first item of the requested page. Each list on a page needs its own query `parameter`. */
+export function pageOffset(query, { size = PAGE_SIZE, parameter = "page" } = {}) {
+  return Math.max((Number.parseInt(query[parameter], 10) || 1) - 1, 0) * size;
 }
 
 /** Calls `show` with the requested page of `items`, and adds the controls. */
-export function paged(items, query, show, size = PAGE_SIZE) {
-  const offset = Math.min(pageOffset(query, size), Math.max(Math.ceil(items.length / size) - 1, 0) * size);
-  return [show(items.slice(offset, offset + size)), pager(offset, items.length, size)];
+export function paged(items, query, show, paging = {}) {
+  const { size = PAGE_SIZE } = paging;
+  const offset = Math.min(pageOffset(query, paging), Math.max(Math.ceil(items.length / size) - 1, 0) * size);
+  return [show(items.slice(offset, offset + size)), pager(offset, items.length, paging)];
 }
 
-export function pager(offset, total, size = PAGE_SIZE) {
+export function pager(offset, total, { size = PAGE_SIZE, parameter = "page" } = {}) {
   if (offset === 0 && total <= size) return null;
   const [page, pages] = [offset / size + 1, Math.max(Math.ceil(total / size), 1)];
   // A disabled button would lose the keyboard focus.
-  const button = (label, target, enabled) =>
-    h("button", { "aria-disabled": String(!enabled), onclick: () => enabled && setQuery({ page: target }) }, label);
+  const button = (label, target, enabled) => {
+    const onclick = () => enabled && setQuery({ [parameter]: target });
+    return h("button", { "aria-disabled": String(!enabled), onclick }, label);
+  };
   const [first, last] = [offset + 1, offset + size].map((index) => formatNumber(Math.min(index, total)));
   return h(
     "nav.pager",
