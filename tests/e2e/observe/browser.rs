@@ -166,8 +166,16 @@ impl Browser {
         Ok(urls)
     }
 
+    /// Sets the size of the viewport, in CSS pixels.
+    pub fn resize(&self, width: u32, height: u32) -> Result<()> {
+        let metrics =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", &metrics)
+            .map(drop)
+    }
+
     /// Sends a command of the Chrome DevTools Protocol.
-    pub fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
+    fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
         self.post(
             "/goog/cdp/execute",
             &json!({ "cmd": command, "params": parameters }),

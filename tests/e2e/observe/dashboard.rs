@@ -6,11 +6,11 @@ use super::host_routes;
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ip, network};
 use anyhow::{Result, ensure};
-use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::host::Host;
 use hamesh_lab::metrics::METRICS_ADDRESS;
 use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::{LAN_NIC, MESH_NIC};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use std::fmt::Write;
@@ -36,13 +36,67 @@ server = [{ address = "10.77.0.15:8001" }, { address = "10.77.0.15:8002" }]
 check = { tcp = {}, interval = "500ms", timeout = "5s", fall = 2, rise = 1 }
 "#;
 
+/// A VIP with a long name, a long address and a resource.
+const WIDE_VIP_CONFIG: &str = r#"
+[vip.customer_portal_frontend_with_a_very_long_name]
+interface = "eth0"
+vrid = 60
+addresses = ["fd77:1234:5678:9abc:def0:1234:5678:9abc/64"]
+track = [{ script = "check" }]
+
+[[vip.customer_portal_frontend_with_a_very_long_name.resources]]
+name = "marker"
+start = ["/bin/touch", "/run/marker"]
+check = ["/usr/bin/test", "-e", "/run/marker"]
+stop = ["/bin/rm", "-f", "/run/marker"]
+"#;
+const WIDE_VIP: &str = "customer_portal_frontend_with_a_very_long_name";
+
+const PHONE_WIDTH: u32 = 390;
+const PHONE_HEIGHT: u32 = 700;
+/// Lists the terms outside the problems that belong on the details page, or is null.
+const INTERNAL_TERMS: &str = "\
+    [...document.querySelectorAll('main > :not(#problems)')]
+        .map((e) => e.innerText)
+        .join(' ')
+        .match(/raft|leader|voter|token|gate/gi)";
+/// Lists the elements that extend beyond the window, or that scroll or clip their content sideways.
+const OVERFLOWING_ELEMENTS: &str = "\
+    [...document.querySelectorAll('body *:not(.hidden, .period *, input, select)')]
+        .filter((e) => e.checkVisibility())
+        .filter((e) => e.getBoundingClientRect().right > innerWidth || e.scrollWidth > e.clientWidth + 1)
+        .map((e) => e.outerHTML.slice(0, 200))";
+/// Gives the latest period of the timeline each width up to 60 px, and lists how much of its label
+/// is then visible, without repetitions.
+const LABEL_VISIBILITIES: &str = "\
+    [...new Set(Array.from({ length: 60 }, (_, width) => {
+        const period = document.querySelector('.period:last-child');
+        period.style.width = `${width}px`;
+        const range = new Range();
+        range.selectNodeContents(period.querySelector('.name span'));
+        const text = range.getBoundingClientRect();
+        const box = period.getBoundingClientRect();
+        if (text.top >= box.bottom) return 'none';
+        return text.right > box.right + 1 ? 'part' : 'all';
+    }))]";
+
 const HOLDER: &str = "tr[data-vip=web] .holder";
+const NEXT_FAILURE: &str = "tr[data-vip=web] .outlook";
 const CONFIRM: &str = "dialog button[type=submit]";
 const TOKEN_FIELD: &str = "dialog input[type=password]";
 const SEARCH: &str = "input[type=search]";
 
 pub fn cases() -> Vec<TestCase> {
     let cases = [
+        TestCase::new(
+            "observe::dashboard_opens_with_the_vips_and_blames_the_failed_node",
+            opens_with_the_vips_and_blames_the_failed_node,
+        ),
+        TestCase::new(
+            "observe::dashboard_shows_configuration_only_with_the_token",
+            shows_configuration_only_with_the_token,
+        ),
+        TestCase::new("observe::dashboard_fits_a_phone", fits_a_phone).needs_root(),
         TestCase::new(
             "observe::dashboard_shows_faults_with_their_causes",
             shows_faults_with_their_causes,
@@ -69,6 +123,152 @@ pub fn cases() -> Vec<TestCase> {
     cases.map(|case| case.needs(&PROGRAMS).full()).into()
 }
 
+fn opens_with_the_vips_and_blames_the_failed_node(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
+    let browser = open_dashboard(bed.host(LB3), "")?;
+    browser.resize(PHONE_WIDTH, PHONE_HEIGHT)?;
+    browser.wait_text(&format!("{HOLDER} .serving"), &["lb1"])?;
+    browser.wait_text(NEXT_FAILURE, &["Survived"])?;
+    browser.wait_text("[data-node=lb1] .serving", &["Serves web"])?;
+    ensure!(
+        browser.count("#nodes .serving")? == 1,
+        "several nodes are marked as serving"
+    );
+    ensure!(
+        browser.count("nav a[href='#/services'], nav a[href='#/trackers']")? == 0,
+        "an empty page is offered"
+    );
+    let internals = browser.evaluate(INTERNAL_TERMS)?;
+    ensure!(internals.is_null(), "the overview mentions {internals}");
+
+    // With lb3 drained, the loss of lb2 also leaves the VIP without a standby.
+    bed.cluster.command(LB1, &["node", "drain", "lb3"])?;
+    for interface in [LAN_NIC, MESH_NIC] {
+        bed.host(LB2).set_link_up(interface, false)?;
+    }
+    browser.wait_text("[data-node=lb2]", &["Unreachable"])?;
+    browser.wait_text(NEXT_FAILURE, &["Outage if", "lb1"])?;
+    browser.wait_text("[data-problem=node_unreachable]", &["lb2: is unreachable"])?;
+    browser.wait_absent("#problems li:not([data-problem=node_unreachable]) > .icon:not(.info)")?;
+    ensure!(
+        browser.count("[data-problem=node_unreachable]")? == 1,
+        "the problem is repeated"
+    );
+    for node in ["lb1", "witness"] {
+        browser.wait_text(&format!("[data-node={node}] .badge"), &["Up"])?;
+    }
+
+    browser.save_screenshots("unplugged")?;
+    let sections =
+        browser.evaluate("[...document.querySelectorAll('section')].map((s) => s.id)")?;
+    ensure!(
+        sections == json!(["vips", "problems", "nodes", "timeline"]),
+        "the sections are {sections}"
+    );
+    let is_on_first_screen = browser.evaluate(&format!(
+        "document.querySelector({NEXT_FAILURE:?}).getBoundingClientRect().bottom + scrollY < innerHeight"
+    ))?;
+    ensure!(is_on_first_screen == true, "the VIP needs scrolling");
+
+    browser.click("nav a[href='#/details']")?;
+    browser.wait_text("#cluster", &["Raft leader", "Raft term", "Format level"])?;
+    browser.wait_text("#leases tbody tr", &["web", "lb1 200", "closed"])?;
+    browser.wait_text("#problems li", &["no standby"])?;
+    ensure_clean(&browser, &[])
+}
+
+fn shows_configuration_only_with_the_token(dir: &Path) -> Result<()> {
+    let config = base_config(VrrpVariant::V3);
+    let bed = Testbed::form(network(dir)?, &config)?;
+    let file = bed.cluster.cluster_file(LB1).with_file_name("new.toml");
+    fs::write(&file, format!("{config}# edited, password hunter2\n"))?;
+    bed.cluster
+        .command(LB1, &["config", "apply", &file.to_string_lossy()])?;
+
+    let browser = open_dashboard(bed.host(LB3), "configuration")?;
+    browser.wait_text(
+        "#revisions tbody tr:first-child",
+        &["Revision 2", "Confirmed", "@lb1"],
+    )?;
+    browser.wait_text("#text", &["hamesh config show", "admin.token_file"])?;
+
+    bed.cluster.set_api_token(TOKEN)?;
+    bed.cluster.command(LB3, &["reload"])?;
+    browser.click("nav a[href='#/']")?;
+    browser.click("nav a[href='#/configuration']")?;
+    browser.fill("#text input", &format!("wrong{ENTER}"))?;
+    browser.wait_text("#text .callout", &["does not match"])?;
+    browser.fill("#text input", &format!("{TOKEN}{ENTER}"))?;
+    browser.wait_text("#text pre", &["[vip.web]", "# edited, password *******"])?;
+    browser.save_screenshots("configuration")?;
+
+    browser.click("[data-revision='1'] a")?;
+    browser.wait_text("#text", &["revision 1", "[vip.web]"])?;
+    let text = browser.evaluate("document.querySelector('#text pre').textContent")?;
+    ensure!(text == config, "revision 1 is shown as {text}");
+    ensure_clean(&browser, &["status of 401", "status of 403"])
+}
+
+fn fits_a_phone(dir: &Path) -> Result<()> {
+    let config = base_config(VrrpVariant::V3) + TRACKER_AND_SERVICE + WIDE_VIP_CONFIG;
+    let topology = network(dir)?;
+    let _server = listen(&topology.peer, 8001)?;
+    let bed = Testbed::form_without_ipvs(topology, &config)?;
+    bed.cluster.set_api_token(TOKEN)?;
+    bed.cluster.command(LB3, &["reload"])?;
+    let long_word = "x".repeat(100);
+    fs::write(bed.host(LB1).dir().join("run/fail"), &long_word)?;
+
+    let browser = open_dashboard(bed.host(LB3), "")?;
+    browser.resize(PHONE_WIDTH, PHONE_HEIGHT)?;
+    let ensure_fits = |name: &str| {
+        browser.save_screenshots(&format!("phone-{name}"))?;
+        let overflowing = browser.evaluate(OVERFLOWING_ELEMENTS)?;
+        ensure!(
+            overflowing == json!([]),
+            "these elements of the {name} page are too wide: {overflowing:#}"
+        );
+        Ok(())
+    };
+    browser.wait_text(HOLDER, &["lb2"])?;
+    browser.wait_text("#problems", &[&long_word])?;
+    browser.wait_text("#timeline", &[WIDE_VIP])?;
+    ensure_fits("overview")?;
+    let visibilities = browser.evaluate(LABEL_VISIBILITIES)?;
+    ensure!(
+        visibilities == json!(["none", "all"]),
+        "the visible share of a label is {visibilities}"
+    );
+
+    let wide_vip_page = format!("vips/{WIDE_VIP}");
+    for (page, selector, phrase) in [
+        ("vips", "#vips", "fd77:1234"),
+        ("vips/web", "#explanation", long_word.as_str()),
+        (wide_vip_page.as_str(), "#resources", "marker"),
+        ("timeline", "#timeline", WIDE_VIP),
+        ("events", "#events", long_word.as_str()),
+        ("services", "#services", "shop"),
+        ("services/shop", "#servers", "connection refused"),
+        ("trackers", "#resources", "marker"),
+        ("details", "#leases", WIDE_VIP),
+        ("configuration", "#text", "API token"),
+    ] {
+        browser.open(&format!("{}#/{page}", base_url()))?;
+        browser.wait_text(selector, &[phrase])?;
+        ensure_fits(&page.replace('/', "-"))?;
+    }
+
+    browser.fill("#text input", &format!("{TOKEN}{ENTER}"))?;
+    browser.wait_text("#text pre", &[WIDE_VIP])?;
+    ensure_fits("file")?;
+
+    browser.click("nav a[href='#/']")?;
+    browser.click(&format!("[aria-label='Move {WIDE_VIP}']"))?;
+    browser.wait_text("dialog", &["API token"])?;
+    ensure_fits("move")?;
+    ensure_clean(&browser, &["net::ERR_", "status of 401"])
+}
+
 fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     let topology = network(dir)?;
     let (_healthy, failing) = (listen(&topology.peer, 8001)?, listen(&topology.peer, 8002)?);
@@ -93,14 +293,16 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     browser.wait_text("#traffic", &["No counters from lb1", "not programmed"])?;
     browser.save_screenshots("service")?;
 
+    browser.click("nav a[href='#/trackers']")?;
+    browser.wait_text("#trackers tbody tr", &["script check", "Up", "web"])?;
+
     browser.click("nav a[href='#/']")?;
     browser.wait_text(HOLDER, &["lb1"])?;
     let marker = bed.host(LB1).dir().join("run/fail");
     fs::write(&marker, SCRIPT_OUTPUT)?;
     browser.wait_text(HOLDER, &["lb2"])?;
-    for selector in ["[data-node=lb1]", "#problems li", "tr[data-vip=web]"] {
-        browser.wait_text(selector, &["lb1", "script check", SCRIPT_OUTPUT])?;
-    }
+    browser.wait_text("[data-node=lb1]", &["Fault"])?;
+    browser.wait_text("#problems li", &["lb1", "script check", SCRIPT_OUTPUT])?;
     ensure!(
         browser.count("main img, main b")? == 0,
         "the script's output was interpreted as HTML"
@@ -108,17 +310,22 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     wait_latest_period(&browser, &["lb1 -> lb2", "script check"])?;
     browser.save_screenshots("overview")?;
 
-    browser.click("tr[data-vip=web] a")?;
+    browser.click("nav a[href='#/trackers']")?;
+    browser.wait_text("#trackers", &["Trackers on lb3"])?;
+    browser.wait_text("#problems li", &["lb1", "script check"])?;
+    browser.save_screenshots("trackers")?;
+
+    browser.click("#trackers a[href='#/vips/web']")?;
     bed.host(LB2).set_link_up(LAN_NIC, false)?;
     browser.wait_text("#explanation tr", &["lb2", "Ineligible", LAN_NIC, "down"])?;
-    browser.wait_text("#explanation tr", &["lb3", "Holder"])?;
+    browser.wait_text("#explanation tr", &["lb3", "Serves"])?;
     browser.wait_text("#problems li", &["no standby"])?;
     wait_latest_period(&browser, &["lb2 -> lb3", LAN_NIC])?;
     browser.save_screenshots("vip")?;
 
     bed.host(LB2).set_link_up(LAN_NIC, true)?;
     fs::remove_file(marker)?;
-    browser.wait_text("#explanation tr", &["lb1", "Holder"])?;
+    browser.wait_text("#explanation tr", &["lb1", "Serves"])?;
     browser.wait_text("#explanation tr", &["lb2", "Standby"])?;
 
     // The search box must keep its focus and selection while the list below it changes.
@@ -145,8 +352,11 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     bed.cluster.kill(WITNESS)?;
     browser.wait_text("#banner", &["lb3 has no quorum"])?;
     browser.wait_text("#health", &["Critical"])?;
-    browser.wait_text("#problems li", &["quorum", "lb2"])?;
+    browser.wait_text(NEXT_FAILURE, &["unknown"])?;
+    browser.wait_absent(".serving")?;
     browser.save_screenshots("no-quorum")?;
+    browser.click("nav a[href='#/details']")?;
+    browser.wait_text("#problems li", &["quorum", "lb2"])?;
     ensure_clean(&browser, &[])
 }
 
@@ -225,7 +435,7 @@ fn shows_who_announces_host_routes(dir: &Path) -> Result<()> {
     let browser = open_dashboard(&topology.directors[LB3].host, "")?;
     browser.wait_text("tr[data-vip=web]", &["anycast", "lb1, lb2, lb3"])?;
     browser.wait_text("tr[data-vip=db]", &["routed", "lb1", "Move"])?;
-    browser.wait_text(".summary", &["2 of 2 held", "Each is redundant"])?;
+    browser.wait_text(".verdict", &["Both VIPs are served", "would survive"])?;
     ensure!(
         browser.count("tr[data-vip=web] button")? == 0,
         "an anycast VIP can be moved"
@@ -241,7 +451,7 @@ fn shows_who_announces_host_routes(dir: &Path) -> Result<()> {
     browser.click("dialog button")?;
 
     cluster.command(LB3, &["node", "drain", "lb1"])?;
-    browser.wait_text("[data-node=lb1]", &["Holds no VIP"])?;
+    browser.wait_absent("[data-node=lb1] .serving")?;
     browser.wait_text(
         ".timeline-row[data-vip=web] .withdrawn[aria-label*='an operator drained lb1']",
         &[],
@@ -299,12 +509,6 @@ fn marks_stale_data_and_recovers(dir: &Path) -> Result<()> {
     bed.cluster
         .command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
     wait_latest_period(&browser, &["lb1 -> lb2"])?;
-
-    let phone = json!({ "width": 375, "height": 1400, "deviceScaleFactor": 1, "mobile": false });
-    browser.devtools("Emulation.setDeviceMetricsOverride", &phone)?;
-    browser.save_screenshots("narrow")?;
-    let fits = browser.evaluate("document.documentElement.scrollWidth <= innerWidth")?;
-    ensure!(fits == true, "the page is wider than a phone");
     ensure_clean(&browser, &["net::ERR_"])
 }
 
@@ -364,11 +568,9 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
         );
         browser.save_screenshots(&format!("large-{name}"))
     };
-    check_page(
-        "overview",
-        ".summary",
-        &["1,000 of 1,000 held", "of 37,001 up"],
-    )?;
+    check_page("overview", ".verdict", &["All 1,000 VIPs are served"])?;
+    browser.click("nav a[href='#/details']")?;
+    check_page("details", "#leases .pager", &["1–50 of 1,000"])?;
     browser.click("nav a[href='#/timeline']")?;
     check_page("timeline", ".pager", &["1–25 of 1,000"])?;
     browser.click("nav a[href='#/events']")?;
