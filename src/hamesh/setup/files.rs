@@ -158,7 +158,7 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
         }
     }
 
-    let mut text = "# The settings of this node.\n[node]\n".to_owned();
+    let mut text = schema_line("hamesh") + "# The settings of this node.\n[node]\n";
     for (key, value) in keys {
         text += &format!("{key} = {value}\n");
     }
@@ -175,7 +175,8 @@ pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>, kubernetes_port: Option<u1
         .into_iter()
         .filter(|addresses| !addresses.is_empty());
 
-    let mut text = "# VIPs and services. Keep this file identical on all directors.\n".to_owned();
+    let mut text = schema_line("cluster");
+    text += "# VIPs and services. Change it on all nodes with `hamesh config apply`.\n";
     for (name, addresses) in ["main", "main6"].into_iter().zip(families) {
         let vrid = vrid.unwrap_or_else(|| default_vrid(addresses[0].addr()));
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
@@ -264,6 +265,11 @@ pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<(
     }
 
     Ok(())
+}
+
+/// The comment with which an editor finds the JSON Schema of the file `name`.toml.
+fn schema_line(name: &str) -> String {
+    format!("#:schema /usr/share/hamesh/schema/{name}.schema.json\n")
 }
 
 #[cfg(test)]
