@@ -301,7 +301,7 @@ fn vip_table(vips: &[&VipStatus], quorum: bool) -> String {
             vip.health.to_string(),
             holder_cell(vip, quorum),
             standby_cell(vip, &vip.standbys),
-            next_failure_cell(vip, quorum),
+            next_failure_cell(vip),
         ];
         (vip_style(vip), cells)
     });
@@ -420,8 +420,9 @@ fn standby_cell(vip: &VipStatus, standbys: &[String]) -> String {
     }
 }
 
-fn next_failure_cell(vip: &VipStatus, quorum: bool) -> String {
-    if !quorum || vip.holders().is_empty() {
+/// The NEXT FAILURE cell. It is empty for a VIP that is down already, or served by another router.
+fn next_failure_cell(vip: &VipStatus) -> String {
+    if vip.health == Health::Critical || vip.holders().is_empty() {
         return "-".to_owned();
     }
 

@@ -135,6 +135,8 @@ pub enum ProblemKind {
         holder: String,
         unusable: Vec<String>,
     },
+    #[error("its holder {0} does not serve it, because it cannot renew the lease")]
+    HolderCannotRenew(String),
     #[error("no standby can take over")]
     NoStandby,
     #[error("its resources fail on every director that can hold it")]
@@ -434,9 +436,10 @@ impl ProblemKind {
             Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
             Self::NotReloaded(_) => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
-            Self::NoHolder | Self::FailoverBlocked { .. } | Self::NotAnnounced => {
-                (NO_HOLDER, Critical)
-            }
+            Self::NoHolder
+            | Self::FailoverBlocked { .. }
+            | Self::HolderCannotRenew(_)
+            | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
             Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => {
                 ("vip_mismatch", Warning)
@@ -742,6 +745,7 @@ impl ProblemKind {
             self,
             Self::NoFailureMargin { .. }
                 | Self::NoFailover { .. }
+                | Self::HolderCannotRenew(_)
                 | Self::NoMeshAddress
                 | Self::NoLeaseQuorum { .. }
         )

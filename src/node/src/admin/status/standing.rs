@@ -99,6 +99,11 @@ impl<'a> Standings<'a> {
         }
     }
 
+    /// Whether the member `name` reaches no quorum on the lease port.
+    pub(super) fn cannot_renew(&self, name: &str) -> bool {
+        self.blocked.contains_key(name)
+    }
+
     /// Returns the holders, then the standbys in the order in which the leader would choose them,
     /// then the others.
     pub(super) fn rank(&self, vip: &'a str) -> Vec<RankedMember<'a>> {

@@ -150,7 +150,7 @@ pub fn check_vips(
         let ranking = standings.rank(vip);
 
         let has_external_master = served_externally.contains(vip);
-        match find_holder_problem(snapshot, vip, &ranking, has_external_master) {
+        match find_holder_problem(snapshot, standings, vip, &ranking, has_external_master) {
             Some(ProblemKind::NoStandby) if has_standby_in_other_role(vip, node_problems) => {}
             Some(kind) if is_explained_by_nodes(&ranking) => problems.add_consequence(vip, kind),
             Some(kind) => problems.add_for([vip.to_owned()], kind),
@@ -250,6 +250,7 @@ fn has_standby_in_other_role(vip: &str, node_problems: &[Problem]) -> bool {
 /// Reports that `vip` has no holder, cannot leave a failed holder, or depends on a single node.
 fn find_holder_problem(
     snapshot: &Snapshot,
+    standings: &Standings<'_>,
     vip: &str,
     ranking: &[RankedMember<'_>],
     has_external_master: bool,
@@ -262,6 +263,13 @@ fn find_holder_problem(
             VipMode::Anycast => ProblemKind::NotAnnounced,
             VipMode::Vrrp | VipMode::Routed => ProblemKind::NoHolder,
         });
+    }
+
+    // Raft still grants a lease while the lease port is blocked, but the lease never becomes valid.
+    if let [holder] = &snapshot.node_names(&holders)[..]
+        && standings.cannot_renew(holder)
+    {
+        return Some(ProblemKind::HolderCannotRenew(holder.clone()));
     }
 
     if snapshot.failure_margin().is_none()

@@ -98,6 +98,16 @@ fn lease_port_blocked_to_all_peers_ends_the_lease_quorum() {
 }
 
 #[test]
+fn holder_without_lease_quorum_does_not_count_as_serving() {
+    let mut cluster = TestCluster::with_holder(LB1);
+    cluster.block_lease_port(LB2);
+    cluster.block_lease_port(LB3);
+
+    let problems = diagnose(&cluster.snapshot());
+    assert!(codes(&problems).contains(&"no_holder"), "{problems:?}");
+}
+
+#[test]
 fn vip_without_holder_is_reported() {
     let problems = diagnose(&TestCluster::without_holder().snapshot());
     assert_eq!(codes(&problems), ["no_holder"]);
