@@ -16,21 +16,22 @@ fn same_seed_produces_same_trace() {
 
 #[test]
 fn short_simulation_finds_no_violation() {
-    let report = simulator::explore(1..501, MAX_DRIFT_PPM, |_| false);
+    let report = simulator::explore(1..2001, MAX_DRIFT_PPM, |_| false);
     assert!(report.violations.is_empty(), "{report}");
-}
-
-#[test]
-#[ignore = "slow"]
-fn long_simulation_covers_every_fault_and_finds_no_violation() {
-    let report = simulator::explore(1..8001, MAX_DRIFT_PPM, |_| false);
-    assert!(report.violations.is_empty(), "{report}");
-    assert!(report.missing_events().is_empty(), "{report}");
 }
 
 /// Only `tests/run full` runs tests with this prefix.
 mod full {
+    use super::*;
     use hamesh_sim::model;
+
+    #[test]
+    #[ignore = "slow"]
+    fn long_simulation_covers_every_fault_and_finds_no_violation() {
+        let report = simulator::explore(1..8001, MAX_DRIFT_PPM, |_| false);
+        assert!(report.violations.is_empty(), "{report}");
+        assert!(report.missing_events().is_empty(), "{report}");
+    }
 
     #[test]
     #[ignore = "slow"]
