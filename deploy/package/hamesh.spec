@@ -53,7 +53,7 @@ fi
 /usr/lib/sysusers.d/hamesh.conf
 /usr/libexec/hamesh
 /usr/share/hamesh
-/usr/share/man/man1/*
+/usr/share/man/man*/*
 /usr/share/bash-completion/completions/hamesh
 /usr/share/fish/vendor_completions.d/hamesh.fish
 /usr/share/zsh/site-functions/_hamesh
