@@ -6,9 +6,10 @@ use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Lan;
 use hamesh_lab::{LAN_NIC, VIP};
+use regex::Regex;
 use std::ffi::OsString;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 pub fn cases() -> Vec<TestCase> {
@@ -20,6 +21,13 @@ pub fn cases() -> Vec<TestCase> {
         .full()
         .needs_root()
         .needs(&["dh", "lintian"]),
+        TestCase::new(
+            "package::installed_documents_have_no_dead_link",
+            installed_documents_have_no_dead_link,
+        )
+        .full()
+        .needs_root()
+        .needs(&["dh"]),
         TestCase::new("package::image_serves_a_vip", image_serves_a_vip)
             .full()
             .needs_root()
@@ -43,16 +51,14 @@ fn deb_is_complete_and_passes_lintian(dir: &Path) -> Result<()> {
         &["libc6 (>= "],
     )?;
 
-    let root = dir.join("root");
-    run(Command::new("dpkg-deb")
-        .arg("--extract")
-        .args([&deb, &root]))?;
+    let root = extract_deb(dir)?;
     let bash = |script: &str| {
         run(Command::new("bash")
             .args(["-ec", script])
             .current_dir(root.join("usr")))
     };
     ensure_contains(&bash("file bin/hamesh")?, &[", stripped"])?;
+    bash("bin/hamesh demo --help")?;
     let page = bash("MANWIDTH=100 man --local-file share/man/man1/hamesh-vip-move.1.gz")?;
     ensure_contains(
         &page,
@@ -76,12 +82,48 @@ fn deb_is_complete_and_passes_lintian(dir: &Path) -> Result<()> {
     bash(
         "test -s share/zsh/vendor-completions/_hamesh; test -s share/fish/vendor_completions.d/hamesh.fish",
     )?;
+    bash("test -s share/man/man5/hamesh.toml.5.gz; test -s share/man/man5/cluster.toml.5.gz")?;
+    bash("ls share/hamesh/schema/*.json")?;
     bash(concat!(
-        "diff -r --exclude=package --exclude=copyright --exclude='*.gz' '",
+        "diff -r --exclude=package --exclude=build --exclude=book.toml",
+        " --exclude=copyright --exclude='*.gz' '",
         env!("CARGO_MANIFEST_DIR"),
         "/deploy' share/doc/hamesh"
     ))
     .map(drop)
+}
+
+/// Returns the directory with the files of the package.
+fn extract_deb(dir: &Path) -> Result<PathBuf> {
+    let root = dir.join("root");
+    run(Command::new("dpkg-deb")
+        .arg("--extract")
+        .args([&cached_deb(dir)?, &root]))?;
+    Ok(root)
+}
+
+/// `tests/manual.rs` checks the anchors. It cannot detect a target that the package omits or
+/// compresses.
+fn installed_documents_have_no_dead_link(dir: &Path) -> Result<()> {
+    let documents = extract_deb(dir)?.join("usr/share/doc/hamesh");
+    let pages = run(Command::new("find").arg(documents).args(["-name", "*.md"]))?;
+    // The target ends before an anchor. URLs contain a colon, and do not match.
+    let relative_link = Regex::new(r"\]\(([^():# ]+)[)#]")?;
+
+    let mut checked = 0;
+    let mut dead = Vec::new();
+    for page in pages.lines().map(Path::new) {
+        for link in relative_link.captures_iter(&fs::read_to_string(page)?) {
+            checked += 1;
+            if !page.with_file_name(&link[1]).exists() {
+                dead.push(format!("{}: {}", page.display(), &link[1]));
+            }
+        }
+    }
+
+    ensure!(checked > 0, "the package has no page with a link");
+    ensure!(dead.is_empty(), "dead links:\n{}", dead.join("\n"));
+    Ok(())
 }
 
 /// Runs the image's command with nothing but the image's files, the documented capabilities and a
