@@ -225,10 +225,7 @@ fn status_names_the_cause_of_an_unreachable_node(dir: &Path) -> Result<()> {
             "udp dport 7112-7113 reject with icmpx admin-prohibited",
             "a firewall rejects the packets",
         ),
-        (
-            "iifname eth1 drop",
-            "it does not respond: a firewall drops the packets",
-        ),
+        ("iifname eth1 drop", "a firewall drops the packets, or"),
     ] {
         let chain = format!("chain input {{ type filter hook input priority 0; {rule}; }}");
         lb3.bash(&format!("nft 'table inet test {{ {chain}; }}'"))?;

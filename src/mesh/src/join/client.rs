@@ -143,13 +143,36 @@ pub struct FailedAttempt {
     cause: FailureCause,
 }
 
-/// Formats one line per attempt.
+/// Formats one line per cause.
 fn format_attempts(tried: &[FailedAttempt]) -> String {
     let mut lines = Vec::new();
-    for FailedAttempt { address, cause } in tried {
-        let advice = cause.advice(Some(*address));
-        lines.push(format!("cannot reach {address}: {cause}. {advice}"));
+    for attempts in tried.chunk_by(|a, b| a.cause == b.cause) {
+        let FailedAttempt { address, cause } = &attempts[0];
+        let addresses: Vec<_> = attempts
+            .iter()
+            .map(|attempt| attempt.address.to_string())
+            .collect();
+        lines.push(format!(
+            "cannot reach {}: {cause}. {}",
+            addresses.join(", "),
+            cause.advice(Some(*address))
+        ));
     }
+
+    // Silence looks the same from both ends of a broken path.
+    let is_silent = |attempt: &FailedAttempt| {
+        matches!(
+            attempt.cause,
+            FailureCause::HostDown | FailureCause::Silent | FailureCause::Dropped
+        )
+    };
+    if tried.iter().all(is_silent) {
+        lines.push(
+            "If the members reach each other, check the cable and the firewall of this host first"
+                .to_owned(),
+        );
+    }
+
     lines.join("\n")
 }
 

@@ -29,7 +29,13 @@ impl FailureCause {
         let cause = match error {
             ConnectionError::TimedOut => Some(Self::TimedOut),
             ConnectionError::VersionMismatch => Some(Self::OtherVersion(error.to_string())),
-            ConnectionError::TransportError(error) => Self::of_own_alert(error.code, own),
+            ConnectionError::TransportError(error) => Self::of_own_alert(error.code),
+            // An endpoint refuses new connections only while its process is stopping.
+            ConnectionError::ConnectionClosed(close)
+                if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
+            {
+                Some(Self::PortClosed)
+            }
             ConnectionError::ConnectionClosed(close) => Self::of_peer_alert(close.error_code, own),
             ConnectionError::ApplicationClosed(close) => {
                 (close.reason == STOP_REASON).then_some(Self::PortClosed)
@@ -42,12 +48,9 @@ impl FailureCause {
     }
 
     /// Interprets a TLS alert with which this node has rejected the server's certificate.
-    fn of_own_alert(code: TransportErrorCode, own: Validity) -> Option<Self> {
+    fn of_own_alert(code: TransportErrorCode) -> Option<Self> {
         if is_alert(code, AlertDescription::CertificateExpired) {
-            return Some(match own {
-                Validity::Valid => Self::PeerCertificateExpired,
-                Validity::Expired => Self::OwnClockAhead,
-            });
+            return Some(Self::PeerCertificateExpired);
         }
         if is_alert(code, AlertDescription::BadCertificate) {
             return Some(Self::OtherMember);
@@ -87,26 +90,11 @@ mod tests {
     #[test]
     fn own_certificate_separates_an_expiry_from_a_wrong_clock() {
         let expired = TransportErrorCode::crypto(AlertDescription::CertificateExpired.into());
-        let causes = |own| {
-            [
-                FailureCause::of_own_alert(expired, own).unwrap(),
-                FailureCause::of_peer_alert(expired, own).unwrap(),
-            ]
-        };
-
+        let cause = |own| FailureCause::of_peer_alert(expired, own).unwrap();
+        assert_eq!(cause(Validity::Valid), FailureCause::PeerClockAhead);
         assert_eq!(
-            causes(Validity::Valid),
-            [
-                FailureCause::PeerCertificateExpired,
-                FailureCause::PeerClockAhead
-            ]
-        );
-        assert_eq!(
-            causes(Validity::Expired),
-            [
-                FailureCause::OwnClockAhead,
-                FailureCause::OwnCertificateExpired
-            ]
+            cause(Validity::Expired),
+            FailureCause::OwnCertificateExpired
         );
     }
 }

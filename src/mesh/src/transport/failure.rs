@@ -30,17 +30,17 @@ pub enum FailureCause {
     PortClosed,
     #[error("its host is down or disconnected")]
     HostDown,
-    #[error("it does not respond: a firewall drops the packets, or its host is down")]
+    #[error("a firewall drops the packets, or its host is down")]
     Silent,
     #[error("its host is up, but a firewall drops the packets or hamesh is frozen")]
     Dropped,
     #[error("a firewall rejects the packets")]
     Rejected,
-    #[error("the firewall of this host blocks the packets")]
+    #[error("the local firewall blocks the outgoing packets")]
     BlockedLocally,
-    #[error("this host has no route to it")]
+    #[error("the local routing table has no route")]
     NoRoute,
-    #[error("it responds to probes, but a firewall drops the packets of connections")]
+    #[error("probes get a response, but a firewall drops the packets of connections")]
     OneWay,
     /// `required` includes the IP and UDP headers.
     #[error("the path drops packets of {required} bytes, so its MTU is too small")]
@@ -49,14 +49,12 @@ pub enum FailureCause {
     Moved(SocketAddr),
 
     // The handshakes.
-    #[error("its certificate has expired")]
+    #[error("its certificate has expired, according to the local clock")]
     PeerCertificateExpired,
-    #[error("the certificate of this node has expired")]
+    #[error("the local certificate has expired")]
     OwnCertificateExpired,
-    #[error("its clock is wrong: it rejects the valid certificate of this node as expired")]
+    #[error("its clock is wrong, because it rejects a valid certificate as expired")]
     PeerClockAhead,
-    #[error("the clock of this node may be wrong: by that clock, both certificates have expired")]
-    OwnClockAhead,
     #[error("another member has that address now, and presents its own certificate")]
     OtherMember,
     #[error("the node there belongs to another cluster, according to its certificate")]
@@ -92,9 +90,9 @@ impl FailureCause {
                 &format!("Allow {ports} in the firewall there, and in those on the path")
             }
             Self::BlockedLocally | Self::OneWay => {
-                &format!("Allow {ports} in both directions, in the firewall of this host too")
+                &format!("Allow {ports} in both directions, first in the local firewall")
             }
-            Self::NoRoute => "Check the interfaces and routes of this host",
+            Self::NoRoute => "Check `ip address` and `ip route`",
             Self::SmallMtu { required } => {
                 &format!("Raise the MTU of every link between the nodes to at least {required}")
             }
@@ -103,13 +101,12 @@ impl FailureCause {
                  {ports} and set node.advertise there"
             ),
             Self::PeerCertificateExpired => {
-                "Stop hamesh there, move its data directory aside, and run `hamesh join`"
+                "Check `date` here first. If it is right, restart hamesh there, or rejoin a witness"
             }
             Self::OwnCertificateExpired => {
-                "Stop hamesh on this node, move its data directory aside, and run `hamesh join`"
+                "Check `date` here. If it is right, restart hamesh, or rejoin a witness"
             }
             Self::PeerClockAhead => "Run `timedatectl set-ntp true` there",
-            Self::OwnClockAhead => "Check `date` on this host, and run `timedatectl set-ntp true`",
             Self::OtherMember | Self::OtherCluster => {
                 "Start the member at its new address, or run `hamesh node remove` if it is gone"
             }
@@ -117,6 +114,19 @@ impl FailureCause {
             Self::Other(_) => "See `journalctl -u hamesh` on both nodes",
         };
         advice.to_owned()
+    }
+
+    /// Whether the fault is on this host if the connections to all its `peers` fail for this reason.
+    pub fn is_local(&self, peers: usize) -> bool {
+        let is_always_local = matches!(
+            self,
+            Self::BlockedLocally | Self::NoRoute | Self::OwnCertificateExpired
+        );
+        let is_local_if_shared = matches!(
+            self,
+            Self::OneWay | Self::SmallMtu { .. } | Self::PeerCertificateExpired
+        );
+        is_always_local || (is_local_if_shared && peers > 1)
     }
 
     /// Whether the node does not respond at all, so that only a probe can find the reason.

@@ -42,11 +42,11 @@ const SMALL: Series = Series {
 /// Datagrams with the size of QUIC's handshake (RFC 9000 section 14). The mesh sends none larger.
 const FULL_SIZE: Series = Series {
     size: 1200,
-    count: 4,
+    count: 8,
     interval: Duration::from_millis(300),
 };
 
-/// Returns the reason why connections to `peer` time out. Takes up to 5 s.
+/// Returns the reason why connections to `peer` time out. Takes up to 6 s.
 ///
 /// The probes leave from an ephemeral port on `source`, or on the address of the route to `peer`.
 /// If the path works, the result is [`FailureCause::OneWay`].

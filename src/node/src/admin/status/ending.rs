@@ -43,6 +43,7 @@ impl Ending {
         match &occurrence.kind {
             ProblemKind::NoLeader
             | ProblemKind::NoQuorum { .. }
+            | ProblemKind::CutOff(_)
             | ProblemKind::SoleVoterAbsent(_)
             | ProblemKind::NoMeshAddress
             | ProblemKind::NoAdverts(_) => Self::resolved_if(snapshot.quorum),

@@ -47,6 +47,10 @@ pub(super) const NO_QUORUM: &str = "no_quorum";
 pub(super) const NO_HOLDER: &str = "no_holder";
 /// The code of a node that does not follow the Raft log.
 pub(super) const NODE_LAGGING: &str = "node_lagging";
+/// The code of a cluster whose CA certificate expires soon.
+pub(super) const CA_EXPIRING: &str = "ca_expiring";
+/// The code of a cluster that cannot lose a voter, because it has fewer than three.
+pub(super) const TOO_FEW_VOTERS: &str = "too_few_voters";
 /// The code of a node whose Raft task has failed.
 pub(super) const RAFT_STOPPED: &str = "raft_stopped";
 /// The code of a node with an interface that is down or missing.
@@ -198,19 +202,13 @@ pub enum ProblemKind {
     // One node's connections and identity.
     #[error("has no quorum: no leader has been elected")]
     NoLeader,
-    #[error(
-        "has no quorum: {}it reaches {} of {voters} voters",
-        dead_link
-            .as_ref()
-            .map(|name| format!("its own interface {name} is down, and "))
-            .unwrap_or_default(),
-        voters - unreachable.len()
-    )]
+    #[error("has no quorum: it reaches {} of {voters} voters", voters - unreachable.len())]
     NoQuorum {
         voters: usize,
         unreachable: Vec<String>,
-        dead_link: Option<String>,
     },
+    #[error("has no quorum: {0}")]
+    CutOff(LocalFault),
     #[error("has no quorum: {0} has the only vote, and must come back")]
     SoleVoterAbsent(String),
     #[error("neither votes nor serves until it has rejoined, because {0}")]
@@ -401,6 +399,20 @@ pub enum ProblemKind {
     Host(HostFinding),
 }
 
+/// A fault of a node that keeps it from reaching any other member.
+#[derive(Clone, Debug, derive_more::Display)]
+pub enum LocalFault {
+    #[display("its own interface {_0} is down")]
+    InterfaceDown(String),
+    #[display(
+        "by its clock, which shows about {}, the certificates of all peers have expired",
+        format_time(_0)
+    )]
+    ClockAhead(WallTime),
+    #[display("it reaches no other member, because {}", _0.cause)]
+    Connections(ConnectFailure),
+}
+
 /// Why a director with a tie-breaker does not take over from its peer.
 #[derive(Clone, Copy, Debug, derive_more::Display)]
 pub enum TakeoverObstacle {
@@ -418,7 +430,7 @@ impl ProblemKind {
         use Severity::{Critical, Info, Warning};
         match self {
             Self::RaftStopped { .. } => (RAFT_STOPPED, Warning),
-            Self::TooFewVoters { .. } => ("too_few_voters", Warning),
+            Self::TooFewVoters { .. } => (TOO_FEW_VOTERS, Warning),
             Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
                 ("no_failure_margin", Warning)
             }
@@ -428,7 +440,7 @@ impl ProblemKind {
             Self::DiskNearlyFull => ("disk_nearly_full", Warning),
             Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
             Self::Drained(_) => ("node_drained", Info),
-            Self::CaExpiring(_) => ("ca_expiring", Warning),
+            Self::CaExpiring(_) => (CA_EXPIRING, Warning),
             Self::ConfigDrift { .. } | Self::FileDrift { .. } => ("config_drift", Warning),
             Self::RevisionPending(_) => ("config_pending", Info),
             Self::UpgradeNotFinalized { .. } => ("upgrade_not_finalized", Info),
@@ -450,6 +462,7 @@ impl ProblemKind {
             Self::ServersDown { .. } => ("servers_down", Warning),
             Self::NoLeader
             | Self::NoQuorum { .. }
+            | Self::CutOff(_)
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress => (NO_QUORUM, Critical),
             Self::NodeUnreachable { .. } | Self::Unreachable { .. } => {
@@ -619,10 +632,16 @@ impl ProblemKind {
                  run `hamesh recover` on one director. If they no longer list this node, move its \
                  data directory aside and run `hamesh join`"
             }
-            Self::NoQuorum {
-                dead_link: Some(name),
-                ..
-            } => &format!("Reconnect {name}; the other nodes may be serving"),
+            Self::CutOff(LocalFault::InterfaceDown(name)) => {
+                &format!("Reconnect {name}; the other nodes may be serving")
+            }
+            Self::CutOff(LocalFault::ClockAhead(_)) => {
+                "Correct its clock, for example with `timedatectl set-ntp true`"
+            }
+            Self::CutOff(LocalFault::Connections(failure)) => &format!(
+                "{}. The other nodes may be serving",
+                failure.cause.advice(failure.address.parse().ok())
+            ),
             Self::NoQuorum { unreachable, .. } => &format!(
                 "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on \
                  one director",
@@ -684,6 +703,7 @@ impl ProblemKind {
             Self::PeerWithoutPowerFencing(peer) => {
                 &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload")
             }
+            Self::Tracker(TrackStatus { fault: true, .. }) => "Start or repair it there",
             Self::OutOfService => "Run `systemctl start keepalived` there",
             Self::NoPriority => "Give it a priority, or let it join as a witness instead",
             Self::ResourceError(_) | Self::ResourceFailed(_) => {
@@ -776,6 +796,7 @@ impl ProblemKind {
         match self {
             Self::NoLeader
             | Self::NoQuorum { .. }
+            | Self::CutOff(_)
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress => "has a quorum again".to_owned(),
             Self::NodeUnreachable { node, .. } => format!("reaches {node} again"),
@@ -823,6 +844,7 @@ impl ProblemKind {
         match self {
             Self::NoLeader
             | Self::NoQuorum { .. }
+            | Self::CutOff(_)
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress => "no quorum".to_owned(),
             Self::NodeUnreachable { node, .. } => format!("cannot reach {node}"),

@@ -3,10 +3,12 @@
 //! One fault shows on several nodes and in several checks. These functions assign it to the node
 //! that has it, and mark its other symptoms as consequences.
 
-use super::local::find_down_interface;
+use super::cluster::MIN_REDUNDANT_VOTERS;
+use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
-    DISK_FAILED, INTERFACE_DOWN, LEASE_EXPIRED, NO_ADVERTS, NO_QUORUM, NODE_LAGGING, ProblemKind,
-    ProblemSet, RAFT_STOPPED, TIE_BREAKER_SILENT, WAITING_FOR_PEER,
+    CA_EXPIRING, DISK_FAILED, INTERFACE_DOWN, LEASE_EXPIRED, LocalFault, NO_ADVERTS, NO_QUORUM,
+    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_SILENT, TOO_FEW_VOTERS,
+    WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, Severity};
@@ -29,9 +31,11 @@ pub fn arrange(snapshot: &Snapshot, local: &str, problems: &mut Vec<Problem>) {
     merge_unreachable(snapshot, local, problems);
     mark_other_ends(local, problems);
     mark_known_consequences(problems);
-    if find_down_interface(snapshot).is_some() {
-        mark_symptoms_of_dead_link(local, problems);
+    mark_symptoms_of_lost_members(snapshot, problems);
+    if let Some(fault) = find_local_fault(snapshot) {
+        mark_symptoms_of_local_fault(&fault, problems);
     }
+    keep_outage_visible(problems);
 
     problems.sort_by_key(|problem| Urgency {
         is_consequence: problem.consequence,
@@ -123,21 +127,59 @@ fn mark_known_consequences(problems: &mut [Problem]) {
     }
 }
 
-/// A node whose own interface is down must not blame its peers or the tie-breaker.
-fn mark_symptoms_of_dead_link(local: &str, problems: &mut [Problem]) {
-    let is_local = |problem: &Problem| problem.node.as_deref() == Some(local);
-
-    // The message of a lost quorum names the interface too.
-    let lacks_quorum = problems
-        .iter()
-        .any(|problem| is_local(problem) && problem.code == NO_QUORUM && !problem.consequence);
+/// An unreachable member sends no advertisements, and cannot get a vote.
+fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) {
+    let members = snapshot.state.members.len();
+    let has_lost_holder = |vip: &String| {
+        let holders = snapshot.holders(vip);
+        holders
+            .iter()
+            .any(|node| !snapshot.reachable.contains(node))
+    };
 
     for problem in problems {
         let is_symptom = match problem.code.as_str() {
-            Problem::NODE_UNREACHABLE | TIE_BREAKER_SILENT | WAITING_FOR_PEER => true,
-            INTERFACE_DOWN => lacks_quorum,
+            NO_ADVERTS => problem.vips.iter().all(has_lost_holder),
+            TOO_FEW_VOTERS => members >= MIN_REDUNDANT_VOTERS && snapshot.reachable.len() < members,
             _ => false,
         };
         problem.consequence |= is_symptom;
+    }
+}
+
+/// A node that is cut off by a `fault` of its own must not blame its peers or the tie-breaker.
+fn mark_symptoms_of_local_fault(fault: &LocalFault, problems: &mut [Problem]) {
+    // The problem of a lost quorum states the fault. A node that has the only vote lacks it.
+    let is_stated = problems
+        .iter()
+        .any(|problem| problem.code == NO_QUORUM && !problem.consequence);
+    let is_link_down = matches!(fault, LocalFault::InterfaceDown(_));
+
+    for problem in problems {
+        let is_symptom = match problem.code.as_str() {
+            Problem::NODE_UNREACHABLE | WAITING_FOR_PEER => is_stated || is_link_down,
+            TIE_BREAKER_SILENT => is_link_down,
+            INTERFACE_DOWN => is_stated,
+            CA_EXPIRING => matches!(fault, LocalFault::ClockAhead(_)),
+            _ => false,
+        };
+        problem.consequence |= is_symptom;
+    }
+}
+
+/// Lists the critical consequences as problems of their own if none of the causes is critical.
+fn keep_outage_visible(problems: &mut [Problem]) {
+    let is_critical = |problem: &Problem| problem.severity == Severity::Critical;
+    let has_critical_cause = problems
+        .iter()
+        .any(|problem| is_critical(problem) && !problem.consequence);
+    if has_critical_cause {
+        return;
+    }
+
+    for problem in problems {
+        if is_critical(problem) {
+            problem.consequence = false;
+        }
     }
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// How long before its expiry the CA certificate is reported.
 const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
 /// The smallest number of voters whose quorum survives the failure of one.
-const MIN_REDUNDANT_VOTERS: usize = 3;
+pub(super) const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Adds the problems of the members and their configurations.
 pub fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {

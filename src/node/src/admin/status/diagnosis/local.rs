@@ -1,6 +1,6 @@
 //! Finds the problems of the local node, which are also sent to its peers.
 
-use crate::admin::status::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle};
+use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
 use crate::admin::status::snapshot::Snapshot;
 use crate::checks::pools::LookupErrors;
 use crate::checks::track::{TrackHandle, TrackState};
@@ -14,7 +14,7 @@ use hamesh_gate::lease_now;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::lease_address;
+use hamesh_mesh::transport::{FailureCause, lease_address};
 use hamesh_mesh::wall_now;
 use hamesh_model::text::list_first;
 use hamesh_state::command::{NodeId, Role};
@@ -60,16 +60,20 @@ fn check_quorum(snapshot: &Snapshot, problems: &mut ProblemSet) {
         problems.add(ProblemKind::Rejoining(fault));
         return;
     }
+    if snapshot.quorum {
+        return;
+    }
+    if let Some(fault) = find_local_fault(snapshot) {
+        problems.add(ProblemKind::CutOff(fault));
+        return;
+    }
     // The checks of power fencing and of the tie-breaker report a node that waits for its peer.
-    if snapshot.quorum || snapshot.waits_for_peer() {
+    if snapshot.waits_for_peer() {
         return;
     }
 
     let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
-    let dead_link = find_down_interface(snapshot);
-    if let Some(voter) = snapshot.absent_sole_voter
-        && dead_link.is_none()
-    {
+    if let Some(voter) = snapshot.absent_sole_voter {
         problems.add(ProblemKind::SoleVoterAbsent(state.node_name(voter)));
     } else if unreachable.is_empty() {
         problems.add(ProblemKind::NoLeader);
@@ -77,7 +81,6 @@ fn check_quorum(snapshot: &Snapshot, problems: &mut ProblemSet) {
         problems.add(ProblemKind::NoQuorum {
             voters: voters.len(),
             unreachable,
-            dead_link,
         });
     }
 }
@@ -157,13 +160,38 @@ fn is_redundant_link_down(snapshot: &Snapshot, node: NodeId, index: usize) -> bo
     links.len() > 1 && links.get(index).is_some_and(|link| !link.up)
 }
 
-/// Returns a VIP's interface that is down, if the node reaches no other member. The node's own
-/// connection is then the likely cause.
-pub(super) fn find_down_interface(snapshot: &Snapshot) -> Option<String> {
-    if snapshot.reachable.len() > 1 {
+/// Returns the likely cause if the node reaches no other member because of a fault of its own.
+pub(super) fn find_local_fault(snapshot: &Snapshot) -> Option<LocalFault> {
+    if snapshot.reachable.len() > 1 || snapshot.state.members.len() <= 1 {
+        return None;
+    }
+    if let Some(interface) = find_down_interface(snapshot) {
+        return Some(LocalFault::InterfaceDown(interface));
+    }
+
+    let mut failures = Vec::new();
+    for &node in snapshot.state.members.keys() {
+        if node != snapshot.local {
+            failures.push(snapshot.last_error(node)?);
+        }
+    }
+
+    let first = *failures.first()?;
+    let is_shared = failures.iter().all(|other| other.cause == first.cause);
+    if !is_shared || !first.cause.is_local(failures.len()) {
         return None;
     }
 
+    if first.cause == FailureCause::PeerCertificateExpired {
+        // Whole hours keep the message from changing with each sample.
+        let hours = wall_now().as_secs() / Duration::from_hours(1).as_secs();
+        return Some(LocalFault::ClockAhead(Duration::from_hours(hours)));
+    }
+    Some(LocalFault::Connections(first.clone()))
+}
+
+/// Returns a VIP's interface that is down.
+fn find_down_interface(snapshot: &Snapshot) -> Option<String> {
     let mut instances = snapshot.failover.director.instances.iter();
     let (name, _) = instances.find(|(_, instance)| instance.interface != InterfaceStatus::Up)?;
     Some(snapshot.config.instances.get(name)?.interface.clone())

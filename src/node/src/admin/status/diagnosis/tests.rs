@@ -251,3 +251,55 @@ fn local_cause_comes_first_and_lack_of_standbys_follows_from_drains() {
     let causes = listed_causes(&cluster.snapshot(), received);
     assert!(causes[0].starts_with("lb1: "), "{causes:?}");
 }
+
+/// The lines of `hamesh status` on a node whose connections all fail with `cause`.
+fn causes_when_cut_off(cause: &FailureCause) -> Vec<String> {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.disconnect(LB2);
+    cluster.disconnect(LB3);
+
+    let mut snapshot = cluster.snapshot();
+    for peer in [LB2, LB3] {
+        let failed = PeerConnectivity {
+            last_error: Some(ConnectFailure {
+                address: "10.0.0.12:7112".to_owned(),
+                cause: cause.clone(),
+            }),
+            ..PeerConnectivity::default()
+        };
+        snapshot.connectivity.insert(peer, failed);
+    }
+    listed_causes(&snapshot, Vec::new())
+}
+
+#[test]
+fn fault_of_the_local_node_is_one_problem_and_needs_no_recovery() {
+    for (cause, phrase) in [
+        (FailureCause::BlockedLocally, "local firewall"),
+        (FailureCause::OneWay, "local firewall"),
+        (FailureCause::SmallMtu { required: 1228 }, "MTU"),
+        (FailureCause::PeerCertificateExpired, "Correct its clock"),
+    ] {
+        let causes = causes_when_cut_off(&cause);
+        assert_eq!(causes.len(), 1, "{causes:?}");
+        assert!(causes[0].starts_with("lb1: ") && causes[0].contains(phrase));
+        assert!(!causes[0].contains("recover"), "{causes:?}");
+    }
+
+    let stopped = causes_when_cut_off(&FailureCause::PortClosed);
+    assert_eq!(stopped.len(), 3, "{stopped:?}");
+}
+
+#[test]
+fn outage_stays_listed_beside_its_causes() {
+    let mut cluster = TestCluster::without_holder();
+    for node in [LB1, LB2, LB3] {
+        cluster.apply(&Command::Drain {
+            node,
+            drained: true,
+        });
+    }
+
+    let causes = listed_causes(&cluster.snapshot(), Vec::new());
+    assert!(causes[0].contains("no holder"), "{causes:?}");
+}
