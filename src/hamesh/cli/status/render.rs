@@ -37,7 +37,7 @@ pub struct Detail {
 
 pub fn render(status: &Status, detail: Detail) -> String {
     let limit = if detail.all { usize::MAX } else { MAX_ROWS };
-    let quorum = status.cluster.quorum;
+    let quorum = status.cluster.quorum && !lacks_lease_quorum(status);
 
     let mut vips: Vec<_> = status.vips.iter().collect();
     vips.sort_by_key(|vip| (Reverse(vip.health), vip.single_points_of_failure.is_empty()));
@@ -98,17 +98,22 @@ fn headline(status: &Status) -> String {
     );
     let mut parts = vec![format!("cluster {}: {health}", cluster.name)];
 
-    let is_blocked =
-        |problem: &Problem| problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(node);
     if !cluster.quorum {
         parts.push(paint(BAD, "NO QUORUM"));
-    } else if status.problems.iter().any(is_blocked) {
+    } else if lacks_lease_quorum(status) {
         parts.push(paint(BAD, "no quorum on the lease port"));
     }
 
     let mode = if status.guard { " (guard mode)" } else { "" };
     parts.push(format!("seen from {node}{mode}"));
     parts.join("   ")
+}
+
+/// Whether the local node reaches no quorum on the lease port.
+fn lacks_lease_quorum(status: &Status) -> bool {
+    status.problems.iter().any(|problem| {
+        problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(&status.node)
+    })
 }
 
 /// Returns the line that stands for the items beyond `limit`.
@@ -137,7 +142,7 @@ pub fn problem_list(problems: &[Problem], limit: usize) -> String {
 /// The short table of members. A guarantee other than the usual one follows it.
 fn node_table(status: &Status) -> String {
     let rows = status.nodes.iter().map(|node| {
-        let (style, state) = node_state(node);
+        let (style, state) = node_state(node, status);
         let cells = [
             node_label(node, status),
             state.to_owned(),
@@ -159,7 +164,7 @@ fn node_table(status: &Status) -> String {
 /// The full table of members, followed by their notes.
 fn member_table(status: &Status) -> String {
     let rows = status.nodes.iter().map(|node| {
-        let (style, state) = node_state(node);
+        let (style, state) = node_state(node, status);
         let cells = [
             node_label(node, status),
             state.to_owned(),
@@ -214,12 +219,19 @@ fn node_notes(node: &NodeStatus) -> String {
 }
 
 /// The style of the row of `node`, and its most serious condition for the STATE column.
-fn node_state(node: &NodeStatus) -> (Style, &'static str) {
+fn node_state(node: &NodeStatus, status: &Status) -> (Style, &'static str) {
+    // A node that reaches too few lease ports probably has the blocked port itself.
+    let is_blocked = if lacks_lease_quorum(status) {
+        node.name == status.node
+    } else {
+        !node.lease_port_reachable
+    };
+
     if !node.reachable {
         (BAD, "unreachable")
     } else if !node.faults.is_empty() {
         (WARNING, "FAULT")
-    } else if !node.lease_port_reachable {
+    } else if is_blocked {
         (WARNING, "no lease port")
     } else if node.lagging {
         (WARNING, "lagging")

@@ -547,11 +547,11 @@ impl<'a> StatusBuilder<'a> {
             .rank(name)
             .into_iter()
             .filter(RankedMember::is_standby)
-            .map(|member| member.name.to_owned())
+            .map(|member| member.id)
             .collect();
         let single_points = if snapshot.quorum {
             self.redundancy
-                .single_points_of_failure(&holder_ids, !standbys.is_empty())
+                .single_points_of_failure(&holder_ids, &standbys)
         } else {
             BTreeSet::new()
         };
@@ -589,7 +589,7 @@ impl<'a> StatusBuilder<'a> {
             } else {
                 Health::Critical
             },
-            standbys,
+            standbys: snapshot.node_names(&standbys),
             single_points_of_failure: snapshot.node_names(&single_points),
             faults: self.faults(name),
             since: groups

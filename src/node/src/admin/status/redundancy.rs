@@ -7,52 +7,117 @@ use crate::cluster::history::Problem;
 use hamesh_state::command::NodeId;
 use std::collections::BTreeSet;
 
-/// The effect of each node's failure on the cluster, which is the same for all VIPs.
+/// The effect of each node's failure on the other nodes, which is the same for all VIPs.
 pub(super) struct Redundancy {
-    /// The nodes without which no lease could be renewed.
-    needed_for_renewals: BTreeSet<NodeId>,
-    /// The nodes without which no lease could move.
-    needed_for_failover: BTreeSet<NodeId>,
+    /// The members that are running, as far as the local node can tell.
+    running: BTreeSet<NodeId>,
+    /// The failures after which a node could still renew its lease.
+    can_renew: BTreeSet<Failure>,
+    /// The failures after which a node could be granted a lease, and renew it.
+    can_take_over: BTreeSet<Failure>,
+}
+
+/// The failure of one node, from the view of another.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Failure {
+    failed: NodeId,
+    survivor: NodeId,
 }
 
 impl Redundancy {
     /// `problems` are those of all reachable nodes.
     pub(super) fn new(snapshot: &Snapshot, problems: &[Problem]) -> Self {
-        let mut needed_for_renewals = BTreeSet::new();
-        let mut needed_for_failover = BTreeSet::new();
-        for &node in &snapshot.reachable {
-            let survives = continues_alone(snapshot, node, problems);
-            if !survives.unwrap_or_else(|| snapshot.can_renew_without(node)) {
-                needed_for_renewals.insert(node);
-            }
-            if !survives.unwrap_or_else(|| snapshot.can_fail_over_without(node)) {
-                needed_for_failover.insert(node);
+        let mut redundancy = Self {
+            running: snapshot.reachable.clone(),
+            can_renew: BTreeSet::new(),
+            can_take_over: BTreeSet::new(),
+        };
+
+        for &survivor in snapshot.state.members.keys() {
+            let connected = connected_members(snapshot, survivor, problems);
+            for &failed in snapshot.state.members.keys() {
+                if failed != survivor {
+                    let failure = Failure { failed, survivor };
+                    redundancy.evaluate(snapshot, failure, &connected, problems);
+                }
             }
         }
 
-        Self {
-            needed_for_renewals,
-            needed_for_failover,
+        redundancy
+    }
+
+    /// Records what the survivor can do after `failure`. It reaches the members in `connected`.
+    fn evaluate(
+        &mut self,
+        snapshot: &Snapshot,
+        failure: Failure,
+        connected: &BTreeSet<NodeId>,
+        problems: &[Problem],
+    ) {
+        let mut remaining = connected.clone();
+        remaining.remove(&failure.failed);
+        let continues_alone = continues_alone(snapshot, failure.failed, problems);
+
+        // A renewal needs no disk, so a lagging voter counts for it.
+        if continues_alone.unwrap_or_else(|| snapshot.is_quorum(&remaining)) {
+            self.can_renew.insert(failure);
+        }
+        let usable = &remaining - &snapshot.lagging;
+        if continues_alone.unwrap_or_else(|| snapshot.is_quorum(&usable)) {
+            self.can_take_over.insert(failure);
         }
     }
 
-    /// Returns the single points of failure of a VIP that `holders` serve. Only an anycast VIP has
-    /// several holders, and it needs no failover.
+    /// Returns the single points of failure of a VIP. Only an anycast VIP has several `holders`.
     pub(super) fn single_points_of_failure(
         &self,
         holders: &[NodeId],
-        has_standby: bool,
+        standbys: &[NodeId],
     ) -> BTreeSet<NodeId> {
-        let mut nodes = self.needed_for_renewals.clone();
-        match *holders {
-            [] => nodes.clear(),
-            [holder] if !has_standby || self.needed_for_failover.contains(&holder) => {
-                nodes.insert(holder);
-            }
-            _ => {}
+        if holders.is_empty() {
+            return BTreeSet::new();
         }
-        nodes
+
+        let is_survived = |failed| {
+            let keeps = |&survivor| self.can_renew.contains(&Failure { failed, survivor });
+            let takes_over = |&survivor| self.can_take_over.contains(&Failure { failed, survivor });
+            holders.iter().any(keeps) || standbys.iter().any(takes_over)
+        };
+        let nodes = self.running.iter().chain(holders).copied();
+        nodes.filter(|node| !is_survived(*node)).collect()
     }
+}
+
+/// Returns `node`, and the running members to which it is connected on both ports.
+fn connected_members(snapshot: &Snapshot, node: NodeId, problems: &[Problem]) -> BTreeSet<NodeId> {
+    let state = &snapshot.state;
+    let mut connected = snapshot.reachable.clone();
+
+    for problem in problems {
+        let code = problem.code.as_str();
+        if ![Problem::NODE_UNREACHABLE, Problem::LEASE_PORT_BLOCKED].contains(&code) {
+            continue;
+        }
+
+        let owner = problem
+            .node
+            .as_ref()
+            .and_then(|name| state.member_named(name));
+        for peer in problem
+            .peers
+            .iter()
+            .filter_map(|name| state.member_named(name))
+        {
+            if owner == Some(node) {
+                connected.remove(&peer);
+            } else if peer == node {
+                connected.retain(|member| Some(*member) != owner);
+            }
+        }
+    }
+
+    connected.insert(node);
+    connected
 }
 
 /// Whether the other director of a pair would continue after the failure of `failed`. `None` if
@@ -82,33 +147,50 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster};
+    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 
-    fn single_points(snapshot: &Snapshot, holders: &[NodeId], has_standby: bool) -> Vec<NodeId> {
-        let redundancy = Redundancy::new(snapshot, &[]);
-        let nodes = redundancy.single_points_of_failure(holders, has_standby);
+    fn single_points(snapshot: &Snapshot, holders: &[NodeId], standbys: &[NodeId]) -> Vec<NodeId> {
+        let nodes = Redundancy::new(snapshot, &[]).single_points_of_failure(holders, standbys);
         nodes.into_iter().collect()
     }
 
     #[test]
     fn only_a_holder_without_standby_is_critical_in_a_healthy_cluster() {
         let snapshot = TestCluster::with_holder(LB2).snapshot();
-        assert_eq!(single_points(&snapshot, &[LB2], true), []);
-        assert_eq!(single_points(&snapshot, &[LB2], false), [LB2]);
-        assert_eq!(single_points(&snapshot, &[LB1, LB2], false), []);
+        assert_eq!(single_points(&snapshot, &[LB2], &[LB3]), []);
+        assert_eq!(single_points(&snapshot, &[LB2], &[]), [LB2]);
+        assert_eq!(single_points(&snapshot, &[LB1, LB2], &[]), []);
     }
 
     #[test]
     fn lost_voter_makes_both_others_critical() {
         let mut cluster = TestCluster::with_holder(LB2);
         cluster.disconnect(LB3);
-        assert_eq!(single_points(&cluster.snapshot(), &[LB2], true), [LB1, LB2]);
-        assert_eq!(single_points(&cluster.snapshot(), &[], true), []);
+        let snapshot = cluster.snapshot();
+        assert_eq!(single_points(&snapshot, &[LB2], &[LB1]), [LB1, LB2]);
+        assert_eq!(single_points(&snapshot, &[], &[LB1]), []);
     }
 
     #[test]
     fn lagging_voter_renews_leases_but_prevents_a_failover() {
         let mut snapshot = TestCluster::with_holder(LB2).snapshot();
         snapshot.lagging.insert(LB3);
-        assert_eq!(single_points(&snapshot, &[LB2], true), [LB2]);
+        assert_eq!(single_points(&snapshot, &[LB2], &[LB1]), [LB2]);
+    }
+
+    #[test]
+    fn broken_path_between_the_standbys_makes_the_holder_critical() {
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::LeasePortBlocked {
+            nodes: vec!["lb3".to_owned()],
+            port: 7113,
+        });
+        let problems: Vec<_> = report.problems(Some("lb2")).collect();
+
+        let redundancy = Redundancy::new(&TestCluster::with_holder(LB1).snapshot(), &problems);
+        assert_eq!(
+            redundancy.single_points_of_failure(&[LB1], &[LB2, LB3]),
+            [LB1].into()
+        );
     }
 }

@@ -197,20 +197,9 @@ impl Snapshot {
             .failure_margin(&(&self.voters - &self.unusable_voters()))
     }
 
-    /// Whether the usable voters could still complete a failover after the failure of `node`.
-    pub(super) fn can_fail_over_without(&self, node: NodeId) -> bool {
-        let mut usable = &self.voters - &self.unusable_voters();
-        usable.remove(&node);
-        self.membership.is_quorum(&usable)
-    }
-
-    /// Whether leases could still be renewed after the failure of `node`. That needs no disk, so a
-    /// lagging voter counts.
-    pub(super) fn can_renew_without(&self, node: NodeId) -> bool {
-        let mut connected = self.failover.lease_peers.clone();
-        connected.insert(self.local);
-        connected.remove(&node);
-        self.membership.is_quorum(&connected)
+    /// Whether `nodes` include a quorum of the voters.
+    pub(super) fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        self.membership.is_quorum(nodes)
     }
 
     /// Why there is no connection to `node` on the mesh port.
