@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 /// puts the events of a failover out of order.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
 
-/// Checks the mesh port and the lease port between all members, and probes the unreachable ones.
+/// Checks the mesh port and the lease port between all members, and probes the paths to them.
 pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
     let nodes = &status.nodes;
     let Some(local) = nodes.iter().find(|node| node.name == status.node) else {
@@ -26,14 +26,19 @@ pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
 
     let connections = Connections { nodes, survey };
     let lost_peers = connections.broken_peers(local, Port::Mesh);
-    let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes
+    let reachable: Vec<_> = nodes
         .iter()
-        .partition(|node| lost_peers.contains(&node.name.as_str()));
-
-    let paths: Vec<_> = unreachable
-        .iter()
-        .flat_map(|node| probe_paths(local, node))
+        .filter(|node| !lost_peers.contains(&node.name.as_str()))
         .collect();
+
+    if reachable.len() == 1
+        && let Some(finding) = find_local_fault(status)
+    {
+        return vec![finding];
+    }
+
+    let peers = nodes.iter().filter(|node| node.name != local.name);
+    let paths: Vec<_> = peers.flat_map(|node| probe_paths(local, node)).collect();
     let causes = match probe_all(&paths) {
         Ok(causes) => causes,
         Err(error) => return vec![Finding::skipped(format!("cannot send probes: {error}"))],
@@ -41,8 +46,14 @@ pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for (path, cause) in paths.into_iter().zip(causes) {
-        let cut_off = connections.broken_peers(path.node, Port::Mesh);
-        findings.push(diagnose_unreachable(status, local, path, &cut_off, &cause));
+        if lost_peers.contains(&path.node.name.as_str()) {
+            let cut_off = connections.broken_peers(path.node, Port::Mesh);
+            findings.push(diagnose_unreachable(status, local, path, &cut_off, &cause));
+        } else if matches!(cause, FailureCause::SmallMtu { .. }) {
+            // An idle connection sends only small packets, but a new one would fail.
+            let message = format!("{} cannot reconnect: {cause}", path.node.name);
+            findings.push(Finding::failed(message, cause.advice(None)));
+        }
     }
 
     // Among the remaining nodes, a broken path can only be located from their reports.
@@ -67,6 +78,22 @@ pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
             format!("all {count} members reach each other on both ports"),
         ),
     }
+}
+
+/// Returns the daemon's diagnosis if it blames this host for the loss of all peers.
+fn find_local_fault(status: &Status) -> Option<Finding> {
+    let is_symptom =
+        |problem: &Problem| problem.code == Problem::NODE_UNREACHABLE && problem.consequence;
+    if !status.problems.iter().any(is_symptom) {
+        return None;
+    }
+
+    let cause = status.problems.first()?;
+    let fix = cause.advice.as_deref().unwrap_or("Reconnect this host");
+    Some(Finding::failed(
+        format!("{}: {}", status.node, cause.message),
+        fix,
+    ))
 }
 
 /// One of the two UDP ports on which members connect.
@@ -297,10 +324,10 @@ pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
         };
 
         if skew > MAX_CLOCK_SKEW {
-            let seconds = skew.as_seconds_f64();
             let message = format!(
-                "the clock of {} is {seconds:.1} s {direction} that of {local}",
-                node.name
+                "the clock of {} is {} {direction} that of {local}",
+                node.name,
+                format_skew(skew)
             );
             let fix = "Synchronise both with NTP. Leases are safe, but event times, joins \
                        and certificates depend on it";
@@ -329,4 +356,15 @@ pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
             MAX_CLOCK_SKEW.num_seconds()
         ),
     )
+}
+
+/// Formats a difference between clocks in the largest suitable unit.
+fn format_skew(skew: TimeDelta) -> String {
+    if skew.num_days() >= 2 {
+        format!("{} days", skew.num_days())
+    } else if skew.num_minutes() >= 2 {
+        format!("{} minutes", skew.num_minutes())
+    } else {
+        format!("{:.1} s", skew.as_seconds_f64())
+    }
 }

@@ -50,8 +50,10 @@ fn check_voters(nodes: &[NodeStatus]) -> Vec<Finding> {
     };
 
     if margin == 0 {
+        let absent: Vec<_> = nodes.iter().filter(|node| !node.reachable).collect();
         let fix = match nodes.len() {
             _ if !lost.is_empty() => recovery_advice(&lost),
+            3.. if !absent.is_empty() => recovery_advice(&absent),
             2 => "Choose a witness, a tie-breaker or power fencing with `hamesh pair`".to_owned(),
             _ => format!("Add nodes {ADD_NODE}, until there are three"),
         };

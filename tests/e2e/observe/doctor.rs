@@ -283,6 +283,7 @@ fn finds_blocked_paths(dir: &Path) -> Result<()> {
         Impairment::MaxFrameSize(1100),
     );
     // Established connections send only small packets while they are idle.
+    wait_finding(&lb1, "network", "failed", "drops packets of 1228 bytes")?;
     bed.cluster.kill(LB3)?;
     bed.cluster.start(LB3, &[])?;
     wait_finding(
