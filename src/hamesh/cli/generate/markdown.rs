@@ -141,7 +141,10 @@ fn replace_links(mut text: &str) -> String {
         plain.push_str(before);
         let page = target.split('#').next().unwrap_or_default();
         if page.starts_with("../") && page != "../configuration.md" {
-            plain.push_str(&format!(" ({})", page.trim_start_matches("../")));
+            // Only the pages of the reference are linked without their directory.
+            let page = page.trim_start_matches("../");
+            let directory = if page.contains('/') { "" } else { "reference/" };
+            plain.push_str(&format!(" ({directory}{page})"));
         }
         text = after;
     }
