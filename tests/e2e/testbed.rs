@@ -120,14 +120,17 @@ impl Testbed {
         })
     }
 
-    /// Waits until a director is in the VRRP state `state` and `hamesh status` prints all of
+    /// Waits until a director is in the VRRP state `state` and the verbose status has all of
     /// `reasons`.
     pub fn wait_state(&self, director: usize, state: &str, reasons: &[&str]) -> Result<()> {
         self.cluster.wait(director, state, |status| {
             status.vip().is_some_and(|vip| vip.state == state)
         })?;
         wait_for("the reason in the status", || {
-            ensure_contains(&self.cluster.status_text(director, &[])?, reasons)
+            ensure_contains(
+                &self.cluster.status_text(director, &["--verbose"])?,
+                reasons,
+            )
         })
     }
 

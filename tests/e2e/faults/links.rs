@@ -168,7 +168,7 @@ fn cut_each_link(fixture: &mut Fixture, lan_ports: &mut [Port; 4]) -> Result<()>
             LB1,
             &["lb1: receives nothing from lb2, lb3, witness on link 1"],
         )?;
-        let text = fixture.cluster.status_text(LB1, &[])?;
+        let text = fixture.cluster.status_text(LB1, &["--verbose"])?;
         let row = ["lb2", "1", "10.78.0.12:7112", "down"];
         ensure!(
             text.lines().any(|line| line.split_whitespace().eq(row)),

@@ -218,7 +218,7 @@ fn expect_refusal(fixture: &Fixture, node: usize, command: &[&str], words: &[&st
 
 fn wait_status(fixture: &Fixture, node: usize, words: &[&str]) -> Result<()> {
     wait_for("the formats in the status", || {
-        ensure_contains(&fixture.cluster.status_text(node, &[])?, words)
+        ensure_contains(&fixture.cluster.status_text(node, &["--verbose"])?, words)
     })
 }
 
