@@ -122,6 +122,13 @@ impl State {
     /// Fails unless `node` is an eligible candidate that holds the group or could take it over.
     pub(super) fn check_pin(&self, name: &GroupName, node: NodeId) -> Result<()> {
         let member = self.members.get(&node).ok_or(CommandError::UnknownMember)?;
+        // A drained node that has just released the group is not a candidate again yet.
+        if member.drained {
+            return Err(CommandError::Drained {
+                node: member.name.clone(),
+            });
+        }
+
         let Some(sid) = self.candidate_on(name, node) else {
             return Err(CommandError::NotCandidate {
                 node: member.name.clone(),
