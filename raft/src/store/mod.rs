@@ -182,11 +182,16 @@ impl Store {
             .state
             .replayed(entries.iter().filter_map(LogEntry::command));
 
-        let last_in_log = self.log_bounds().last;
-        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-        let last_index = index(last_in_log).max(index(snapshot.last));
+        (self.last_index(), state)
+    }
 
-        (last_index, state)
+    /// Returns the index of the last entry in the log or the snapshot, or 0 if there is none.
+    pub fn last_index(&self) -> u64 {
+        let last_in_snapshot = self.snapshot().and_then(|snapshot| snapshot.last);
+        let last_in_log = self.log_bounds().last;
+
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+        index(last_in_log).max(index(last_in_snapshot))
     }
 
     /// Returns the state of the last snapshot and the committed entries after it, for use while

@@ -3,7 +3,7 @@
 use super::recovery::{REFUSED, TokenBed};
 use super::{ensure_fails, voters, wait_pair_ready};
 use crate::harness::TestCase;
-use crate::testbed::{LB1, LB2};
+use crate::testbed::{LB1, LB2, ensure_contains};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use hamesh_lab::cluster::{Cluster, WITNESS};
@@ -257,6 +257,12 @@ fn former_sole_voter_rejoins(dir: &Path, first_unknown: usize) -> Result<()> {
     let before = cluster.status(LB2)?;
     cluster.start(LB1, &[])?;
     wait_rejoined(cluster, LB1, "its data directory was reverted")?;
+
+    // The lease record survives the revert. A node that seems to be alone would serve from it.
+    if first_unknown == LB2 {
+        let log = fs::read_to_string(cluster.log(LB1))?;
+        ensure_contains(&log, &["the log is older than the lease record"])?;
+    }
 
     let after = cluster.status(LB2)?;
     for name in ["lb2", "witness"] {

@@ -30,7 +30,6 @@ use hamesh_state::command::GateId;
 use hamesh_vrrp::address_lists::AddressLists;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -89,23 +88,11 @@ fn has_vrrp_socket() -> bool {
 
 /// Whether a previous daemon has left a session that this one may be able to resume.
 pub fn has_lease_record(config: &Config) -> bool {
-    matches!(record_file(config).read(), Ok(Some(_)))
+    matches!(lease_record_file(config).read(), Ok(Some(_)))
 }
 
-/// Deletes the lease record if it was written after the log entry `last_index`, and returns whether
-/// it was. The session is then not resumed.
-pub fn discard_record_after(config: &Config, last_index: u64) -> io::Result<bool> {
-    let file = record_file(config);
-    let is_later = file
-        .read()?
-        .is_some_and(|record| record.applied > last_index);
-    if is_later {
-        file.write(None)?;
-    }
-    Ok(is_later)
-}
-
-fn record_file(config: &Config) -> RecordFile {
+/// The file with the record of the session that a restarted daemon may resume.
+pub fn lease_record_file(config: &Config) -> RecordFile {
     RecordFile::in_directory(&privsep::reachable_path(&config.admin.runtime_dir()))
 }
 
@@ -115,8 +102,7 @@ pub(super) async fn prepare_host(
     config: &Config,
     lvs: &Lvs,
 ) -> Result<PreparedHost, FailoverError> {
-    let directory = privsep::reachable_path(&config.admin.runtime_dir());
-    let record_file = RecordFile::in_directory(&directory);
+    let record_file = lease_record_file(config);
     let record = record_file
         .read()
         .map_err(FailoverError::io("read the lease record"))?;
@@ -162,6 +148,7 @@ pub(super) async fn prepare_host(
     }
     routes.remove_all_except(&leftovers.kept_routing).await?;
 
+    let directory = privsep::reachable_path(&config.admin.runtime_dir());
     Ok(PreparedHost {
         gate,
         resumed,

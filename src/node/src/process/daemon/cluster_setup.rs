@@ -16,7 +16,7 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::MemberList;
 use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration, settings};
-use crate::failover::{LeaseInputs, discard_record_after, has_lease_record};
+use crate::failover::{LeaseInputs, lease_record_file};
 use anyhow::{Context, Result};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -243,18 +243,17 @@ fn registration_delay(store: &Store, stored_state: &State, config: &Config) -> R
         return Ok(Duration::ZERO);
     }
 
-    let (last_index, _) = store.latest_state();
-    let is_reverted =
-        discard_record_after(config, last_index).context("cannot check the lease record")?;
-    if is_reverted {
-        tracing::warn!("the log is older than the lease record; not resuming the session");
-        return Ok(DIAL_WAIT);
+    let file = lease_record_file(config);
+    match file.read().context("cannot read the lease record")? {
+        Some(record) if record.applied > store.last_index() => {
+            tracing::warn!("the log is older than the lease record; not resuming the session");
+            file.write(None).context("cannot delete the lease record")?;
+            Ok(DIAL_WAIT)
+        }
+        Some(_) => Ok(Duration::ZERO),
+        None if restart::is_restarted_in_place() => Ok(Duration::ZERO),
+        None => Ok(DIAL_WAIT),
     }
-
-    if restart::is_restarted_in_place() || has_lease_record(config) {
-        return Ok(Duration::ZERO);
-    }
-    Ok(DIAL_WAIT)
 }
 
 /// Starts gossip, and publishes this node's version and configuration.
