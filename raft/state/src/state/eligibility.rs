@@ -41,13 +41,7 @@ impl State {
                 node: self.session_owner(sid),
             });
         }
-        if let Some(member) = self.members.get(&session.node)
-            && member.drained
-        {
-            return Err(CommandError::Drained {
-                node: member.name.clone(),
-            });
-        }
+        self.check_not_drained(session.node)?;
         if self.must_withdraw(group, sid) {
             return Err(CommandError::Yielding {
                 node: self.session_owner(sid),
@@ -55,6 +49,15 @@ impl State {
         }
 
         Ok(candidate)
+    }
+
+    fn check_not_drained(&self, node: NodeId) -> Result<()> {
+        match self.members.get(&node) {
+            Some(member) if member.drained => Err(CommandError::Drained {
+                node: member.name.clone(),
+            }),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Whether `sid` must leave the anycast group `group` to the other directors. False for any
@@ -123,11 +126,7 @@ impl State {
     pub(super) fn check_pin(&self, name: &GroupName, node: NodeId) -> Result<()> {
         let member = self.members.get(&node).ok_or(CommandError::UnknownMember)?;
         // A drained node that has just released the group is not a candidate again yet.
-        if member.drained {
-            return Err(CommandError::Drained {
-                node: member.name.clone(),
-            });
-        }
+        self.check_not_drained(node)?;
 
         let Some(sid) = self.candidate_on(name, node) else {
             return Err(CommandError::NotCandidate {
