@@ -13,7 +13,6 @@ use crate::pki::identity::{
     IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key,
 };
 use crate::pki::tls::{self, TlsError};
-use crate::transport::classify::{Validity, is_alert};
 use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::transport::probe::{probe, unspecified_for};
 use crate::transport::quic::{self, describe};
@@ -24,7 +23,6 @@ use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_state::command::{NodeId, Role};
 use quinn::{Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, VarInt};
-use rustls::AlertDescription;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
@@ -497,20 +495,18 @@ async fn connect(
         Ok(Err(error)) => error,
     };
 
-    // See `tls::join_client` for the meaning of these alerts.
-    if let ConnectionError::TransportError(rejection) = &error {
-        let is_other_cluster = is_alert(rejection.code, AlertDescription::UnknownCA);
-        if is_other_cluster || is_alert(rejection.code, AlertDescription::BadCertificate) {
-            return Err(JoinError::WrongKey {
-                address,
-                is_other_cluster,
-            });
-        }
+    // `tls::join_client` rejects a key that is not in the token with the alerts of these causes.
+    let cause = FailureCause::of_connection(&error);
+    if matches!(
+        cause,
+        FailureCause::OtherMember | FailureCause::OtherCluster
+    ) {
+        return Err(JoinError::WrongKey {
+            address,
+            is_other_cluster: cause == FailureCause::OtherCluster,
+        });
     }
-    Err(unreachable(FailureCause::of_connection(
-        &error,
-        Validity::Valid,
-    )))
+    Err(unreachable(cause))
 }
 
 /// Listens for the director's probes on each mesh address, and on each lease address if requested.

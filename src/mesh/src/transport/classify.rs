@@ -6,12 +6,11 @@ use super::quic::{STOP_REASON, describe};
 use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 
-/// In these functions, `own` is the state of this node's certificate by its own clock.
 impl FailureCause {
     /// Classifies a failure of the membership handshake.
-    pub(super) fn of_handshake(error: &HandshakeError, own: Validity) -> Self {
+    pub(super) fn of_handshake(error: &HandshakeError) -> Self {
         match error {
-            HandshakeError::Connection(error) => Self::of_connection(error, own),
+            HandshakeError::Connection(error) => Self::of_connection(error),
             HandshakeError::Malformed(_) => Self::OtherVersion(error.to_string()),
             HandshakeError::Refused(reason) | HandshakeError::RefusedByPeer(reason) => {
                 if matches!(reason, HandshakeRefusal::FormatMismatch { .. }) {
@@ -25,7 +24,7 @@ impl FailureCause {
     }
 
     /// Classifies the end of a QUIC connection or of its TLS handshake.
-    pub(crate) fn of_connection(error: &ConnectionError, own: Validity) -> Self {
+    pub(crate) fn of_connection(error: &ConnectionError) -> Self {
         let cause = match error {
             ConnectionError::TimedOut => Some(Self::TimedOut),
             ConnectionError::VersionMismatch => Some(Self::OtherVersion(error.to_string())),
@@ -36,7 +35,7 @@ impl FailureCause {
             {
                 Some(Self::PortClosed)
             }
-            ConnectionError::ConnectionClosed(close) => Self::of_peer_alert(close.error_code, own),
+            ConnectionError::ConnectionClosed(close) => Self::of_peer_alert(close.error_code),
             ConnectionError::ApplicationClosed(close) => {
                 (close.reason == STOP_REASON).then_some(Self::PortClosed)
             }
@@ -59,27 +58,25 @@ impl FailureCause {
     }
 
     /// Interprets a TLS alert from the server.
-    fn of_peer_alert(code: TransportErrorCode, own: Validity) -> Option<Self> {
+    fn of_peer_alert(code: TransportErrorCode) -> Option<Self> {
         if is_alert(code, AlertDescription::CertificateExpired) {
-            return Some(match own {
-                Validity::Valid => Self::PeerClockAhead,
-                Validity::Expired => Self::OwnCertificateExpired,
-            });
+            return Some(Self::PeerClockAhead);
         }
         is_alert(code, AlertDescription::NoApplicationProtocol)
             .then(|| Self::OtherVersion("it supports none of this node's protocols".to_owned()))
     }
-}
 
-/// Whether a certificate has expired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Validity {
-    Valid,
-    Expired,
+    /// Replaces `PeerClockAhead` if the rejected certificate has expired by the local clock too.
+    pub(super) fn check_own_expiry(self, has_expired: impl FnOnce() -> bool) -> Self {
+        if self == Self::PeerClockAhead && has_expired() {
+            return Self::OwnCertificateExpired;
+        }
+        self
+    }
 }
 
 /// Whether `code` carries the TLS `alert` (RFC 9001 section 4.8).
-pub(crate) fn is_alert(code: TransportErrorCode, alert: AlertDescription) -> bool {
+fn is_alert(code: TransportErrorCode, alert: AlertDescription) -> bool {
     code == TransportErrorCode::crypto(alert.into())
 }
 
@@ -90,11 +87,23 @@ mod tests {
     #[test]
     fn own_certificate_separates_an_expiry_from_a_wrong_clock() {
         let expired = TransportErrorCode::crypto(AlertDescription::CertificateExpired.into());
-        let cause = |own| FailureCause::of_peer_alert(expired, own).unwrap();
-        assert_eq!(cause(Validity::Valid), FailureCause::PeerClockAhead);
-        assert_eq!(
-            cause(Validity::Expired),
-            FailureCause::OwnCertificateExpired
-        );
+        let rejection = FailureCause::of_peer_alert(expired).unwrap();
+
+        let cause = |has_expired| rejection.clone().check_own_expiry(|| has_expired);
+        assert_eq!(cause(false), FailureCause::PeerClockAhead);
+        assert_eq!(cause(true), FailureCause::OwnCertificateExpired);
+    }
+
+    #[test]
+    fn unknown_protocol_is_reported_as_another_version() {
+        let alert = TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
+        let no_protocol = FailureCause::of_peer_alert(alert).unwrap();
+        let other_quic = FailureCause::of_connection(&ConnectionError::VersionMismatch);
+
+        for cause in [no_protocol, other_quic] {
+            let message = cause.to_string();
+            assert!(message.contains("another version of hamesh"), "{message}");
+            assert_eq!(cause.advice(None), "Install the same version on both nodes");
+        }
     }
 }

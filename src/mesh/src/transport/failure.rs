@@ -15,11 +15,19 @@ pub struct ConnectFailure {
     pub cause: FailureCause,
 }
 
+impl ConnectFailure {
+    /// The next step for the operator.
+    pub fn advice(&self) -> String {
+        // An unresolved host name does not parse, but its advice needs no port.
+        self.cause.advice(self.address.parse().ok())
+    }
+}
+
 /// The reason for a [`ConnectFailure`]. In the messages, "it" is the other node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum FailureCause {
-    /// No probe has found the reason yet.
+    /// The attempt to connect timed out, and no probe has found the reason yet.
     #[error("timed out")]
     TimedOut,
 

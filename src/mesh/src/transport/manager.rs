@@ -10,7 +10,6 @@
 //! A *clone* is a second process with a member's key, for example from a copied disk. An *alias* is
 //! the one address under which QUIC knows a member with several links; see [`PathTable`].
 
-use super::classify::Validity;
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 use super::failure::{ConnectFailure, FailureCause};
 use super::handshake::{
@@ -62,12 +61,11 @@ impl ConnectError {
         matches!(self, Self::Handshake(HandshakeError::RefusedByPeer(_)))
     }
 
-    /// `own` is the state of this node's certificate by its own clock.
-    fn cause(&self, own: Validity) -> FailureCause {
+    fn cause(&self) -> FailureCause {
         match self {
             Self::Timeout(_) => FailureCause::TimedOut,
-            Self::Connection(error) => FailureCause::of_connection(error, own),
-            Self::Handshake(error) => FailureCause::of_handshake(error, own),
+            Self::Connection(error) => FailureCause::of_connection(error),
+            Self::Handshake(error) => FailureCause::of_handshake(error),
             Self::Tls(_) | Self::Connect(_) => FailureCause::Other(self.to_string()),
         }
     }
@@ -534,7 +532,11 @@ impl ConnectionManager {
         });
     }
 
-    fn set_last_error(&self, node: NodeId, error: ConnectFailure) {
+    fn set_last_error(&self, node: NodeId, mut error: ConnectFailure) {
+        error.cause = error
+            .cause
+            .check_own_expiry(|| self.has_certificate_expired());
+
         self.connectivity.send_if_modified(|connectivity| {
             let Some(entry) = connectivity.get_mut(&node) else {
                 return false;
@@ -613,10 +615,10 @@ impl ConnectionManager {
                         return;
                     };
                     backoff.reset();
-                    FailureCause::of_connection(&reason, self.own_validity())
+                    FailureCause::of_connection(&reason)
                 }
                 Ok(Err(ConnectError::Connect(quinn::ConnectError::EndpointStopping))) => return,
-                Ok(Err(error)) => error.cause(self.own_validity()),
+                Ok(Err(error)) => error.cause(),
                 Err(_) => FailureCause::TimedOut,
             };
             self.set_last_error(node, self.describe_failure(&peer, alias, cause));
@@ -653,11 +655,8 @@ impl ConnectionManager {
     }
 
     /// Whether this node's certificate has expired by its own clock.
-    fn own_validity(&self) -> Validity {
-        match expires_at(&self.identity.credentials().certificate) {
-            Ok(expiry) if expiry < wall_now() => Validity::Expired,
-            Ok(_) | Err(_) => Validity::Valid,
-        }
+    fn has_certificate_expired(&self) -> bool {
+        expires_at(&self.identity.credentials().certificate).is_ok_and(|expiry| expiry < wall_now())
     }
 
     /// Probes one member while it does not respond, and publishes the reason as its last error.
@@ -869,7 +868,7 @@ impl ConnectionManager {
         {
             let failure = ConnectFailure {
                 address: self.network_address(source).to_string(),
-                cause: FailureCause::of_handshake(error, self.own_validity()),
+                cause: FailureCause::of_handshake(error),
             };
             self.set_last_error(certificate.node, failure);
         }

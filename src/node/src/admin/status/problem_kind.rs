@@ -638,10 +638,9 @@ impl ProblemKind {
             Self::CutOff(LocalFault::ClockAhead(_)) => {
                 "Correct its clock, for example with `timedatectl set-ntp true`"
             }
-            Self::CutOff(LocalFault::Connections(failure)) => &format!(
-                "{}. The other nodes may be serving",
-                failure.cause.advice(failure.address.parse().ok())
-            ),
+            Self::CutOff(LocalFault::Connections(failure)) => {
+                &format!("{}. The other nodes may be serving", failure.advice())
+            }
             Self::NoQuorum { unreachable, .. } => &format!(
                 "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on \
                  one director",
@@ -653,7 +652,7 @@ impl ProblemKind {
             ),
             Self::NodeUnreachable { failure, .. } | Self::Unreachable { failure, .. } => {
                 &match failure {
-                    Some(failure) => failure.cause.advice(failure.address.parse().ok()),
+                    Some(failure) => failure.advice(),
                     None => FailureCause::TimedOut.advice(None),
                 }
             }
@@ -759,7 +758,8 @@ impl ProblemKind {
         }
     }
 
-    /// Whether the problem never occurs without another one that states its cause.
+    /// Whether the problem never occurs without another one that states its cause. For the other
+    /// kinds, that depends on the problems of all nodes; see `diagnosis::causes`.
     fn is_consequence(&self) -> bool {
         matches!(
             self,
