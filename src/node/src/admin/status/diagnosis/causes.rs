@@ -30,6 +30,7 @@ const EXPLAINS: [(&str, &str); 5] = [
 pub fn arrange(snapshot: &Snapshot, local: &str, problems: &mut Vec<Problem>) {
     merge_unreachable(snapshot, local, problems);
     mark_other_ends(local, problems);
+    mark_repeated_tie_breaker(local, problems);
     mark_known_consequences(problems);
     mark_symptoms_of_lost_members(snapshot, problems);
     if let Some(fault) = find_local_fault(snapshot) {
@@ -46,7 +47,7 @@ pub fn arrange(snapshot: &Snapshot, local: &str, problems: &mut Vec<Problem>) {
     });
 }
 
-/// The sort key of a problem. The most urgent problem has the lowest.
+/// The sort key of a problem: causes before consequences, faults before notices, local ones first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Urgency {
     is_consequence: bool,
@@ -113,6 +114,22 @@ fn mark_other_ends(local: &str, problems: &mut [Problem]) {
     }
 }
 
+/// Both directors report a tie-breaker that has failed. Keeps the local report.
+fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
+    let is_local = |problem: &Problem| problem.node.as_deref() == Some(local);
+    let reports: Vec<_> = problems
+        .iter_mut()
+        .filter(|problem| problem.code == TIE_BREAKER_SILENT)
+        .collect();
+    if !reports.iter().any(|report| is_local(report)) {
+        return;
+    }
+
+    for report in reports {
+        report.consequence |= !is_local(report);
+    }
+}
+
 /// Applies [`EXPLAINS`].
 fn mark_known_consequences(problems: &mut [Problem]) {
     for (cause, consequence) in EXPLAINS {
@@ -159,7 +176,7 @@ fn mark_symptoms_of_local_fault(fault: &LocalFault, problems: &mut [Problem]) {
         let is_symptom = match problem.code.as_str() {
             Problem::NODE_UNREACHABLE | WAITING_FOR_PEER => is_stated || is_link_down,
             TIE_BREAKER_SILENT => is_link_down,
-            INTERFACE_DOWN => is_stated,
+            INTERFACE_DOWN => is_stated && is_link_down,
             CA_EXPIRING => matches!(fault, LocalFault::ClockAhead(_)),
             _ => false,
         };

@@ -194,7 +194,9 @@ fn check_standbys(
     }
 }
 
-/// Whether each director that cannot take over has a problem of its own that states the reason.
+/// Whether the nodes' own problems explain why a VIP lacks a holder or a standby.
+///
+/// They do if every director besides the holder is unreachable, drained, in FAULT or the like.
 fn is_explained_by_nodes(ranking: &[RankedMember<'_>]) -> bool {
     let mut has_problem = false;
     for member in ranking {

@@ -252,8 +252,21 @@ fn local_cause_comes_first_and_lack_of_standbys_follows_from_drains() {
     assert!(causes[0].starts_with("lb1: "), "{causes:?}");
 }
 
-/// The lines of `hamesh status` on a node whose connections all fail with `cause`.
-fn causes_when_cut_off(cause: &FailureCause) -> Vec<String> {
+#[test]
+fn tie_breaker_that_is_silent_for_both_directors_is_one_problem() {
+    let snapshot = TestCluster::with_holder(LB2).snapshot();
+    let silent = |node| (node, ProblemKind::TieBreakerSilent([10, 0, 0, 1].into()));
+
+    let causes = listed_causes(&snapshot, vec![silent("lb1"), silent("lb2")]);
+    assert_eq!(causes.len(), 1, "{causes:?}");
+    assert!(causes[0].starts_with("lb1: the tie-breaker"));
+
+    let causes = listed_causes(&snapshot, vec![silent("lb2")]);
+    assert!(causes[0].starts_with("lb2: the tie-breaker"));
+}
+
+/// The snapshot of a node whose connections all fail with `cause`.
+fn cut_off(cause: &FailureCause) -> Snapshot {
     let mut cluster = TestCluster::with_holder(LB2);
     cluster.disconnect(LB2);
     cluster.disconnect(LB3);
@@ -269,7 +282,17 @@ fn causes_when_cut_off(cause: &FailureCause) -> Vec<String> {
         };
         snapshot.connectivity.insert(peer, failed);
     }
-    listed_causes(&snapshot, Vec::new())
+    snapshot
+}
+
+#[test]
+fn local_firewall_does_not_hide_an_interface_that_is_down() {
+    let snapshot = cut_off(&FailureCause::BlockedLocally);
+    let down = ProblemKind::SecondaryInterfaceDown("eth2".to_owned());
+
+    let causes = listed_causes(&snapshot, vec![("lb1", down)]);
+    assert_eq!(causes.len(), 2, "{causes:?}");
+    assert!(causes[1].contains("eth2"), "{causes:?}");
 }
 
 #[test]
@@ -280,13 +303,13 @@ fn fault_of_the_local_node_is_one_problem_and_needs_no_recovery() {
         (FailureCause::SmallMtu { required: 1228 }, "MTU"),
         (FailureCause::PeerCertificateExpired, "Correct its clock"),
     ] {
-        let causes = causes_when_cut_off(&cause);
+        let causes = listed_causes(&cut_off(&cause), Vec::new());
         assert_eq!(causes.len(), 1, "{causes:?}");
         assert!(causes[0].starts_with("lb1: ") && causes[0].contains(phrase));
         assert!(!causes[0].contains("recover"), "{causes:?}");
     }
 
-    let stopped = causes_when_cut_off(&FailureCause::PortClosed);
+    let stopped = listed_causes(&cut_off(&FailureCause::PortClosed), Vec::new());
     assert_eq!(stopped.len(), 3, "{stopped:?}");
 }
 
