@@ -313,7 +313,7 @@ fn vip_table(vips: &[&VipStatus], quorum: bool) -> String {
             vip.health.to_string(),
             holder_cell(vip, quorum),
             standby_cell(vip, &vip.standbys),
-            next_failure_cell(vip),
+            next_failure_cell(vip, quorum),
         ];
         (vip_style(vip), cells)
     });
@@ -432,9 +432,9 @@ fn standby_cell(vip: &VipStatus, standbys: &[String]) -> String {
     }
 }
 
-/// The NEXT FAILURE cell. It is empty for a VIP that is down already, or served by another router.
-fn next_failure_cell(vip: &VipStatus) -> String {
-    if vip.health == Health::Critical || vip.holders().is_empty() {
+/// The NEXT FAILURE cell. It is `-` without a quorum or a holder, and if the VIP is critical.
+fn next_failure_cell(vip: &VipStatus, quorum: bool) -> String {
+    if !quorum || vip.health == Health::Critical || vip.holders().is_empty() {
         return "-".to_owned();
     }
 

@@ -584,11 +584,7 @@ impl<'a> StatusBuilder<'a> {
                 None => Vec::new(),
             },
             candidates,
-            health: if snapshot.quorum {
-                Health::of(self.problems_of(name))
-            } else {
-                Health::Critical
-            },
+            health: self.vip_health(name),
             standbys: snapshot.node_names(&standbys),
             single_points_of_failure: snapshot.node_names(&single_points),
             faults: self.faults(name),
@@ -596,6 +592,17 @@ impl<'a> StatusBuilder<'a> {
                 .iter()
                 .filter_map(|group| self.last_change(group, state.holder(group)))
                 .max(),
+        }
+    }
+
+    fn vip_health(&self, vip: &str) -> Health {
+        let health = Health::of(self.problems_of(vip));
+        if self.snapshot.quorum {
+            health
+        } else if self.snapshot.is_peer_serving() {
+            health.max(Health::Degraded)
+        } else {
+            Health::Critical
         }
     }
 

@@ -147,6 +147,13 @@ impl Snapshot {
         self.power.is_waiting() || self.failover.tie_breaker.is_some_and(lacks_mandate)
     }
 
+    /// Whether the other director of a pair serves alone, as this node observes on the LAN.
+    pub(super) fn is_peer_serving(&self) -> bool {
+        let tie_breaker = self.failover.tie_breaker;
+        self.waits_for_peer()
+            && tie_breaker.is_some_and(|status| status.is_answering && status.is_peer_active)
+    }
+
     /// The mechanism that keeps two nodes from serving one VIP.
     pub(super) fn guarantee(&self) -> Guarantee {
         if self.state.active_tie_breaker().is_some() {
