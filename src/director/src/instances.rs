@@ -601,8 +601,8 @@ impl Instances {
         }
     }
 
-    /// Sends the pending notifications of a group that is in FAULT. If its routers were already in
-    /// FAULT, no state change triggers them.
+    /// Notifies FAULT for a group that has no available instance. A router is already in FAULT
+    /// while a tracker has no result, so a first result that fails causes no state change.
     fn notify_lasting_fault(&mut self, cx: &mut Context, group: &str) {
         if self.in_group(group).any(Instance::is_available) {
             return;
