@@ -8,7 +8,7 @@ use chrono::{
 };
 use hamesh_config::parse_duration;
 use hamesh_node::admin::api::routes::EventList;
-use hamesh_node::cluster::history::Event;
+use hamesh_node::cluster::history::{Event, sort_by_time};
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -42,7 +42,7 @@ impl EventsArgs {
         let client = self.daemon.client()?;
         let EventList { mut events } = client.get(&format!("/v1/events?{}", self.query(0)))?;
         let last_sequence = events.last().map_or(0, |event| event.sequence);
-        events.sort_by_key(|event| event.time);
+        sort_by_time(&mut events, Utc::now());
 
         if let Err(error) = self.print_all(&events) {
             return ignore_closed_pipe(error);

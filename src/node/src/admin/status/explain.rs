@@ -3,7 +3,7 @@
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use crate::admin::status::report::{Health, VipStatus};
-use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause};
+use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause, sort_by_time};
 use crate::host::resources::ResourceStatus;
 use chrono::{DateTime, Utc};
 use hamesh_config::VipMode;
@@ -102,7 +102,7 @@ pub(super) fn explain(
         vip: Some(vip.name.clone()),
         ..EventFilter::default()
     });
-    events.sort_by_key(|event| event.time);
+    sort_by_time(&mut events, Utc::now());
 
     let successor = if snapshot.quorum {
         vip.standbys.first().cloned()

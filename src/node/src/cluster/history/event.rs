@@ -1,14 +1,17 @@
 //! The entries of the history. Their JSON field names are a stable interface.
 
-use chrono::{DateTime, SubsecRound, Utc};
+use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
 use derive_more::Display;
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, split_anycast_group};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use utoipa::ToSchema;
 
 /// The maximum length of a subject or message, in characters. Longer texts are cut.
 const MAX_TEXT_LENGTH: usize = 1000;
+/// An event that is further in the future than this was recorded under a wrong clock.
+const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
 /// The times of events are truncated to milliseconds.
 const SUBSECOND_DIGITS: u16 = 3;
 /// The event code for a holder that stopped serving while the replicated state could not change.
@@ -352,9 +355,40 @@ impl EventFilter {
     }
 }
 
+/// Sorts `events`, which are in the order of their arrival, from the oldest to the newest.
+///
+/// An event that lies far ahead of `now` stays behind the one that arrived before it. By its own
+/// time, it would hide the latest events for as long as the clock was wrong.
+pub fn sort_by_time(events: &mut Vec<Arc<Event>>, now: DateTime<Utc>) {
+    let mut time = DateTime::<Utc>::MIN_UTC;
+    let mut timed = Vec::new();
+    for event in events.drain(..) {
+        if event.time <= now + MAX_CLOCK_SKEW {
+            time = event.time;
+        }
+        timed.push((time, event));
+    }
+
+    timed.sort_by_key(|(time, _)| *time);
+    events.extend(timed.into_iter().map(|(_, event)| event));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn event_from_the_future_keeps_its_place_of_arrival() {
+        let now = Utc::now();
+        let event = |minutes: i64| {
+            let event = NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "");
+            Arc::new(event.at(now + TimeDelta::minutes(minutes)).0)
+        };
+        let mut events = [-5, -9, 600, -2].map(event).to_vec();
+
+        sort_by_time(&mut events, now);
+        assert_eq!(events, [-9, 600, -5, -2].map(event));
+    }
 
     #[test]
     fn text_becomes_one_bounded_line() {

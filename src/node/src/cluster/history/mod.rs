@@ -26,7 +26,9 @@ mod replication;
 mod task;
 mod transfers;
 
-pub use event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer, TransferCause};
+pub use event::{
+    Event, EventFilter, EventKind, NewEvent, Severity, Transfer, TransferCause, sort_by_time,
+};
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
 pub use problem::{Problem, summarize_names};

@@ -1,6 +1,6 @@
 // The event history.
 
-import { buildUrl } from "./api.js";
+import { buildUrl, nodeTime } from "./api.js";
 import { h } from "./dom.js";
 import { formatCount, formatNumber } from "./format.js";
 import { setQuery } from "./route.js";
@@ -66,9 +66,18 @@ export const eventsPage = {
   },
 };
 
-/** The API lists events in the order of their arrival at the node. */
+/** An event that is further in the future than this was recorded under a wrong clock. */
+const MAX_CLOCK_SKEW_MS = 60_000;
+
+/** The API lists events in the order of their arrival at the node. One from the future keeps that place. */
 export function newestFirst(events) {
-  const timed = events.map((event) => [Date.parse(event.time), event]);
+  const limit = nodeTime() + MAX_CLOCK_SKEW_MS;
+  const timed = [];
+  let time = 0;
+  for (const event of events) {
+    if (Date.parse(event.time) <= limit) time = Date.parse(event.time);
+    timed.push([time, event]);
+  }
   return timed.sort(([timeA, a], [timeB, b]) => timeB - timeA || b.sequence - a.sequence).map(([, event]) => event);
 }
 
