@@ -28,7 +28,7 @@ export const overviewPage = {
         "vips",
         "VIPs",
         linkToRest("vips", vips, "VIP"),
-        vipTable(sortVips(vips).slice(0, PREVIEW_ROWS), status),
+        vipTable(sortVips(vips, status).slice(0, PREVIEW_ROWS), status),
         tieBreakerNote(status.cluster),
       ),
       problemSection(causes(status.problems), query),
@@ -58,11 +58,12 @@ function verdict({ status, isStale }) {
 }
 
 /** Covers all VIPs, also those for which the table has no room. */
-function summarizeVips({ node, health, cluster, vips }) {
+function summarizeVips(status) {
+  const { node, health, cluster, vips } = status;
   if (vips.length === 0) return "No VIP is configured.";
   if (!cluster.quorum) return `${node} cannot determine who serves the VIPs.`;
 
-  const down = vips.filter((vip) => !isServed(vip));
+  const down = vips.filter((vip) => !isServed(vip, status));
   const exposed = vips.filter(isExposed);
   const present = down.length > 0 ? stateOf(down, vips, "down") : stateOf(vips, vips, "served");
   if (health === "critical" && down.length === 0) return `${present}, but there is a critical problem.`;

@@ -19,8 +19,9 @@ export function isRedundant(vip) {
   return holders(vip).length > 1 || vip.standbys.length > 0;
 }
 
-/** Whether a node of the cluster, or a router outside it, serves `vip`. */
-export function isServed(vip) {
+/** Whether a node of the cluster, or a router outside it, serves `vip`. A holder that cannot renew its lease does not. */
+export function isServed(vip, { problems }) {
+  if (problems.some(({ code, vips }) => code === "no_holder" && vips.includes(vip.name))) return false;
   return holders(vip).length > 0 || vip.external_master !== null;
 }
 

@@ -57,7 +57,7 @@ export const vipsPage = {
         ["problems", "With problems"],
       ]),
     ];
-    const vips = sortVips(status.vips.filter(isMatch));
+    const vips = sortVips(status.vips.filter(isMatch), status);
     const title = `${formatNumber(vips.length)} of ${formatNumber(status.vips.length)}`;
     return [
       pageTitle("VIPs"),
@@ -115,8 +115,9 @@ export const vipPage = {
 };
 
 /** VIPs that are down come first, then the others by health. Within each, those at risk come first. */
-export function sortVips(vips) {
-  const urgentFirst = [...vips].sort((a, b) => isServed(a) - isServed(b) || isExposed(b) - isExposed(a));
+export function sortVips(vips, status) {
+  const down = new Set(vips.filter((vip) => !isServed(vip, status)));
+  const urgentFirst = [...vips].sort((a, b) => down.has(b) - down.has(a) || isExposed(b) - isExposed(a));
   return worstFirst(urgentFirst, (vip) => HEALTH[vip.health].tone);
 }
 
@@ -142,7 +143,7 @@ export function vipTable(vips, status) {
 }
 
 function healthBadge(vip, status) {
-  if (status.cluster.quorum && !isServed(vip)) return badge({ tone: "critical", label: "Down" });
+  if (status.cluster.quorum && !isServed(vip, status)) return badge({ tone: "critical", label: "Down" });
   if (vip.health === "ok" && isExposed(vip)) return badge({ tone: "warning", label: "At risk" });
   return badge(HEALTH[vip.health]);
 }
@@ -151,12 +152,13 @@ function servedBy(vip, status) {
   const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
   if (!names) return [vip.external_master ? `${vip.external_master} (external)` : h("span.bad", "none"), pin];
-  return [status.cluster.quorum ? servingBadge(names) : [names, tag("last known")], pin];
+  if (!status.cluster.quorum) return [names, tag("last known"), pin];
+  return [isServed(vip, status) ? servingBadge(names) : [names, tag("not serving")], pin];
 }
 
 function nextFailure(vip, status) {
   if (!status.cluster.quorum) return "unknown";
-  if (holders(vip).length === 0) return "–";
+  if (holders(vip).length === 0 || !isServed(vip, status)) return "–";
   if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
 
   const text = `Outage if ${formatAlternatives(vip.single_points_of_failure)} fails`;
@@ -176,6 +178,7 @@ function explain(explanation, vip, status) {
     if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
     if (standing !== "holder") return badge(STANDINGS[standing]);
     if (!status.cluster.quorum) return badge({ tone: "unknown", label: "Last served" });
+    if (!isServed(vip, status)) return badge({ tone: "critical", label: "Not serving" });
     return servingBadge(isAnycast(vip) ? "Announces" : "Serves");
   };
   const row = ({ node, standing, priority, reason }) =>
