@@ -109,7 +109,7 @@ fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
     let mut findings = Vec::new();
     for warning in &config.warnings {
         findings.push(Finding::warning(
-            warning,
+            warning.summary(),
             "Edit the file, and run `hamesh reload`",
         ));
     }
