@@ -188,10 +188,7 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
     DataDir::new(&node.data_dir).request_bootstrap()?;
     Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
 
-    println!(
-        "created cluster {name}; this node is {}, its only voter",
-        node.name
-    );
+    println!("created cluster {name}; this node is {}", node.name);
     Ok(())
 }
 
@@ -336,9 +333,8 @@ fn explain_not_ready(
 
 /// Prints the location of each VIP, and the reasons why this node cannot hold one.
 pub fn print_ready(status: &Status) {
-    let voters = status.nodes.iter().filter(|node| node.voter).count();
     println!(
-        "{} is ready; nodes in the cluster: {}, voters: {voters}",
+        "{} is ready; nodes in the cluster: {}",
         status.node,
         status.nodes.len()
     );
