@@ -34,7 +34,7 @@ pub async fn check_node(
     let new = &*checked.config;
     let (outcomes, service_errors, in_use) = tokio::join!(
         test_trackers(old, new, &checked.scripts),
-        test_services(old, new),
+        test_services(old, new, state),
         find_address_users(old, new, state)
     );
 

@@ -20,6 +20,7 @@ use hamesh_kernel::link;
 use hamesh_kernel::socket::find_users;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
+use hamesh_state::pool::Pool;
 use hamesh_state::state::State;
 use nix::net::if_::if_nametoindex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -169,11 +170,14 @@ async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
 /// Tests the services that keep none of their running real servers with the same checks.
 ///
 /// Returns the services whose tested servers all fail, by name, each with its first failure.
-pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, String> {
+pub async fn test_services(old: &Config, new: &Config, state: &State) -> BTreeMap<String, String> {
     let changed: Vec<_> = new
         .services
         .iter()
-        .filter(|(name, service)| needs_test(old, new, name, service))
+        .filter(|(name, service)| {
+            let pool = state.pools.get(*name).map(Arc::as_ref);
+            needs_test(old, new, name, service, pool)
+        })
         .take(MAX_SERVICES)
         .collect();
 
@@ -194,7 +198,13 @@ pub async fn test_services(old: &Config, new: &Config) -> BTreeMap<String, Strin
 }
 
 /// Whether `service` would run on this node, and could be left without a real server.
-fn needs_test(old: &Config, new: &Config, name: &str, service: &ServiceConfig) -> bool {
+fn needs_test(
+    old: &Config,
+    new: &Config,
+    name: &str,
+    service: &ServiceConfig,
+    pool: Option<&Pool>,
+) -> bool {
     let is_local = service
         .vip
         .as_ref()
@@ -204,9 +214,12 @@ fn needs_test(old: &Config, new: &Config, name: &str, service: &ServiceConfig) -
         .get(name)
         .is_some_and(|running| has_common_server(running, service));
 
-    // With `min_up`, failed servers stay in the pool. The servers of a DNS name are not known here,
-    // and may be healthy even if all others fail.
-    is_local && !keeps_server && service.min_up == 0 && service.named_servers.is_empty()
+    // Servers from DNS or `service add` are not tested, and may be healthy even if all others fail.
+    let has_other_servers =
+        !service.named_servers.is_empty() || pool.is_some_and(|pool| pool.added().next().is_some());
+
+    // With `min_up`, failed servers stay in the pool.
+    is_local && !keeps_server && !has_other_servers && service.min_up == 0
 }
 
 /// Whether both versions of a service have a real server with the same address and checks.
@@ -385,18 +398,36 @@ async fn probe_source(lan: &Lan, target: IpAddr) -> Option<IpAddr> {
 mod tests {
     use super::*;
     use crate::testing::resolve_config;
+    use hamesh_state::pool::{Approval, ListedServer, ServerList, Source};
+
+    /// Whether a new service with a fixed server and one at `address` is tested.
+    fn is_tested(address: &str, pool: Option<&Pool>) -> bool {
+        let old = resolve_config("");
+        let new = resolve_config(&format!(
+            "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
+             check = {{ tcp = {{}} }}\n\
+             server = [{{ address = '10.0.5.1:80' }}, {{ address = '{address}' }}]"
+        ));
+        needs_test(&old, &new, "web", &new.services["web"], pool)
+    }
 
     #[test]
     fn service_with_a_dns_name_is_not_judged_by_its_other_servers() {
-        let old = resolve_config("");
-        for (address, expected) in [("10.0.5.2:80", true), ("app.example.com:80", false)] {
-            let new = resolve_config(&format!(
-                "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
-                 check = {{ tcp = {{}} }}\n\
-                 server = [{{ address = '10.0.5.1:80' }}, {{ address = '{address}' }}]"
-            ));
-            let is_tested = needs_test(&old, &new, "web", &new.services["web"]);
-            assert_eq!(is_tested, expected, "{address}");
-        }
+        assert!(is_tested("10.0.5.2:80", None));
+        assert!(!is_tested("app.example.com:80", None));
+    }
+
+    #[test]
+    fn service_with_an_added_server_is_not_judged_by_its_other_servers() {
+        let mut pool = Pool::default();
+        assert!(is_tested("10.0.5.2:80", Some(&pool)));
+
+        let server = ListedServer {
+            weight: None,
+            approval: Approval::default(),
+        };
+        let added = ServerList::from([("10.0.5.3:80".parse().unwrap(), server)]);
+        pool.lists.insert(Source::Operator, added);
+        assert!(!is_tested("10.0.5.2:80", Some(&pool)));
     }
 }
