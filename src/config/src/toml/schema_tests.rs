@@ -14,8 +14,12 @@ use std::sync::Arc;
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 
 /// The keys, by the end of their dotted names, that are read only beside another key.
-const PREREQUISITES: [(&str, &str); 8] = [
+const PREREQUISITES: [(&str, &str); 12] = [
     ("quorum_loss", "mode = 'anycast'"),
+    ("withdrawal_delay", "mode = 'routed'"),
+    ("authentication.window", "hmac_files = {}"),
+    ("track[0].down_delay", "process = 'name'"),
+    ("track[0].up_delay", "process = 'name'"),
     ("authentication.mode", "hmac_files = {}"),
     ("active_key", "hmac_files = {}"),
     ("track[0].weight", "file = 'file'"),
@@ -205,6 +209,42 @@ fn schemas_have_the_types_ranges_and_choices_of_the_reader() {
             let listed = choices.captures(&complaint);
             let accepted = listed.iter().flat_map(|list| list[1].split("\", \""));
             assert_eq!(accepted.collect::<BTreeSet<_>>(), place.choices(), "{name}");
+        }
+    }
+}
+
+#[test]
+fn schemas_require_a_duration_wherever_the_reader_does() {
+    let mut different = Vec::new();
+    for place in Place::all() {
+        if !place.schema["type"].to_string().contains("string") {
+            continue;
+        }
+
+        let complaint = place.read("'5 x'").map(|error| error.message);
+        let is_duration = complaint.is_some_and(|text| text.contains("is not a duration"));
+        let has_pattern = place.schema["allOf"][0]["$ref"] == "#/definitions/duration";
+        if has_pattern != is_duration {
+            different.push(place.name);
+        }
+    }
+
+    assert!(different.is_empty(), "{different:#?}");
+}
+
+#[test]
+fn pattern_of_durations_agrees_with_the_reader() {
+    for place in Place::all() {
+        let Some(pattern) = place.schema["pattern"].as_str() else {
+            continue;
+        };
+
+        let pattern = Regex::new(pattern).unwrap();
+        for text in [
+            "0", "200ms", "1.5s", "1h 30min", "2 days", "", "5", "5 x", "s", "-1s",
+        ] {
+            let is_valid = crate::parse_duration(text).is_ok();
+            assert_eq!(pattern.is_match(text), is_valid, "{}: {text}", place.name);
         }
     }
 }
