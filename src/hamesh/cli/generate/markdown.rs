@@ -1,9 +1,10 @@
 //! Converts the Markdown of the configuration reference to man(7) macros.
 //!
 //! It supports what those pages use: three levels of headings, paragraphs, flat bullet lists,
-//! tables, fenced code, code spans and inline links. Blank lines must separate the blocks.
+//! tables, fenced code, code spans and links.
 
 use clap_mangen::roff::{Inline, Roff, bold, line_break, roman};
+use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
 /// Appends `markdown`, which starts with a heading.
 pub fn append_markdown(roff: &mut Roff, markdown: &str) {
@@ -13,14 +14,10 @@ pub fn append_markdown(roff: &mut Roff, markdown: &str) {
         follows_heading: false,
     };
 
-    for (index, part) in markdown.split("```").enumerate() {
-        if index % 2 == 1 {
-            writer.write_code(part);
-            continue;
-        }
-
-        for block in part.split("\n\n") {
-            writer.write_block(block.trim());
+    let mut events = Parser::new_ext(markdown, Options::ENABLE_TABLES);
+    while let Some(event) = events.next() {
+        if let Event::Start(block) = event {
+            writer.write_block(&block, &mut events);
         }
     }
 
@@ -35,63 +32,63 @@ struct BlockWriter<'a> {
 }
 
 impl BlockWriter<'_> {
-    fn write_block(&mut self, block: &str) {
-        match block.split_once(' ') {
-            Some((marker @ ("#" | "##" | "###"), title)) => self.write_heading(marker.len(), title),
-            Some(("-", items)) => self.write_list(items),
-            Some(("|", _)) => self.write_table(block),
-            _ if block.is_empty() => {}
-            _ => {
+    /// Writes the `block` that has just started, and consumes its `events`.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the other blocks only contain these"
+    )]
+    fn write_block(&mut self, block: &Tag<'_>, events: &mut Parser<'_>) {
+        let end = block.to_end();
+        match block {
+            Tag::Heading { level, .. } => self.write_heading(*level, &read_text(events, end)),
+            Tag::CodeBlock(_) => self.write_code(&read_text(events, end)),
+            Tag::Table(columns) => self.write_table(columns.len(), &read_cells(events)),
+            Tag::Paragraph => {
                 self.start_paragraph();
-                self.roff.text(convert_inline(block));
+                self.roff.text(read_inlines(events, end));
             }
+            Tag::Item => {
+                self.follows_heading = false;
+                self.roff.control("IP", [r"\(bu", "2"]);
+                self.roff.text(read_inlines(events, end));
+            }
+            _ => {}
         }
     }
 
-    fn write_heading(&mut self, level: usize, title: &str) {
+    fn write_heading(&mut self, level: HeadingLevel, title: &str) {
         self.end_indentation();
 
-        let title = title.replace('`', "");
-        match level {
-            1 => self.roff.control("SH", [title.to_uppercase().as_str()]),
-            2 => self.roff.control("SS", [title.as_str()]),
-            _ => {
-                self.is_indented = true;
-                self.roff.control("PP", []).text([bold(title)]);
-                self.roff.control("RS", ["4"])
-            }
-        };
+        if level == HeadingLevel::H1 {
+            self.roff.control("SH", [title.to_uppercase().as_str()]);
+        } else if level == HeadingLevel::H2 {
+            self.roff.control("SS", [title]);
+        } else {
+            self.roff.control("PP", []).text([bold(title)]);
+            self.roff.control("RS", ["4"]);
+            self.is_indented = true;
+        }
         self.follows_heading = true;
     }
 
-    /// Writes a fenced block, whose first line is its language.
     fn write_code(&mut self, code: &str) {
         self.start_paragraph();
         self.roff.control("RS", ["4"]).control("nf", []);
-        for line in code.lines().skip(1) {
+        for line in code.lines() {
             self.roff.text([roman(line)]);
         }
         self.roff.control("fi", []).control("RE", []);
     }
 
-    fn write_list(&mut self, items: &str) {
-        self.follows_heading = false;
-        for item in items.split("\n- ") {
-            self.roff.control("IP", [r"\(bu", "2"]);
-            self.roff.text(convert_inline(item));
-        }
-    }
-
     /// Writes each row as a list of labelled cells, which fits a terminal of any width.
-    fn write_table(&mut self, table: &str) {
-        let mut rows = table.lines().map(|row| row.trim_matches('|').split('|'));
-        let labels = rows.next().into_iter().flatten();
-
-        // The second line only underlines the labels.
-        for row in rows.skip(1) {
+    fn write_table(&mut self, columns: usize, cells: &[Vec<Inline>]) {
+        let (labels, body) = cells.split_at(columns);
+        for row in body.chunks(columns) {
             let mut lines = Vec::new();
-            for (label, cell) in labels.clone().zip(row) {
-                lines.extend(convert_inline(&format!("{}: {cell}", label.trim())));
+            for (label, cell) in labels.iter().zip(row) {
+                lines.extend_from_slice(label);
+                lines.push(roman(": "));
+                lines.extend_from_slice(cell);
                 lines.push(line_break());
             }
             lines.pop();
@@ -116,41 +113,66 @@ impl BlockWriter<'_> {
     }
 }
 
-/// Joins the lines of `text`, and makes its code spans bold.
-fn convert_inline(text: &str) -> Vec<Inline> {
-    let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-
-    let mut inlines = Vec::new();
-    for (index, part) in line.split('`').enumerate() {
-        if index % 2 == 1 {
-            inlines.push(bold(part));
-        } else {
-            inlines.push(roman(replace_links(part).replace("**", "")));
+/// Consumes the events up to `end`, and returns their text without any markup.
+fn read_text(events: &mut Parser<'_>, end: TagEnd) -> String {
+    let mut text = String::new();
+    for event in events.take_while(|event| *event != Event::End(end)) {
+        if let Event::Text(part) | Event::Code(part) = event {
+            text.push_str(&part);
         }
     }
+    text
+}
 
+/// Consumes the events up to `end`, and returns them as one line with bold code spans.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a man page omits the other markup"
+)]
+fn read_inlines(events: &mut Parser<'_>, end: TagEnd) -> Vec<Inline> {
+    let mut inlines = Vec::new();
+    let mut linked_page = None;
+    for event in events.take_while(|event| *event != Event::End(end)) {
+        match event {
+            Event::Text(text) => inlines.push(roman(&*text)),
+            Event::Code(code) => inlines.push(bold(&*code)),
+            Event::SoftBreak => inlines.push(roman(" ")),
+            Event::Start(Tag::Link { dest_url, .. }) => linked_page = external_page(&dest_url),
+            Event::End(TagEnd::Link) => {
+                if let Some(page) = linked_page.take() {
+                    inlines.push(roman(format!(" ({page})")));
+                }
+            }
+            _ => {}
+        }
+    }
     inlines
 }
 
-/// Replaces links with their text. One that leaves the reference is followed by its page.
-fn replace_links(mut text: &str) -> String {
-    let mut plain = String::new();
-    while let Some((before, link)) = text.split_once("](")
-        && let Some((target, after)) = link.split_once(')')
+/// Consumes the events of a table, and returns its cells row by row, starting with the labels.
+fn read_cells(events: &mut Parser<'_>) -> Vec<Vec<Inline>> {
+    let mut cells = Vec::new();
+    while let Some(event) = events.next()
+        && event != Event::End(TagEnd::Table)
     {
-        plain.push_str(before);
-        let page = target.split('#').next().unwrap_or_default();
-        if page.starts_with("../") && page != "../configuration.md" {
-            // Only the pages of the reference are linked without their directory.
-            let page = page.trim_start_matches("../");
-            let directory = if page.contains('/') { "" } else { "reference/" };
-            plain.push_str(&format!(" ({directory}{page})"));
+        if event == Event::Start(Tag::TableCell) {
+            cells.push(read_inlines(events, TagEnd::TableCell));
         }
-        text = after;
+    }
+    cells
+}
+
+/// Returns the path in the manual for a link's `target`, unless the man pages include that page.
+fn external_page(target: &str) -> Option<String> {
+    let page = target.split('#').next()?;
+    if !page.starts_with("../") || page == "../configuration.md" {
+        return None;
     }
 
-    plain.push_str(text);
-    plain.replace('[', "")
+    // Only the pages of the reference are linked without their directory.
+    let page = page.trim_start_matches("../");
+    let directory = if page.contains('/') { "" } else { "reference/" };
+    Some(format!("{directory}{page}"))
 }
 
 #[cfg(test)]
