@@ -12,7 +12,6 @@ mod table;
 mod verdict;
 
 use crate::program::Program;
-use crate::report;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::value_parser;
 use hamesh_lab::workdir::{save_logs, with_fresh_dir};
@@ -64,7 +63,6 @@ pub fn run(options: &Options) -> Result<()> {
     }
 
     table::print(&rows);
-    println!("Measured on {}.", report::describe_conditions()?);
     if options.publish && !rows.is_empty() {
         table::publish(rows)?;
     }

@@ -107,16 +107,20 @@ fn raise_file_limit() -> Result<()> {
 }
 
 fn run_in_sandbox(run: impl FnOnce() -> Result<()>) -> Result<ExitCode> {
-    match sandbox::enter()? {
-        Some(code) => Ok(code),
-        None => run().map(|()| ExitCode::SUCCESS),
+    if let Some(code) = sandbox::enter()? {
+        return Ok(code);
     }
+
+    report::print_conditions()?;
+    run()?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn run_in_vm(name: &str, run: fn(&Path) -> Result<()>) -> Result<()> {
     if vm::is_guest() {
         with_fresh_dir(name, run)
     } else {
+        report::print_conditions()?;
         Vm::default().run_current_exe(&[name])
     }
 }

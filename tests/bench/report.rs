@@ -8,6 +8,7 @@ use comfy_table::{Table, presets};
 use hamesh_lab::host::local_output;
 use hamesh_lab::keepalived;
 use hamesh_lab::wait::TIMEOUT;
+use hamesh_model::digest::sha256;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -110,8 +111,14 @@ pub fn describe_runs<'a, T: 'a>(runs: impl Iterator<Item = (String, &'a Run<T>)>
     rows.iter().map(sentence).collect()
 }
 
+/// Prints the sentence that belongs below a table that is copied to the manual by hand.
+pub fn print_conditions() -> Result<()> {
+    println!("Measured on {}.", describe_conditions()?);
+    Ok(())
+}
+
 /// The date, the machine and the builds of this run, as a phrase.
-pub fn describe_conditions() -> Result<String> {
+fn describe_conditions() -> Result<String> {
     let cpu_info = read(Path::new("/proc/cpuinfo"))?;
     let model = cpu_info
         .lines()
@@ -128,7 +135,7 @@ pub fn describe_conditions() -> Result<String> {
         .nth(1)
         .context("keepalived printed no version")?;
     Ok(format!(
-        "{} with {} cores ({}), Linux {}, hamesh's `{}` profile and keepalived {}",
+        "{} with {} cores ({}), Linux {}, hamesh's `{}` build {} and keepalived {}",
         chrono::Utc::now().date_naive(),
         available_parallelism()?,
         model.unwrap_or(std::env::consts::ARCH),
@@ -138,8 +145,19 @@ pub fn describe_conditions() -> Result<String> {
         } else {
             directory.to_string_lossy()
         },
+        identify_build()?,
         version.trim_start_matches('v'),
     ))
+}
+
+/// The first eight digits of the SHA-256 of the measured binary.
+fn identify_build() -> Result<String> {
+    let binary = fs::read(HAMESH).with_context(|| format!("reading {HAMESH}"))?;
+    let digest = sha256(&binary);
+    Ok(digest[..4]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect())
 }
 
 fn manual_file(path: &str) -> PathBuf {
