@@ -47,7 +47,8 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
         &lb2.bash(&format!("{join} --pair tie-breaker"))?,
         &["10.0.0.1 is the tie-breaker"],
     )?;
-    let status = lb1.bash("hamesh status --wait=30s --check >/dev/null; hamesh status")?;
+    let status =
+        lb1.bash("hamesh status --wait=30s --check >/dev/null; hamesh status --verbose")?;
     ensure_contains(
         &status,
         &["guarantee: tie-breaker 10.0.0.1", "192.168.99.12:7112"],
