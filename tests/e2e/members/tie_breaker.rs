@@ -257,6 +257,10 @@ fn holder_keeps_vip_through_harmless_faults(pair: &mut Pair) -> Result<()> {
     );
     let mesh = pair.block_mesh();
     pair.wait_warning(LB2, "that node is active on the LAN")?;
+    wait_for("the standby to report a degraded VIP", || {
+        let status = pair.bed.cluster.status_text(LB2, &[])?;
+        ensure_contains(&status, &["DEGRADED", " degraded "])
+    })?;
     pair.bed
         .ensure_keeps_vip("lb1", start)
         .context("with blocked VRRP and a blocked mesh")?;
