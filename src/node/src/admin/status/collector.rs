@@ -6,7 +6,9 @@
 use super::diagnosis::{causes, cluster, local};
 use super::explain::{Explanation, explain};
 use super::host_check::HostFinding;
-use super::problem_kind::{NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, forwarding_problem};
+use super::problem_kind::{
+    NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, TakeoverObstacle, forwarding_problem,
+};
 use super::redundancy::Redundancy;
 use super::snapshot::{MeshStatus, Snapshot};
 use super::standing::{RankedMember, Standings};
@@ -599,7 +601,7 @@ impl<'a> StatusBuilder<'a> {
         let health = Health::of(self.problems_of(vip));
         if self.snapshot.quorum {
             health
-        } else if self.snapshot.is_peer_serving() {
+        } else if self.snapshot.takeover_obstacle() == Some(TakeoverObstacle::PeerActive) {
             health.max(Health::Degraded)
         } else {
             Health::Critical

@@ -414,7 +414,7 @@ pub enum LocalFault {
 }
 
 /// Why a director with a tie-breaker does not take over from its peer.
-#[derive(Clone, Copy, Debug, derive_more::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum TakeoverObstacle {
     #[display("the tie-breaker does not answer")]
     TieBreakerSilent,

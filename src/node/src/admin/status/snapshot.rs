@@ -1,5 +1,6 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
+use crate::admin::status::problem_kind::TakeoverObstacle;
 use crate::admin::status::report::Guarantee;
 use crate::cluster::facts::{LAGGING, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
@@ -147,11 +148,22 @@ impl Snapshot {
         self.power.is_waiting() || self.failover.tie_breaker.is_some_and(lacks_mandate)
     }
 
-    /// Whether the other director of a pair serves alone, as this node observes on the LAN.
-    pub(super) fn is_peer_serving(&self) -> bool {
-        let tie_breaker = self.failover.tie_breaker;
-        self.waits_for_peer()
-            && tie_breaker.is_some_and(|status| status.is_answering && status.is_peer_active)
+    /// Why this director of a pair with a tie-breaker does not take over from its peer.
+    ///
+    /// `None` if it does not wait for the peer, or if its damaged log is the reason.
+    pub(super) fn takeover_obstacle(&self) -> Option<TakeoverObstacle> {
+        let tie_breaker = self.failover.tie_breaker?;
+        if !self.waits_for_peer() || self.log_fault.is_some() {
+            return None;
+        }
+
+        Some(if !tie_breaker.is_answering {
+            TakeoverObstacle::TieBreakerSilent
+        } else if tie_breaker.is_peer_active {
+            TakeoverObstacle::PeerActive
+        } else {
+            TakeoverObstacle::NotReady
+        })
     }
 
     /// The mechanism that keeps two nodes from serving one VIP.

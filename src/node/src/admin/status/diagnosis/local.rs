@@ -1,6 +1,6 @@
 //! Finds the problems of the local node, which are also sent to its peers.
 
-use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
+use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::checks::pools::LookupErrors;
 use crate::checks::track::{TrackHandle, TrackState};
@@ -280,14 +280,7 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         problems.add(ProblemKind::TieBreakerSilent(address));
     }
 
-    if snapshot.waits_for_peer() && snapshot.log_fault.is_none() {
-        let cause = if !status.is_answering {
-            TakeoverObstacle::TieBreakerSilent
-        } else if status.is_peer_active {
-            TakeoverObstacle::PeerActive
-        } else {
-            TakeoverObstacle::NotReady
-        };
+    if let Some(cause) = snapshot.takeover_obstacle() {
         problems.add(ProblemKind::NoTakeover {
             peer: state.node_name(peer),
             cause,
