@@ -176,9 +176,11 @@ fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
         1,
         &["timed out after 1s: the cluster is critical", "7113"],
     )?;
+    wait_result(&lb1, "status --json", 1, &[r#""served": false"#])?;
     watched("hamesh: CRITICAL")?;
     drop(cut);
     ensure_result(&lb1, "status --wait=50s --check", 0, &["hamesh: OK"])?;
+    ensure_result(&lb1, "status --json", 0, &[r#""served": true"#])?;
 
     let cut = bed.topology.mesh.cut(&ports, &ports, FrameFilter::Any);
     wait_result(

@@ -17,6 +17,7 @@ pub fn anycast_trio<Status: DeserializeOwned>(nodes: &[&str]) -> Status {
     vip["holder"] = Value::Null;
     vip["standbys"] = json!([]);
     vip["announced_by"] = json!(nodes);
+    vip["served"] = json!(!nodes.is_empty());
     if nodes.contains(&"lb1") {
         vip["state"] = json!("MASTER");
     }
@@ -34,7 +35,7 @@ fn trio() -> Value {
     });
     let vip = json!({
         "name": "web", "state": "BACKUP", "holder": "lb2", "gate": "closed", "addresses": [],
-        "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
+        "served": true, "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
         "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
     });
 

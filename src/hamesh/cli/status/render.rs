@@ -415,6 +415,9 @@ fn holder_cell(vip: &VipStatus, quorum: bool) -> String {
     if !quorum {
         return format!("{holders} (last known)");
     }
+    if !vip.served {
+        return format!("{holders} (not serving)");
+    }
 
     match &vip.pinned {
         Some(pinned) if *pinned == holders => format!("{holders} (pinned)"),

@@ -544,6 +544,12 @@ impl<'a> StatusBuilder<'a> {
             VipMode::Anycast => (None, holders),
         };
 
+        let external_master = local.and_then(|local| local.vrrp.state.followed_master());
+        let has_server = !holder_ids.is_empty() || external_master.is_some();
+        let is_down = self
+            .problems_of(name)
+            .any(|problem| problem.code == NO_HOLDER);
+
         let standbys: Vec<_> = self
             .standings
             .rank(name)
@@ -567,7 +573,8 @@ impl<'a> StatusBuilder<'a> {
             }),
             holder,
             announced_by,
-            external_master: local.and_then(|local| local.vrrp.state.followed_master()),
+            external_master,
+            served: has_server && !is_down,
             pinned: group
                 .and_then(|group| group.pinned)
                 .map(|node| state.node_name(node)),

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodeTable } from "./nodes.js";
-import { holders, isExposed, isServed } from "./placement.js";
+import { holders, isExposed } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -28,7 +28,7 @@ export const overviewPage = {
         "vips",
         "VIPs",
         linkToRest("vips", vips, "VIP"),
-        vipTable(sortVips(vips, status).slice(0, PREVIEW_ROWS), status),
+        vipTable(sortVips(vips).slice(0, PREVIEW_ROWS), status),
         tieBreakerNote(status.cluster),
       ),
       problemSection(causes(status.problems), query),
@@ -63,7 +63,7 @@ function summarizeVips(status) {
   if (vips.length === 0) return "No VIP is configured.";
   if (!cluster.quorum) return `${node} cannot determine who serves the VIPs.`;
 
-  const down = vips.filter((vip) => !isServed(vip, status));
+  const down = vips.filter((vip) => !vip.served);
   const exposed = vips.filter(isExposed);
   const present = down.length > 0 ? stateOf(down, vips, "down") : stateOf(vips, vips, "served");
   if (health === "critical" && down.length === 0) return `${present}, but there is a critical problem.`;

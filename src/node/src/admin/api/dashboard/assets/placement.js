@@ -19,12 +19,6 @@ export function isRedundant(vip) {
   return holders(vip).length > 1 || vip.standbys.length > 0;
 }
 
-/** Whether a node of the cluster, or a router outside it, serves `vip`. A holder that cannot renew its lease does not. */
-export function isServed(vip, { problems }) {
-  if (problems.some(({ code, vips }) => code === "no_holder" && vips.includes(vip.name))) return false;
-  return holders(vip).length > 0 || vip.external_master !== null;
-}
-
 /** Whether the failure of one node can take `vip` down, by leaving it without a standby or without a quorum. */
 export function isExposed(vip) {
   return vip.single_points_of_failure.length > 0;

@@ -5,7 +5,7 @@ import { confirmMove, confirmUnpin } from "./commands.js";
 import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
 import { formatAlternatives, formatList, formatNumber } from "./format.js";
-import { holders, isAnycast, isExposed, isServed } from "./placement.js";
+import { holders, isAnycast, isExposed } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -57,7 +57,7 @@ export const vipsPage = {
         ["problems", "With problems"],
       ]),
     ];
-    const vips = sortVips(status.vips.filter(isMatch), status);
+    const vips = sortVips(status.vips.filter(isMatch));
     const title = `${formatNumber(vips.length)} of ${formatNumber(status.vips.length)}`;
     return [
       pageTitle("VIPs"),
@@ -115,9 +115,8 @@ export const vipPage = {
 };
 
 /** VIPs that are down come first, then the others by health. Within each, those at risk come first. */
-export function sortVips(vips, status) {
-  const down = new Set(vips.filter((vip) => !isServed(vip, status)));
-  const urgentFirst = [...vips].sort((a, b) => down.has(b) - down.has(a) || isExposed(b) - isExposed(a));
+export function sortVips(vips) {
+  const urgentFirst = [...vips].sort((a, b) => a.served - b.served || isExposed(b) - isExposed(a));
   return worstFirst(urgentFirst, (vip) => HEALTH[vip.health].tone);
 }
 
@@ -143,7 +142,7 @@ export function vipTable(vips, status) {
 }
 
 function healthBadge(vip, status) {
-  if (status.cluster.quorum && !isServed(vip, status)) return badge({ tone: "critical", label: "Down" });
+  if (status.cluster.quorum && !vip.served) return badge({ tone: "critical", label: "Down" });
   if (vip.health === "ok" && isExposed(vip)) return badge({ tone: "warning", label: "At risk" });
   return badge(HEALTH[vip.health]);
 }
@@ -153,12 +152,12 @@ function servedBy(vip, status) {
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
   if (!names) return [vip.external_master ? `${vip.external_master} (external)` : h("span.bad", "none"), pin];
   if (!status.cluster.quorum) return [names, tag("last known"), pin];
-  return [isServed(vip, status) ? servingBadge(names) : [names, tag("not serving")], pin];
+  return [vip.served ? servingBadge(names) : [names, tag("not serving")], pin];
 }
 
 function nextFailure(vip, status) {
   if (!status.cluster.quorum) return "unknown";
-  if (holders(vip).length === 0 || !isServed(vip, status)) return "–";
+  if (holders(vip).length === 0 || !vip.served) return "–";
   if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
 
   const text = `Outage if ${formatAlternatives(vip.single_points_of_failure)} fails`;
@@ -178,7 +177,7 @@ function explain(explanation, vip, status) {
     if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
     if (standing !== "holder") return badge(STANDINGS[standing]);
     if (!status.cluster.quorum) return badge({ tone: "unknown", label: "Last served" });
-    if (!isServed(vip, status)) return badge({ tone: "critical", label: "Not serving" });
+    if (!vip.served) return badge({ tone: "critical", label: "Not serving" });
     return servingBadge(isAnycast(vip) ? "Announces" : "Serves");
   };
   const row = ({ node, standing, priority, reason }) =>
