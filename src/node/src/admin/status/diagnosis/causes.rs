@@ -41,7 +41,7 @@ pub fn arrange(snapshot: &Snapshot, local: &str, problems: &mut Vec<Problem>) {
     problems.sort_by_key(|problem| Urgency {
         is_consequence: problem.consequence,
         is_notice: problem.severity == Severity::Info,
-        is_remote: problem.node.as_deref() != Some(local),
+        is_remote: is_remote(problem, local),
         severity: Reverse(problem.severity),
         node: problem.node.clone(),
     });
@@ -55,6 +55,11 @@ struct Urgency {
     is_remote: bool,
     severity: Reverse<Severity>,
     node: Option<String>,
+}
+
+/// Whether `problem` is one of the cluster, or of another node than `local`.
+fn is_remote(problem: &Problem, local: &str) -> bool {
+    problem.node.as_deref() != Some(local)
 }
 
 /// Replaces all reports about a member that this node cannot reach with one problem of that member.
@@ -92,10 +97,7 @@ fn mark_other_ends(local: &str, problems: &mut [Problem]) {
         .iter_mut()
         .filter(|problem| !problem.peers.is_empty())
         .collect();
-    reports.sort_by_key(|report| {
-        let is_remote = report.node.as_deref() != Some(local);
-        (Reverse(report.peers.len()), is_remote)
-    });
+    reports.sort_by_key(|report| (Reverse(report.peers.len()), is_remote(report, local)));
 
     // The code, the reporting node and the peer of each connection that is accounted for.
     let mut covered = BTreeSet::new();
@@ -114,19 +116,17 @@ fn mark_other_ends(local: &str, problems: &mut [Problem]) {
     }
 }
 
-/// Both directors report a tie-breaker that has failed. Keeps the local report.
+/// Marks the peer's report of a silent tie-breaker as a consequence if this node reports it too.
 fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
-    let is_local = |problem: &Problem| problem.node.as_deref() == Some(local);
-    let reports: Vec<_> = problems
-        .iter_mut()
-        .filter(|problem| problem.code == TIE_BREAKER_SILENT)
-        .collect();
-    if !reports.iter().any(|report| is_local(report)) {
+    let is_reported_here = problems
+        .iter()
+        .any(|problem| problem.code == TIE_BREAKER_SILENT && !is_remote(problem, local));
+    if !is_reported_here {
         return;
     }
 
-    for report in reports {
-        report.consequence |= !is_local(report);
+    for problem in problems {
+        problem.consequence |= problem.code == TIE_BREAKER_SILENT && is_remote(problem, local);
     }
 }
 
