@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 /// The maximum length of a subject or message, in characters. Longer texts are cut.
 const MAX_TEXT_LENGTH: usize = 1000;
 /// An event that is further in the future than this was recorded under a wrong clock.
-const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
+const MAX_FUTURE_OFFSET: TimeDelta = TimeDelta::minutes(1);
 /// The times of events are truncated to milliseconds.
 const SUBSECOND_DIGITS: u16 = 3;
 /// The event code for a holder that stopped serving while the replicated state could not change.
@@ -363,7 +363,7 @@ pub fn sort_by_time(events: &mut Vec<Arc<Event>>, now: DateTime<Utc>) {
     let mut time = DateTime::<Utc>::MIN_UTC;
     let mut timed = Vec::new();
     for event in events.drain(..) {
-        if event.time <= now + MAX_CLOCK_SKEW {
+        if event.time <= now + MAX_FUTURE_OFFSET {
             time = event.time;
         }
         timed.push((time, event));

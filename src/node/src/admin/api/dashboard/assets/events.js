@@ -67,18 +67,29 @@ export const eventsPage = {
 };
 
 /** An event that is further in the future than this was recorded under a wrong clock. */
-const MAX_CLOCK_SKEW_MS = 60_000;
+const MAX_FUTURE_OFFSET_MS = 60_000;
 
-/** The API lists events in the order of their arrival at the node. One from the future keeps that place. */
-export function newestFirst(events) {
-  const limit = nodeTime() + MAX_CLOCK_SKEW_MS;
+/**
+ * Returns `[time, event]` for `events`, which are in the order of their arrival, from the oldest to the newest.
+ * An event from the future gets the time of the one that arrived before it.
+ */
+export function inOrderOfTime(events) {
+  const limit = nodeTime() + MAX_FUTURE_OFFSET_MS;
+  const plausible = events.map((event) => Date.parse(event.time)).filter((time) => time <= limit);
+
   const timed = [];
-  let time = 0;
+  let time = Math.min(nodeTime(), ...plausible);
   for (const event of events) {
     if (Date.parse(event.time) <= limit) time = Date.parse(event.time);
     timed.push([time, event]);
   }
-  return timed.sort(([timeA, a], [timeB, b]) => timeB - timeA || b.sequence - a.sequence).map(([, event]) => event);
+  return timed.sort(([timeA, a], [timeB, b]) => timeA - timeB || a.sequence - b.sequence);
+}
+
+export function newestFirst(events) {
+  return inOrderOfTime(events)
+    .map(([, event]) => event)
+    .reverse();
 }
 
 export function eventTable(events) {

@@ -2,7 +2,7 @@
 
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
-import { newestFirst } from "./events.js";
+import { inOrderOfTime } from "./events.js";
 import { formatDuration, formatTime } from "./format.js";
 import { isAnycast } from "./placement.js";
 import {
@@ -53,7 +53,8 @@ export function rangeSelect(query) {
 
 /** Shows the first `maxRows` of `vips`, or all of them in pages. */
 export function timeline({ status, query, now }, vips, events, { maxRows } = {}) {
-  const transfers = newestFirst(events.filter((event) => event.transfer)).reverse();
+  const timed = inOrderOfTime(events.filter((event) => event.transfer));
+  const transfers = timed.map(([time, event]) => ({ ...event, time: new Date(time).toISOString() }));
   if (vips.length === 0) return note("No VIP to show.");
   if (transfers.length === 0) return note("No transfer has been recorded.");
   const byVip = new Map(vips.map((vip) => [vip.name, []]));
