@@ -9,6 +9,7 @@ use hamesh_lab::host::local_output;
 use hamesh_lab::keepalived;
 use hamesh_lab::wait::TIMEOUT;
 use hamesh_model::digest::sha256;
+use hamesh_state::command::to_hex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -150,14 +151,10 @@ fn describe_conditions() -> Result<String> {
     ))
 }
 
-/// The first eight digits of the SHA-256 of the measured binary.
+/// The first eight hexadecimal digits of the SHA-256 of the measured binary.
 fn identify_build() -> Result<String> {
     let binary = fs::read(HAMESH).with_context(|| format!("reading {HAMESH}"))?;
-    let digest = sha256(&binary);
-    Ok(digest[..4]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect())
+    Ok(to_hex(&sha256(&binary)[..4]))
 }
 
 fn manual_file(path: &str) -> PathBuf {

@@ -549,9 +549,9 @@ impl ConfigDigest {
     }
 }
 
-/// Formats a SHA-256 digest as 64 hexadecimal digits.
-pub fn to_hex(digest: &[u8; 32]) -> String {
-    digest.map(|byte| format!("{byte:02x}")).concat()
+/// Formats each byte as two lower-case hexadecimal digits.
+pub fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A revision of `cluster.toml` that is being added.

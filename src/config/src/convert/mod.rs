@@ -20,6 +20,7 @@ use super::schema::{
 };
 use super::source::Disk;
 use super::validate::validate;
+use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -142,7 +143,7 @@ pub fn secret_files(config: &Config) -> BTreeMap<String, Vec<u8>> {
         }
 
         for (id, key) in instance.hmac.iter().flat_map(|hmac| &hmac.keys) {
-            let digits: String = key.0.iter().map(|byte| format!("{byte:02x}")).collect();
+            let digits = to_hex(&key.0);
             files.insert(vrrp::key_file(name, *id), format!("hex:{digits}").into());
         }
     }

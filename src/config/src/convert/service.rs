@@ -11,6 +11,7 @@ use crate::syntax::{
     DNS_RECORD_TYPES, FAMILIES, FORWARDING_METHODS, HTTP_VERSIONS, TUNNEL_CHECKSUMS,
 };
 use hamesh_model::ipvs::{Forwarding, Granularity, ServiceKey, Tunnel};
+use hamesh_state::command::to_hex;
 
 /// A `[service.NAME]` section.
 pub(super) fn service(config: &ServiceConfig) -> Table {
@@ -201,7 +202,10 @@ fn probe(probe: &Probe) -> Table {
 }
 
 fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
-    let table = Table::with("payload", payload.map_or_else(|| "random".to_owned(), hex));
+    let table = Table::with(
+        "payload",
+        payload.map_or_else(|| "random".to_owned(), to_hex),
+    );
     let Some(UdpReply { prefix, length }) = reply else {
         return table;
     };
@@ -234,7 +238,7 @@ fn http_probe(probe: &HttpProbe) -> Table {
         .set("status", status.join(", "))
         .set("host", host)
         .set("version", name_of(&HTTP_VERSIONS, *version))
-        .set("digest", digest.map(|digest| hex(&digest)))
+        .set("digest", digest.map(|digest| to_hex(&digest)))
         .set("regex", regex.as_ref().map(|regex| regex.as_str()))
         .set("no_regex", no_regex.as_ref().map(|regex| regex.as_str()));
 
@@ -246,10 +250,6 @@ fn http_probe(probe: &HttpProbe) -> Table {
         .set("sni", tls.server_name.as_deref().unwrap_or_default())
         .set("certificate", certificate)
         .set("key", key)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The `[ipvs]` section.
