@@ -93,7 +93,11 @@ pub fn has_lease_record(config: &Config) -> bool {
 
 /// The file with the record of the session that a restarted daemon may resume.
 pub fn lease_record_file(config: &Config) -> RecordFile {
-    RecordFile::in_directory(&privsep::reachable_path(&config.admin.runtime_dir()))
+    RecordFile::in_directory(&runtime_directory(config))
+}
+
+fn runtime_directory(config: &Config) -> PathBuf {
+    privsep::reachable_path(&config.admin.runtime_dir())
 }
 
 /// Takes over the gate, removes the previous run's state unless its session is resumed, and opens
@@ -102,7 +106,8 @@ pub(super) async fn prepare_host(
     config: &Config,
     lvs: &Lvs,
 ) -> Result<PreparedHost, FailoverError> {
-    let record_file = lease_record_file(config);
+    let directory = runtime_directory(config);
+    let record_file = RecordFile::in_directory(&directory);
     let record = record_file
         .read()
         .map_err(FailoverError::io("read the lease record"))?;
@@ -148,7 +153,6 @@ pub(super) async fn prepare_host(
     }
     routes.remove_all_except(&leftovers.kept_routing).await?;
 
-    let directory = privsep::reachable_path(&config.admin.runtime_dir());
     Ok(PreparedHost {
         gate,
         resumed,
