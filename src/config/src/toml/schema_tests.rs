@@ -29,10 +29,22 @@ const PREREQUISITES: [(&str, &str); 12] = [
     ("parameters", "ocf = 'agent'"),
 ];
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 enum FileKind {
     Node,
     Cluster,
+}
+
+impl FileKind {
+    fn schema(self) -> Value {
+        let name = match self {
+            Self::Node => "hamesh",
+            Self::Cluster => "cluster",
+        };
+
+        let text = fs::read_to_string(format!("{DEPLOY}/schema/{name}.schema.json")).unwrap();
+        serde_json::from_str(&text).unwrap()
+    }
 }
 
 /// A position at which a schema allows a value.
@@ -52,9 +64,8 @@ impl Place {
     /// Returns every place in both schemas. One with alternatives appears once for each.
     fn all() -> Vec<Self> {
         let mut places = Vec::new();
-        for (file, name) in [(FileKind::Node, "hamesh"), (FileKind::Cluster, "cluster")] {
-            let text = fs::read_to_string(format!("{DEPLOY}/schema/{name}.schema.json")).unwrap();
-            let root: Value = serde_json::from_str(&text).unwrap();
+        for file in [FileKind::Node, FileKind::Cluster] {
+            let root = file.schema();
 
             let mut pending = Vec::new();
             for (key, schema) in root["properties"].as_object().unwrap() {
@@ -234,17 +245,15 @@ fn schemas_require_a_duration_wherever_the_reader_does() {
 
 #[test]
 fn pattern_of_durations_agrees_with_the_reader() {
-    for place in Place::all() {
-        let Some(pattern) = place.schema["pattern"].as_str() else {
-            continue;
-        };
+    for file in [FileKind::Node, FileKind::Cluster] {
+        let pattern = &file.schema()["definitions"]["duration"]["pattern"];
+        let pattern = Regex::new(pattern.as_str().unwrap()).unwrap();
 
-        let pattern = Regex::new(pattern).unwrap();
         for text in [
             "0", "200ms", "1.5s", "1h 30min", "2 days", "", "5", "5 x", "s", "-1s",
         ] {
             let is_valid = crate::parse_duration(text).is_ok();
-            assert_eq!(pattern.is_match(text), is_valid, "{}: {text}", place.name);
+            assert_eq!(pattern.is_match(text), is_valid, "{file:?}: {text}");
         }
     }
 }
