@@ -147,7 +147,8 @@ impl AdvertPath<'_> {
 
         let fix = format!(
             "Check {network}. Allow IP protocol {protocol} out of {holder} and into {standby}. \
-             With nftables, use the chain `output` on {holder}, and on {standby}"
+             With nftables, add the rule below to the chain `output` on {holder}. \
+             On {standby}, run"
         );
         Finding::failed(message, fix).with_command(format!(
             "nft insert rule inet filter input meta l4proto {protocol} accept"
