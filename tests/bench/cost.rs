@@ -50,7 +50,7 @@ pub struct Options {
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u16).range(1..=1_000))]
     routers: u16,
     /// `sharing`: cluster sizes
-    #[arg(long, value_delimiter = ',', default_values_t = [3, 9, 24], value_parser = value_parser!(u8).range(2..100))]
+    #[arg(long, value_delimiter = ',', default_values_t = [3, 9], value_parser = value_parser!(u8).range(2..100))]
     directors: Vec<u8>,
     /// `sharing`: number of real servers
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(200..=100_000))]
