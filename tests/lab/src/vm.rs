@@ -10,7 +10,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/vm");
 /// The script puts this word on the guest's kernel command line.
 const GUEST_MARKER: &str = "hamesh.vm";
 
-/// The installed programs that a boot needs. `busybox` must be statically linked.
+/// The installed programs that a boot needs.
 pub const REQUIRED_PROGRAMS: &[&str] = &["qemu-system-x86_64", "busybox", "modprobe"];
 
 /// The configuration of a guest. The default has two CPUs, follows the host's clock and can read
