@@ -1,7 +1,7 @@
 //! Derives groups from a configuration. A group is the unit of a lease: a sync group, or an
 //! instance outside any.
 //!
-//! The `resum*` functions tell a new process what it may keep from the session of its predecessor.
+//! The `resum*` functions select the state that a new process keeps from its predecessor's session.
 
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::holder::MAX_LENGTHENED_TTL;

@@ -80,7 +80,7 @@ struct TransferReady {
 }
 
 impl Instances {
-    /// Creates and starts the instances of `config`. `is_resumed` tells whether the previous
+    /// Creates and starts the instances of `config`. `is_resumed` returns whether the previous
     /// process left a group served.
     pub(super) fn start(
         cx: &mut Context,

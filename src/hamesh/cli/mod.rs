@@ -184,7 +184,7 @@ enum Command {
   hamesh config check /etc/hamesh/hamesh.toml
   hamesh config convert /etc/keepalived/keepalived.conf > cluster.toml")]
     Config(config::ConfigCommand),
-    /// Write the man pages and shell completions.
+    /// Write the man pages, the shell completions and the JSON Schemas.
     #[command(hide = true)]
     Generate(generate::GenerateArgs),
     /// Show load balancing and failover of a small cluster in private network namespaces. Needs no

@@ -334,7 +334,7 @@ pub struct FirstStart {
 }
 
 impl FirstStart {
-    /// Creates or joins a cluster for the node with the file `node_file`, if the options say so.
+    /// Creates or joins a cluster for the node with the file `node_file`, if the options request it.
     pub fn set_up(self, node_file: &Path) -> Result<(), Failure> {
         let token = TokenOption::new(env::var(TOKEN_VARIABLE).ok(), self.token_file);
         let is_requested = token.is_given() || !self.vips.is_empty();

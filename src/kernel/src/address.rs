@@ -185,7 +185,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// Makes this client treat `vips` as its own, whoever has added them.
+    /// Makes this client treat `vips` as its own, even if another program added them.
     pub fn adopt(&self, interface: &Interface, vips: impl IntoIterator<Item = Vip>) {
         lock(&self.own).extend(vips.into_iter().map(|vip| AddressKey::new(interface, &vip)));
     }
@@ -240,7 +240,7 @@ impl Addresses {
         self.delete(interface, &removed).await.map(drop)
     }
 
-    /// Deletes `vips` whoever has added them, and returns those that the kernel did not find.
+    /// Deletes `vips`, even if another program added them. Returns those that were not found.
     async fn delete(&self, interface: &Interface, vips: &[Vip]) -> Result<Vec<Vip>, KernelError> {
         let send = async |vip: &Vip| {
             let message = RouteNetlinkMessage::DelAddress(base_message(interface.index, *vip));

@@ -69,7 +69,6 @@ pub struct VipStatus {
     pub session: Option<u64>,
     /// The state of the reporting node's gate, such as `open`.
     pub gate: String,
-    /// Whether the reporting node serves the group without a lease.
     /// The addresses in the lease, or the configured addresses if there is no lease.
     pub addresses: Vec<String>,
     /// The directors that could hold the group.

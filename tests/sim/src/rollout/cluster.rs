@@ -139,7 +139,7 @@ impl Rollouts {
     }
 
     /// Whether all directors have undone a revision for lack of a quorum, just as it was confirmed.
-    /// The manual tells the operator to apply it again.
+    /// According to the manual, the operator applies it again.
     pub fn has_lost_confirmed_text(&self, world: &World) -> bool {
         self.confirmed(world).is_some_and(|(number, file)| {
             self.undone.contains(&number)

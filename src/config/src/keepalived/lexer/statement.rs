@@ -221,7 +221,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         }
     }
 
-    /// Completes a statement by parsing its block, if `block` says that its keyword takes one.
+    /// Completes a statement by parsing its block, if its keyword takes one according to `block`.
     fn parse_statement(
         &mut self,
         head: Word,

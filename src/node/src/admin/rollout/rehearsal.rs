@@ -400,7 +400,7 @@ mod tests {
     use crate::testing::resolve_config;
     use hamesh_state::pool::{Approval, ListedServer, ServerList, Source};
 
-    /// Whether a new service with a fixed server and one at `address` is tested.
+    /// Whether the rehearsal probes a new service with a fixed server and one at `address`.
     fn is_tested(address: &str, pool: Option<&Pool>) -> bool {
         let old = resolve_config("");
         let new = resolve_config(&format!(

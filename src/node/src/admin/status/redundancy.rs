@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 /// The effect of each node's failure on the other nodes, which is the same for all VIPs.
 pub(super) struct Redundancy {
-    /// The members that are running, as far as the local node can tell.
+    /// The members that the local node considers to be running.
     running: BTreeSet<NodeId>,
     /// The failures after which a node could still renew its lease.
     can_renew: BTreeSet<Failure>,

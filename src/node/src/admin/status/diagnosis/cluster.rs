@@ -360,7 +360,7 @@ fn is_cut_off_standby(snapshot: &Snapshot, vip: &str) -> bool {
 /// Adds the services that have failed real servers.
 pub fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], problems: &mut ProblemSet) {
     for service in services {
-        // The checks of a standby that has lost its own network path say nothing about the service.
+        // A standby that has lost its own network path fails its checks even if the service works.
         if let Some(vip) = &service.vip
             && is_cut_off_standby(snapshot, vip)
         {
