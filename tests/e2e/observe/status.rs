@@ -189,6 +189,7 @@ fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
         4,
         &["CRITICAL", "NO QUORUM", "lb2: is unreachable"],
     )?;
+    wait_result(&lb1, "status --json", 4, &[r#""served": null"#])?;
     drop(cut);
 
     bed.cluster.freeze(LB1)?;

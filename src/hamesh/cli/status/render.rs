@@ -415,7 +415,7 @@ fn holder_cell(vip: &VipStatus, quorum: bool) -> String {
     if !quorum {
         return format!("{holders} (last known)");
     }
-    if !vip.served {
+    if vip.served == Some(false) {
         return format!("{holders} (not serving)");
     }
 

@@ -545,7 +545,7 @@ impl<'a> StatusBuilder<'a> {
         };
 
         let external_master = local.and_then(|local| local.vrrp.state.followed_master());
-        let has_server = !holder_ids.is_empty() || external_master.is_some();
+        let has_holder_or_master = !holder_ids.is_empty() || external_master.is_some();
         let is_down = self
             .problems_of(name)
             .any(|problem| problem.code == NO_HOLDER);
@@ -574,7 +574,7 @@ impl<'a> StatusBuilder<'a> {
             holder,
             announced_by,
             external_master,
-            served: has_server && !is_down,
+            served: snapshot.quorum.then_some(has_holder_or_master && !is_down),
             pinned: group
                 .and_then(|group| group.pinned)
                 .map(|node| state.node_name(node)),

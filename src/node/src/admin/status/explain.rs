@@ -312,7 +312,7 @@ mod tests {
             holder: None,
             announced_by: Vec::new(),
             external_master: None,
-            served: false,
+            served: None,
             pinned: pinned.map(str::to_owned),
             token: None,
             session: None,

@@ -201,8 +201,9 @@ pub struct VipStatus {
     /// The router outside the cluster that the local node follows as BACKUP.
     #[schema(value_type = Option<String>)]
     pub external_master: Option<IpAddr>,
-    /// Whether a node or `external_master` serves it. A holder that cannot renew its lease does not.
-    pub served: bool,
+    /// Whether a node or `external_master` serves it. A holder that cannot renew its lease does
+    /// not. Null while the local node has no quorum.
+    pub served: Option<bool>,
     /// The target of `hamesh vip move`.
     pub pinned: Option<String>,
     /// The holder's fencing token.
