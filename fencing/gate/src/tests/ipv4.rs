@@ -85,7 +85,7 @@ fn closed_gate_blocks_vips() {
 fn localnode_accepts_only_packets_forwarded_by_directors() {
     let lan = Lan::new();
     let member = lan.client.packet_socket("br0", ETH_P_ALL).mac;
-    let client = member.map(|byte| format!("{byte:02x}")).join(":");
+    let client = format_mac(member);
     lan.director.ip(&format!(
         "neigh replace {CLIENT} lladdr {client} dev eth0 nud permanent"
     ));

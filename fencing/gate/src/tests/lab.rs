@@ -248,6 +248,10 @@ pub fn arp(operation: u8, from: [u8; 6], sender: Ipv4Addr, target: Ipv4Addr) -> 
 }
 
 /// Whether the frame is ARP with this sender.
+pub fn format_mac(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
 pub fn is_arp_from(frame: &Frame, sender: Ipv4Addr) -> bool {
     frame.bytes.len() >= 42
         && frame.bytes[12..14] == [8, 6]
@@ -372,11 +376,7 @@ impl Lan {
     /// As [`Self::echoes`], for either family. This thread acts as both ends, so scheduling cannot
     /// affect the result.
     pub fn echoes_from(&self, source: IpAddr, target: IpAddr) -> bool {
-        let mac = self
-            .director
-            .run(|| link("eth0").addr().unwrap())
-            .map(|byte| format!("{byte:02x}"))
-            .join(":");
+        let mac = format_mac(self.director.run(|| link("eth0").addr().unwrap()));
         self.client.ip(&format!(
             "neigh replace {target} lladdr {mac} dev br0 nud permanent"
         ));

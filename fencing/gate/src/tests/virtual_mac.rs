@@ -132,12 +132,7 @@ fn closed_gate_blocks_input_of_virtual_mac() {
     assert!(passes());
     // Frames for the parent's own MAC are always forwarded.
     gate.close().unwrap();
-    let own_mac = lan
-        .director
-        .packet_socket("eth0", ETH_P_ALL)
-        .mac
-        .map(|byte| format!("{byte:02x}"))
-        .join(":");
+    let own_mac = format_mac(lan.director.packet_socket("eth0", ETH_P_ALL).mac);
     lan.client.ip(&format!(
         "neigh replace {VIP} lladdr {own_mac} dev br0 nud permanent"
     ));

@@ -6,7 +6,7 @@ use crate::link::connect;
 use hamesh_model::address::Interface;
 use hamesh_model::address::Mac;
 use hamesh_model::link::Link;
-use hamesh_state::command::Family;
+use hamesh_state::command::{Family, to_hex};
 use hamesh_testing::TIMEOUT;
 use hamesh_testing::veth::{VethPair, ip, with_veth_pair};
 use hamesh_vrrp::advert::IpHeader;
@@ -33,10 +33,6 @@ async fn eth0() -> Link {
         .unwrap()
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[test]
 fn announcements_match_keepalived_captures() {
     // Captured from keepalived 2.2.7, without and with a virtual MAC.
@@ -44,9 +40,9 @@ fn announcements_match_keepalived_captures() {
         "ffffffffffff020000000001080600010800060400010200000000010a4d0064ffffffffffff0a4d0064";
     let virtual_mac =
         "ffffffffffff00005e0001330806000108000604000100005e0001330a4d0064ffffffffffff0a4d0064";
-    assert_eq!(hex(&arp::gratuitous(MAC, VIP)), plain);
+    assert_eq!(to_hex(&arp::gratuitous(MAC, VIP)), plain);
     assert_eq!(
-        hex(&arp::gratuitous([0, 0, 0x5e, 0, 1, 0x33], VIP)),
+        to_hex(&arp::gratuitous([0, 0, 0x5e, 0, 1, 0x33], VIP)),
         virtual_mac
     );
     let all = "ff020000000000000000000000000001";
@@ -57,14 +53,14 @@ fn announcements_match_keepalived_captures() {
     let virtual_mac = format!(
         "33330000000100005e00023386dd6000000000203aff{vip}{all}8800f97c20000000{vip}020100005e000233"
     );
-    assert_eq!(hex(&ndp::announcement(MAC, VIP6, false)), plain);
+    assert_eq!(to_hex(&ndp::announcement(MAC, VIP6, false)), plain);
     assert_eq!(
-        hex(&ndp::announcement([0, 0, 0x5e, 0, 2, 0x33], VIP6, false)),
+        to_hex(&ndp::announcement([0, 0, 0x5e, 0, 2, 0x33], VIP6, false)),
         virtual_mac
     );
     let router = ndp::announcement(MAC, VIP6, true);
     assert_eq!(
-        (hex(&router[54..56]), router[58]),
+        (to_hex(&router[54..56]), router[58]),
         ("8800".to_owned(), 0xa0)
     );
 }
@@ -366,9 +362,9 @@ fn ipv6_header_matches_keepalived() {
         };
         // The VRRP multicast MAC; version 6, CS6; length 24, protocol 112, hop limit 255. The flow
         // label varies.
-        assert_eq!(hex(&advert[..6]), "333300000012");
+        assert_eq!(to_hex(&advert[..6]), "333300000012");
         assert_eq!((advert[14], advert[15] & 0xf0), (0x6c, 0));
-        assert_eq!(hex(&advert[18..22]), "001870ff");
+        assert_eq!(to_hex(&advert[18..22]), "001870ff");
         let echo =
             tokio::time::timeout(Duration::from_millis(50), sender.receive(&mut buffer)).await;
         assert!(echo.is_err(), "the sender received its own packet");
@@ -400,8 +396,8 @@ fn ipv4_header_matches_keepalived() {
             );
             assert_eq!(advert.payload, payload);
             // No options, CS6, length 32; no flags or fragment offset; TTL 255, protocol 112.
-            assert_eq!(hex(&advert.header[..4]), "45c00020");
-            assert_eq!(hex(&advert.header[6..10]), "0000ff70");
+            assert_eq!(to_hex(&advert.header[..4]), "45c00020");
+            assert_eq!(to_hex(&advert.header[6..10]), "0000ff70");
         }
         let echo =
             tokio::time::timeout(Duration::from_millis(50), local.receive(&mut buffer)).await;

@@ -15,7 +15,7 @@ use hamesh_mesh::transport::{Hello, handshake};
 use hamesh_raft::{RaftRequest, RaftResponse};
 use hamesh_state::LogStatus;
 use hamesh_state::codec::{FIRST_LEVEL, Format, HANDSHAKE, LEVELS, LOG, RECORD, WIRE};
-use hamesh_state::command::{ClusterId, InvitationId, Role};
+use hamesh_state::command::{ClusterId, InvitationId, Role, to_hex};
 use hamesh_state::entry::{LogEntry, Snapshot, Vote};
 use hamesh_vrrp::address_lists::AddressLists;
 use sampler::samples;
@@ -111,8 +111,7 @@ fn section<T: Serialize + DeserializeOwned>(format: Format, version: u8) -> Stri
             "{layout}"
         );
 
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        text += &format!("{layout}\n    {hex}\n");
+        text += &format!("{layout}\n    {}\n", to_hex(&bytes));
     }
     text
 }

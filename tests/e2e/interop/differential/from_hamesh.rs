@@ -6,6 +6,7 @@ use hamesh_config::{
     ServiceConfig, TrackTarget,
 };
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
+use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -230,12 +231,7 @@ fn describe_check(check: &Check, server: SocketAddr) -> Option<String> {
                 "HTTP_GET"
             };
             let codes: BTreeSet<u16> = http.status.iter().cloned().flatten().collect();
-            let digest = http
-                .digest
-                .iter()
-                .flatten()
-                .map(|byte| format!("{byte:02x}"))
-                .collect::<String>();
+            let digest = http.digest.map_or_else(String::new, |md5| to_hex(&md5));
             format!(
                 "{kind} {target} {} status {} digest {digest}",
                 http.path,
