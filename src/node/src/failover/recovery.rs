@@ -106,8 +106,7 @@ pub(super) async fn prepare_host(
     config: &Config,
     lvs: &Lvs,
 ) -> Result<PreparedHost, FailoverError> {
-    let directory = runtime_directory(config);
-    let record_file = RecordFile::in_directory(&directory);
+    let record_file = lease_record_file(config);
     let record = record_file
         .read()
         .map_err(FailoverError::io("read the lease record"))?;
@@ -157,7 +156,7 @@ pub(super) async fn prepare_host(
         gate,
         resumed,
         record_file,
-        address_list_file: AddressListFile(directory.join("address-lists")),
+        address_list_file: AddressListFile(runtime_directory(config).join("address-lists")),
         links: open_links,
     })
 }
