@@ -70,25 +70,25 @@ export const eventsPage = {
 const MAX_FUTURE_OFFSET_MS = 60_000;
 
 /**
- * Returns `[time, event]` for `events`, which are in the order of their arrival, from the oldest to the newest.
- * An event from the future gets the time of the one that arrived before it.
+ * Returns `{ time, event }` for `events`, which are in the order of their arrival, from the oldest to the newest.
+ * `time` is in milliseconds since 1970. An event from the future gets the time of the one that arrived before it.
  */
 export function inOrderOfTime(events) {
   const limit = nodeTime() + MAX_FUTURE_OFFSET_MS;
-  const plausible = events.map((event) => Date.parse(event.time)).filter((time) => time <= limit);
+  const timed = events.map((event) => ({ time: Date.parse(event.time), event }));
+  const plausible = timed.map(({ time }) => time).filter((time) => time <= limit);
 
-  const timed = [];
-  let time = Math.min(nodeTime(), ...plausible);
-  for (const event of events) {
-    if (Date.parse(event.time) <= limit) time = Date.parse(event.time);
-    timed.push([time, event]);
+  let lastPlausible = Math.min(nodeTime(), ...plausible);
+  for (const entry of timed) {
+    if (entry.time <= limit) lastPlausible = entry.time;
+    else entry.time = lastPlausible;
   }
-  return timed.sort(([timeA, a], [timeB, b]) => timeA - timeB || a.sequence - b.sequence);
+  return timed.sort((a, b) => a.time - b.time || a.event.sequence - b.event.sequence);
 }
 
 export function newestFirst(events) {
   return inOrderOfTime(events)
-    .map(([, event]) => event)
+    .map(({ event }) => event)
     .reverse();
 }
 

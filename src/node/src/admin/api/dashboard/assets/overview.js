@@ -58,8 +58,7 @@ function verdict({ status, isStale }) {
 }
 
 /** Covers all VIPs, also those for which the table has no room. */
-function summarizeVips(status) {
-  const { node, health, cluster, vips } = status;
+function summarizeVips({ node, health, cluster, vips }) {
   if (vips.length === 0) return "No VIP is configured.";
   if (!cluster.quorum) return `${node} cannot determine who serves the VIPs.`;
 

@@ -54,15 +54,15 @@ export function rangeSelect(query) {
 /** Shows the first `maxRows` of `vips`, or all of them in pages. */
 export function timeline({ status, query, now }, vips, events, { maxRows } = {}) {
   const timed = inOrderOfTime(events.filter((event) => event.transfer));
-  const transfers = timed.map(([time, event]) => ({ ...event, time: new Date(time).toISOString() }));
+  const transfers = timed.map(({ time, event }) => ({ ...event, time }));
   if (vips.length === 0) return note("No VIP to show.");
   if (transfers.length === 0) return note("No transfer has been recorded.");
   const byVip = new Map(vips.map((vip) => [vip.name, []]));
   for (const event of transfers) {
     for (const name of event.vips) byVip.get(name)?.push(event);
   }
-  const oldest = Date.parse(transfers[0].time);
-  const end = Math.max(now, Date.parse(transfers.at(-1).time));
+  const oldest = transfers[0].time;
+  const end = Math.max(now, transfers.at(-1).time);
   const start = end - (Number(query.range) * 1000 || Math.max(end - oldest, MIN_RANGE_MS));
   const directors = status.nodes.filter((node) => node.role === "director").map((node) => node.name);
   const colourOf = (node) => {
@@ -90,7 +90,7 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   const chart = (page) =>
     h("div.timeline", page.map(row), h("div.timeline-row", h("span"), h("div.axis", ticks)), h("ul.legend", legend));
 
-  const lastMoved = new Map(vips.map((vip) => [vip, Date.parse(byVip.get(vip.name).at(-1)?.time) || 0]));
+  const lastMoved = new Map(vips.map((vip) => [vip, byVip.get(vip.name).at(-1)?.time ?? 0]));
   const sorted = [...vips].sort((a, b) => lastMoved.get(b) - lastMoved.get(a));
   return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE });
 }
@@ -113,7 +113,7 @@ function leasesOf(vip, transfers) {
 function holdingPeriods(holder, transfers, oldest, now) {
   // The events come from several nodes, whose clocks can differ. The sort is stable.
   transfers.sort((a, b) => a.transfer.token - b.transfer.token);
-  const periods = transfers.map((event) => ({ holder: event.transfer.to, start: Date.parse(event.time), event }));
+  const periods = transfers.map((event) => ({ holder: event.transfer.to, start: event.time, event }));
   const initial = transfers.length > 0 ? transfers[0].transfer.from : holder;
   if (initial && !(periods[0]?.start <= oldest)) periods.unshift({ holder: initial, start: oldest });
   return periods.map((period, index) => ({ ...period, end: Math.max(period.start, periods[index + 1]?.start ?? now) }));
