@@ -112,7 +112,7 @@ pub fn describe_runs<'a, T: 'a>(runs: impl Iterator<Item = (String, &'a Run<T>)>
     rows.iter().map(sentence).collect()
 }
 
-/// Prints the sentence that belongs below a table that is copied to the manual by hand.
+/// Prints the date, the machine and the builds, which belong below a table in the manual.
 pub fn print_conditions() -> Result<()> {
     println!("Measured on {}.", describe_conditions()?);
     Ok(())

@@ -162,7 +162,7 @@ fn read_cells(events: &mut Parser<'_>) -> Vec<Vec<Inline>> {
     cells
 }
 
-/// Returns the path in the manual for a link's `target`, unless the man pages include that page.
+/// Returns the path in the manual for a link's `target`, or `None` if a man page contains it.
 fn external_page(target: &str) -> Option<String> {
     let page = target.split('#').next()?;
     if !page.starts_with("../") || page == "../configuration.md" {
