@@ -30,6 +30,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A commit can wait for a pending write and then for its own. The third is a margin, because the
 /// voters' disks may be slower than the local one.
 const WRITES_PER_COMMIT: u32 = 3;
+/// The number of successive disk writes between the last commit of one leader and the first commit
+/// of the next: two pending writes, three of votes, and the new leader's first entry.
+const WRITES_PER_ELECTION: u32 = 6;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The time limit for a command of the lease holder. It is short, so that the next attempt reaches
 /// a new leader soon.
@@ -168,16 +171,24 @@ impl Proposer {
         Ok(rpc::call(&self.cluster.mesh, target, Propose(command), limit).await?)
     }
 
+    /// How long slow disks can delay a command while the leader changes.
+    pub fn election_disk_time(&self) -> Duration {
+        self.write_time() * WRITES_PER_ELECTION
+    }
+
     /// The time limit for one attempt.
-    ///
-    /// It grows while this node's disk is slow, because the voters' disks are probably slow too.
     fn attempt_timeout(&self) -> Duration {
+        ATTEMPT_TIMEOUT + self.write_time() * WRITES_PER_COMMIT
+    }
+
+    /// Estimates the write time of the voters' disks from the local one. Zero if that has failed.
+    fn write_time(&self) -> Duration {
         let disk = self.cluster.raft.disk_health();
         if disk.fault.is_some() {
-            ATTEMPT_TIMEOUT
-        } else {
-            ATTEMPT_TIMEOUT + disk.write_time * WRITES_PER_COMMIT
+            return Duration::ZERO;
         }
+
+        disk.write_time
     }
 }
 

@@ -47,6 +47,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long a proposal may take to be committed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most that slow disks add to [`QUORUM_TIMEOUT`]. The CLI waits 30 s for a response.
+const MAX_DISK_ALLOWANCE: Duration = Duration::from_secs(10);
 /// How long a committed command may take to have its effect, in addition to two lease durations.
 /// This allows for a leadership transfer, which can be deferred for five seconds.
 const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
@@ -958,8 +960,9 @@ impl CommandHandler {
     }
 
     async fn propose(&self, command: Command) -> Result<(), ProposalError> {
+        let allowance = self.proposer.election_disk_time().min(MAX_DISK_ALLOWANCE);
         self.proposer
-            .propose(command, QUORUM_TIMEOUT)
+            .propose(command, QUORUM_TIMEOUT + allowance)
             .await
             .map(drop)
     }
