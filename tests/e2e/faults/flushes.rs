@@ -70,23 +70,22 @@ fn all_slow(fixture: &mut Fixture) -> Result<()> {
     // The VIP can return only after an election.
     fixture.cluster.start(LB1, &[])?;
     fixture.cluster.kill(WITNESS)?;
-    wait_for_candidacy(fixture, LB1)?;
+    wait_for_lb1_candidacy(fixture)?;
     fixture.wait_owner(LB1)?;
     set_flushes(fixture, Flush::Normal)
 }
 
-/// Waits for each step of a restarted director's return. On slow disks, all steps together take
+/// Waits for each step of lb1's return after a restart. On slow disks, all steps together take
 /// almost as long as a single wait may last.
-fn wait_for_candidacy(fixture: &Fixture, director: usize) -> Result<()> {
+fn wait_for_lb1_candidacy(fixture: &Fixture) -> Result<()> {
     let cluster = &fixture.cluster;
-    cluster.wait(director, "a quorum", |status| status.cluster.quorum)?;
+    cluster.wait(LB1, "a quorum", |status| status.cluster.quorum)?;
 
-    // The restarted director may still list the session of its previous run.
-    let name = cluster.name(director);
+    // This queries lb2, because lb1 may still list the session of its previous run.
     cluster.wait(LB2, "the new candidate", |status| {
         status
             .vip()
-            .is_some_and(|vip| vip.candidates.iter().any(|entry| entry.node == name))
+            .is_some_and(|vip| vip.candidates.iter().any(|entry| entry.node == "lb1"))
     })?;
     Ok(())
 }
