@@ -247,11 +247,12 @@ pub fn arp(operation: u8, from: [u8; 6], sender: Ipv4Addr, target: Ipv4Addr) -> 
     frame
 }
 
-/// Whether the frame is ARP with this sender.
+/// Formats a MAC address as `ip` expects it.
 pub fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
+/// Whether the frame is ARP with this sender.
 pub fn is_arp_from(frame: &Frame, sender: Ipv4Addr) -> bool {
     frame.bytes.len() >= 42
         && frame.bytes[12..14] == [8, 6]

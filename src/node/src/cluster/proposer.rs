@@ -181,7 +181,9 @@ impl Proposer {
         ATTEMPT_TIMEOUT + self.write_time() * WRITES_PER_COMMIT
     }
 
-    /// Estimates the write time of the voters' disks from the local one. Zero if that has failed.
+    /// The duration of a write to the local disk, as an estimate for the voters' disks.
+    ///
+    /// Zero if the local disk has failed, because it then gives no estimate.
     fn write_time(&self) -> Duration {
         let disk = self.cluster.raft.disk_health();
         if disk.fault.is_some() {

@@ -221,7 +221,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         }
     }
 
-    /// Completes a statement by parsing its block, if its keyword takes one according to `block`.
+    /// Parses the rest of a statement. `block` is the kind of block that its keyword takes, if any.
     fn parse_statement(
         &mut self,
         head: Word,

@@ -400,7 +400,7 @@ mod tests {
     use crate::testing::resolve_config;
     use hamesh_state::pool::{Approval, ListedServer, ServerList, Source};
 
-    /// Whether the rehearsal probes a new service with a fixed server and one at `address`.
+    /// Whether the rehearsal tests a new service that has two servers: 10.0.5.1:80 and `address`.
     fn is_tested(address: &str, pool: Option<&Pool>) -> bool {
         let old = resolve_config("");
         let new = resolve_config(&format!(
