@@ -19,6 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The minimum number of bytes to reserve. This is several times the size of the longest log of a
 /// cluster with a few hundred VIP groups.
 const MIN_RESERVATION: u64 = 8 << 20;
+/// The file that [`Medium::probe_directory`] creates.
+const PROBE_FILE: &str = ".probe";
 
 /// The storage below a [`Database`], on which it can be opened repeatedly.
 pub(crate) trait Medium: Send + 'static {
@@ -27,6 +29,9 @@ pub(crate) trait Medium: Send + 'static {
 
     /// Reserves space for future writes if possible, and returns the remaining capacity.
     fn reserve_space(&self) -> Option<DiskSpace>;
+
+    /// Creates and removes an empty file beside the database, without a flush.
+    fn probe_directory(&self) -> io::Result<()>;
 }
 
 /// An open file with an exclusive lock.
@@ -135,6 +140,19 @@ impl Medium for StoreFile {
     fn reserve_space(&self) -> Option<DiskSpace> {
         reserve(&self.file);
         space(&self.file)
+    }
+
+    fn probe_directory(&self) -> io::Result<()> {
+        let path = self.path.with_file_name(PROBE_FILE);
+        // A crash may have left the file.
+        std::fs::remove_file(&path).ok();
+
+        File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        std::fs::remove_file(&path)
     }
 }
 

@@ -184,7 +184,7 @@ impl Worker {
     ///
     /// Once per [`PROBE_INTERVAL`] it commits even an empty batch, to probe the health of the disk.
     fn run(mut self, writes: &Receiver<Vec<Write>>) {
-        self.reserve_space();
+        self.probe_file_system();
         let mut probe_at = Instant::now() + PROBE_INTERVAL;
 
         loop {
@@ -202,13 +202,13 @@ impl Worker {
             }
 
             if result.is_err() {
-                self.reserve_space();
+                self.probe_file_system();
                 probe_at = Instant::now() + RETRY_INTERVAL;
                 continue;
             }
 
             if is_probe_due {
-                self.reserve_space();
+                self.probe_file_system();
                 probe_at = Instant::now() + PROBE_INTERVAL;
             }
             self.report_flushed();
@@ -322,9 +322,14 @@ impl Worker {
         }
     }
 
-    fn reserve_space(&self) {
+    /// Reserves space, and records the state of the file system and of the directory.
+    fn probe_file_system(&self) {
         let space = self.medium.reserve_space();
-        lock(&self.progress).disk.set_space(space);
+        let directory_error = self.medium.probe_directory().err();
+
+        let disk = &mut lock(&self.progress).disk;
+        disk.set_space(space);
+        disk.set_directory_error(directory_error.map(|error| error.to_string()));
     }
 
     /// Closes the file, and then reports `result` to all writes of the batch.

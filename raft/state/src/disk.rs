@@ -52,6 +52,9 @@ pub struct DiskHealth {
     pub fault: Option<DiskFault>,
     /// The capacity at the last probe. `None` if the file system does not report it.
     pub space: Option<DiskSpace>,
+    /// Why the last probe could not create a file in the store's directory. The store itself is
+    /// already open, and may still work.
+    pub directory_error: Option<String>,
 }
 
 impl DiskHealth {
@@ -71,6 +74,7 @@ pub struct DiskMonitor {
     /// The error of the last write, if it failed.
     error: Option<String>,
     space: Option<DiskSpace>,
+    directory_error: Option<String>,
 }
 
 impl DiskMonitor {
@@ -90,6 +94,11 @@ impl DiskMonitor {
     /// Records the capacity of the file system.
     pub fn set_space(&mut self, space: Option<DiskSpace>) {
         self.space = space;
+    }
+
+    /// Records the result of creating a file in the store's directory.
+    pub fn set_directory_error(&mut self, error: Option<String>) {
+        self.directory_error = error;
     }
 
     /// Returns the state at `now`.
@@ -114,6 +123,7 @@ impl DiskMonitor {
             write_time,
             fault,
             space: self.space,
+            directory_error: self.directory_error.clone(),
         }
     }
 }

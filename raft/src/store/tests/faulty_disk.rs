@@ -53,6 +53,10 @@ impl Medium for FaultyDisk {
     fn reserve_space(&self) -> Option<DiskSpace> {
         None
     }
+
+    fn probe_directory(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl StorageBackend for FaultyDisk {

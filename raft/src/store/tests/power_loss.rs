@@ -114,6 +114,10 @@ impl Medium for VolatileDisk {
     fn reserve_space(&self) -> Option<DiskSpace> {
         None
     }
+
+    fn probe_directory(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn store_on(disk: VolatileDisk) -> Store {

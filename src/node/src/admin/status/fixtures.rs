@@ -49,6 +49,7 @@ pub(super) struct TestCluster {
     sessions: BTreeMap<NodeId, SessionId>,
     mesh_peers: BTreeSet<NodeId>,
     lease_peers: BTreeSet<NodeId>,
+    voters: BTreeSet<NodeId>,
 }
 
 impl TestCluster {
@@ -67,6 +68,7 @@ impl TestCluster {
             sessions: BTreeMap::new(),
             mesh_peers: [LB2, LB3].into(),
             lease_peers: [LB2, LB3].into(),
+            voters: NODES.into(),
         };
 
         cluster.add_members();
@@ -83,6 +85,18 @@ impl TestCluster {
         let mut cluster = Self::without_holder();
         let grants = vec![(VIP.to_owned(), cluster.session(holder))];
         cluster.apply(&Command::Grant { grants });
+        cluster
+    }
+
+    /// A healthy pair with a tie-breaker, in which `lb1` holds [`VIP`] and is the only voter.
+    pub(super) fn tie_breaker_pair() -> Self {
+        let mut cluster = Self::with_holder(LB1);
+        cluster.disconnect(LB3);
+        cluster.voters = [LB1].into();
+        cluster.apply(&Command::Remove { node: LB3 });
+
+        let address = Some(Ipv4Addr::new(203, 0, 113, 1).into());
+        cluster.apply(&Command::SetTieBreaker { address });
         cluster
     }
 
@@ -136,7 +150,7 @@ impl TestCluster {
         };
 
         let membership = Membership {
-            voter_sets: vec![NODES.into()],
+            voter_sets: vec![self.voters.clone()],
             ..Membership::default()
         };
         let view = ClusterView {

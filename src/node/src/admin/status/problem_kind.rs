@@ -273,6 +273,8 @@ pub enum ProblemKind {
     // One node's disk.
     #[error("cannot write its Raft log, so it renews leases but does not vote: {0}")]
     DiskFailed(DiskFault),
+    #[error("cannot create a file in its data directory: {0}")]
+    DataDirUnwritable(String),
     #[error("its disk is slow, which delays failovers: a write takes {:.1} s", .0.as_secs_f64())]
     DiskSlow(Duration),
     #[error("the file system of its data directory is nearly full")]
@@ -435,7 +437,7 @@ impl ProblemKind {
                 ("no_failure_margin", Warning)
             }
             Self::NodeLagging(_) => (NODE_LAGGING, Warning),
-            Self::DiskFailed(_) => (DISK_FAILED, Warning),
+            Self::DiskFailed(_) | Self::DataDirUnwritable(_) => (DISK_FAILED, Warning),
             Self::DiskSlow(_) => (DISK_SLOW, Warning),
             Self::DiskNearlyFull => ("disk_nearly_full", Warning),
             Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
@@ -566,6 +568,10 @@ impl ProblemKind {
             Self::DiskFailed(_) => {
                 "Check `dmesg` and `df` there. The node resumes when the file system works, and \
                  cannot start before. Restart hamesh only after a new mount"
+            }
+            Self::DataDirUnwritable(_) => {
+                "If the directory has another owner, run `hamesh upgrade` there, which gives it \
+                 back to the daemon. Otherwise check its mode, and `df -i`"
             }
             Self::DiskSlow(_) => {
                 "Reduce the load on that disk, or move node.data_dir to a faster one"

@@ -1,6 +1,8 @@
 //! Finds the nodes whose failure would take a VIP down.
 
-use super::problem_kind::{POWER_FENCING_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_SILENT};
+use super::problem_kind::{
+    DISK_FAILED, POWER_FENCING_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_SILENT,
+};
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
@@ -134,7 +136,10 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
     let is_running = snapshot.reachable.contains(&survivor);
     match snapshot.guarantee() {
         Guarantee::Quorum => None,
-        Guarantee::TieBreaker => Some(is_running && !has_problem(TIE_BREAKER_SILENT)),
+        Guarantee::TieBreaker if !is_running || has_problem(TIE_BREAKER_SILENT) => Some(false),
+        // A takeover begins a new log, and writes several files for that.
+        Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(DISK_FAILED) => None,
+        Guarantee::TieBreaker => Some(true),
         Guarantee::PowerFencing => {
             let is_broken =
                 has_problem(POWER_FENCING_FAILED) || has_problem(POWER_FENCING_NOT_READY);
@@ -176,6 +181,22 @@ mod tests {
         let mut snapshot = TestCluster::with_holder(LB2).snapshot();
         snapshot.lagging.insert(LB3);
         assert_eq!(single_points(&snapshot, &[LB2], &[LB1]), [LB2]);
+    }
+
+    #[test]
+    fn standby_that_cannot_create_a_file_makes_the_voter_of_a_pair_critical() {
+        let snapshot = TestCluster::tie_breaker_pair().snapshot();
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::DataDirUnwritable("denied".to_owned()));
+
+        for (unwritable, expected) in [("lb1", [].into()), ("lb2", [LB1].into())] {
+            let problems: Vec<_> = report.problems(Some(unwritable)).collect();
+            let redundancy = Redundancy::new(&snapshot, &problems);
+            assert_eq!(
+                redundancy.single_points_of_failure(&[LB1], &[LB2]),
+                expected
+            );
+        }
     }
 
     #[test]

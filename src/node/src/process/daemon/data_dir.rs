@@ -30,6 +30,7 @@ const MARKER_MODE: u32 = 0o600;
 /// | `node.toml`, `members.toml` | This node, and the last known members | `hamesh_mesh::pki` |
 /// | `node.key`, `node.pem`, `ca.key`, `ca.pem` | Keys and certificates | `hamesh_mesh::pki` |
 /// | `raft.redb` | The log, the vote and the incarnation | `hamesh_raft::store` |
+/// | `.probe` | Exists for an instant, to test the directory | `hamesh_raft::store` |
 /// | `raft.redb.damaged` | The last corrupt log | This type |
 /// | `bootstrap`, `recover`, `takeover`, `refused`, `leave` | See `Marker` | This type |
 /// | `out-of-service` | See `Marker` | This type |

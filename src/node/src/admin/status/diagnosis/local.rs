@@ -219,10 +219,12 @@ pub fn check_disk(disk: DiskHealth, problems: &mut ProblemSet) {
         problems.add(ProblemKind::DiskNearlyFull);
     }
 
-    match disk.fault {
-        Some(fault) => problems.add(ProblemKind::DiskFailed(fault)),
-        None if disk.is_slow() => problems.add(ProblemKind::DiskSlow(disk.write_time)),
-        None => {}
+    if let Some(fault) = disk.fault {
+        problems.add(ProblemKind::DiskFailed(fault));
+    } else if let Some(error) = disk.directory_error {
+        problems.add(ProblemKind::DataDirUnwritable(error));
+    } else if disk.is_slow() {
+        problems.add(ProblemKind::DiskSlow(disk.write_time));
     }
 }
 
