@@ -14,13 +14,17 @@ const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy");
 
 /// A case of the full tier, named `package::NAME`, with an empty LAN.
 pub fn case(name: &str, body: impl FnOnce(&Fixture) -> Result<()> + 'static) -> TestCase {
+    ci_case(name, body).full()
+}
+
+/// Like [`case`], but CI runs it too.
+pub fn ci_case(name: &str, body: impl FnOnce(&Fixture) -> Result<()> + 'static) -> TestCase {
     TestCase::new(format!("package::{name}"), |dir| {
         body(&Fixture {
             deb: cached_deb(dir)?,
             lan: Lan::new(dir)?,
         })
     })
-    .full()
     .needs_root()
     .needs(&["systemd-nspawn", "dh"])
 }

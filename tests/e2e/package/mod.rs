@@ -1,5 +1,6 @@
 //! The packages, and the installed Debian package under real systemd.
 
+mod administration;
 mod contents;
 mod fixture;
 mod maintenance;
@@ -15,6 +16,7 @@ use crate::harness::TestCase;
 
 pub fn cases() -> Vec<TestCase> {
     let modules = [
+        administration::cases(),
         contents::cases(),
         maintenance::cases(),
         migration::cases(),

@@ -88,4 +88,15 @@ impl Lan {
             Ok(())
         })
     }
+
+    /// Waits until one host is the only, stable owner of the VIP, and returns its name.
+    ///
+    /// # Errors
+    /// That does not happen within [`crate::wait::TIMEOUT`].
+    pub fn wait_any_owner(&self) -> Result<String> {
+        wait_for("one host to own the VIP", || {
+            let owner = self.observer.stable_owner(STABLE_WINDOW);
+            owner.with_context(|| format!("answering now: {:?}", self.observer.owners()))
+        })
+    }
 }

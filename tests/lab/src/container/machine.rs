@@ -164,6 +164,23 @@ impl Container {
         Ok(())
     }
 
+    /// Shuts systemd down in order, and boots again.
+    ///
+    /// # Errors
+    /// The container is powered off, or the shutdown or the boot exceeds [`TIMEOUT`].
+    pub fn reboot(&mut self) -> Result<()> {
+        // The shutdown may kill this command.
+        self.try_bash("systemctl --no-block start poweroff.target")?;
+        if let Some(system) = &mut self.system {
+            let exit = system.nspawn.wait(TIMEOUT)?;
+            exit.with_context(|| format!("{} does not shut down", self.name))?;
+        }
+
+        self.set_plugged(false);
+        self.system = None;
+        self.power_on()
+    }
+
     /// Connects or disconnects the LAN port. The interface keeps its carrier.
     pub fn set_plugged(&self, plugged: bool) {
         if let Some(system) = &self.system {
