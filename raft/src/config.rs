@@ -9,8 +9,6 @@ use std::time::Duration;
 const SNAPSHOT_INTERVAL: u64 = 1000;
 /// The number of entries kept from before a snapshot, for followers that lag slightly.
 const RETAINED_ENTRIES: u64 = 500;
-/// A follower that lags by more entries receives a snapshot.
-const MAX_REPLICATION_LAG: u64 = 3 * SNAPSHOT_INTERVAL;
 /// The time allowed for sending a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for a vote request. The voter may have to finish another write before it
@@ -33,11 +31,10 @@ pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
         install_snapshot_timeout: ms(SNAPSHOT_TIMEOUT),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_INTERVAL),
         max_in_snapshot_log_to_keep: RETAINED_ENTRIES,
-        replication_lag_threshold: MAX_REPLICATION_LAG,
-        // A leader's expiry timers do not survive a restart, so it must win a new election.
+        // A former leader would campaign at its start, even if its log is unusable.
         enable_leader_restore: Some(false),
         // Kept short: a failed RPC is cheap, but a late retry can cause an election.
-        backoff: "20ms 20ms 20ms 40ms ..100ms".into(),
+        backoff: Some("20ms 20ms 20ms 40ms ..100ms".into()),
         ..Config::default()
     }
     .validate()

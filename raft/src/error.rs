@@ -137,7 +137,10 @@ pub(crate) fn change_error(
                 MembershipChangeError::Invalid("a new voter is not a learner")
             }
             ChangeMembershipError::UnsupportedMembershipTransition(_)
-            | ChangeMembershipError::NodeMetadataChanged(_) => {
+            | ChangeMembershipError::NodeMetadataChanged(_)
+            | ChangeMembershipError::UnprovenReadWriteIntersection(_)
+            | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+            | ChangeMembershipError::UserDefined(_) => {
                 MembershipChangeError::Invalid("it is not supported")
             }
         },

@@ -19,7 +19,7 @@ use openraft::alias::{LogIdOf, SnapshotOf, VoteOf};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -44,10 +44,6 @@ pub const MAX_MESSAGE: usize = 64 << 20;
 /// The follower waits for its disk during one of them. With four, the next heartbeat still arrives
 /// within the leader lease.
 const APPEND_TIMEOUT_HEARTBEATS: u32 = 4;
-
-/// A follower waits for its disk for one part in this many of a heartbeat's timeout, which is one
-/// interval.
-const HEARTBEAT_FLUSH_DIVISOR: u32 = 4;
 
 /// After a slow response, [`Client::max_entries`] grows by one part in this many.
 const SLOW_GROWTH_DIVISOR: usize = 8;
@@ -359,9 +355,7 @@ async fn dispatch_request(
             last,
             transfer,
         } => {
-            // The flag makes openraft ignore its own leader lease, which is far too long.
-            let ignores_lease = transfer || !election.has_leader();
-            let request = vote_request(candidate, last, ignores_lease);
+            let request = vote_request(election, candidate, last, transfer);
             vote_response(&raft.vote(request).await?)
         }
         Request::PreVote { candidate, last } => {
@@ -404,9 +398,9 @@ fn log_ids(previous: Option<LogId>, entries: &[LogEntry]) -> impl Iterator<Item 
 
 /// Passes an append to openraft, and responds in time even if the disk is slow.
 ///
-/// openraft responds only when all earlier writes are flushed, even to a heartbeat. If that takes
-/// too long, this confirms the part of the request that is already durable. The leader then keeps
-/// its lease, and sends the rest again.
+/// openraft responds only when the last entry of the request is flushed. If that takes longer than
+/// a heartbeat interval, this confirms the part of the request that is already durable. The leader
+/// can then commit that part, and sends the rest again.
 async fn serve_append(
     raft: &OpenRaft,
     election: &Election,
@@ -416,12 +410,6 @@ async fn serve_append(
     committed: Option<LogId>,
 ) -> Result<AppendResult, ServeError> {
     let ids: Vec<_> = log_ids(previous, &entries).collect();
-    let flush_timeout = if entries.is_empty() {
-        election.timing.heartbeat / HEARTBEAT_FLUSH_DIVISOR
-    } else {
-        election.timing.heartbeat
-    };
-
     let rpc = AppendEntriesRequest {
         vote: to_openraft::vote(leader),
         prev_log_id: previous.map(to_openraft::log_id),
@@ -429,19 +417,17 @@ async fn serve_append(
         leader_commit: committed.map(to_openraft::log_id),
     };
 
+    let flush_timeout = election.timing.heartbeat;
     let Ok(response) = tokio::time::timeout(flush_timeout, raft.append_entries(rpc)).await else {
         return durable_part(election, leader.leadership, &ids).ok_or(ServeError::Flushing);
     };
 
     Ok(match response? {
-        AppendEntriesResponse::Success => AppendResult::Success,
-        AppendEntriesResponse::PartialSuccess(matched) => {
-            AppendResult::Partial(matched.as_ref().map(from_openraft::log_id))
-        }
-        AppendEntriesResponse::Conflict => AppendResult::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => {
-            AppendResult::HigherVote(from_openraft::vote(&vote))
-        }
+        // A follower always accepts the whole request.
+        Ok(_) => AppendResult::Success,
+        // Its hint would only shorten the leader's search of a log with few entries.
+        Err(AppendError::Conflict { .. }) => AppendResult::Conflict,
+        Err(AppendError::HigherVote(vote)) => AppendResult::HigherVote(from_openraft::vote(&vote)),
     })
 }
 
@@ -486,9 +472,21 @@ async fn serve_transfer(
     })
 }
 
-fn vote_request(candidate: Vote, last: Option<LogId>, transfer: bool) -> VoteRequest<TypeConfig> {
+/// Builds the request for openraft, so that the leader lease of [`Election`] replaces openraft's
+/// own, which is far too long.
+fn vote_request(
+    election: &Election,
+    candidate: Vote,
+    last: Option<LogId>,
+    transfer: bool,
+) -> VoteRequest<TypeConfig> {
     let mut request = VoteRequest::new(to_openraft::vote(candidate), last.map(to_openraft::log_id));
-    request.leadership_transfer = transfer;
+
+    // openraft ignores its lease for a transfer from the leader that this node follows.
+    if transfer || !election.has_leader() {
+        request.leadership_transfer_from = election.store.vote().map(to_openraft::vote);
+    }
+
     request
 }
 
@@ -501,6 +499,9 @@ fn vote_response(response: &VoteResponse<TypeConfig>) -> Response {
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+
+/// The last entry that a follower has confirmed, or the reason for its refusal.
+type AppendResponse = openraft::raft::AppendResult<TypeConfig>;
 
 /// Creates the [`Client`] for each peer, for openraft and for pre-votes.
 #[derive(Clone)]
@@ -677,29 +678,6 @@ impl Client {
         Ok(result)
     }
 
-    /// Converts the follower's `result` for `append` to the response that openraft expects.
-    fn append_response(
-        &self,
-        append: &SentAppend,
-        result: AppendResult,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        Ok(match result {
-            AppendResult::Success if append.is_truncated => {
-                AppendEntriesResponse::PartialSuccess(append.last)
-            }
-            AppendResult::Success => AppendEntriesResponse::Success,
-            AppendResult::Partial(matched) => {
-                AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id))
-            }
-            // A conflict at the start of the log is impossible, and would make openraft panic.
-            AppendResult::Conflict if append.from_start => return Err(self.unexpected_response()),
-            AppendResult::Conflict => AppendEntriesResponse::Conflict,
-            AppendResult::HigherVote(vote) => {
-                AppendEntriesResponse::HigherVote(to_openraft::vote(vote))
-            }
-        })
-    }
-
     /// Updates the leader's record of this follower.
     fn record_response(&self, append: &SentAppend, result: &AppendResult) {
         let is_current = match result {
@@ -723,13 +701,32 @@ impl Client {
 struct SentAppend {
     leadership: Leadership,
     sent_at: Instant,
-    /// The last entry, or the previous one in a heartbeat.
+    previous: Option<LogIdOf<TypeConfig>>,
+    /// The last entry that was sent, or the previous one in a heartbeat.
     last: Option<LogIdOf<TypeConfig>>,
     committed: Option<LogIdOf<TypeConfig>>,
-    /// Whether the append has no previous entry.
-    from_start: bool,
-    /// Whether the batch size limit has cut off some of the entries that openraft passed.
-    is_truncated: bool,
+}
+
+impl SentAppend {
+    /// Converts the follower's `result` for openraft. `None` if this append cannot have that result.
+    fn convert_result(&self, result: &AppendResult) -> Option<AppendResponse> {
+        match *result {
+            AppendResult::Success => Some(Ok(self.last)),
+            AppendResult::Partial(matched) => {
+                // openraft leaves this check to the transport.
+                let matched = matched.map(to_openraft::log_id);
+                let was_sent = (self.previous..=self.last).contains(&matched);
+                was_sent.then_some(Ok(matched))
+            }
+            AppendResult::Conflict => Some(Err(AppendError::Conflict {
+                log_id: self.previous?,
+                hint: None,
+            })),
+            AppendResult::HigherVote(vote) => {
+                Some(Err(AppendError::HigherVote(to_openraft::vote(vote))))
+            }
+        }
+    }
 }
 
 impl RaftNetworkV2<TypeConfig> for Client {
@@ -739,8 +736,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         mut rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let is_truncated = rpc.entries.len() > self.max_entries;
+    ) -> RpcResult<AppendResponse> {
         rpc.entries.truncate(self.max_entries);
         let count = rpc.entries.len();
 
@@ -748,14 +744,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let append = SentAppend {
             leadership: leader.leadership,
             sent_at: Instant::now(),
+            previous: rpc.prev_log_id,
             last: rpc
                 .entries
                 .last()
                 .map(|entry| entry.log_id)
                 .or(rpc.prev_log_id),
             committed: rpc.leader_commit,
-            from_start: rpc.prev_log_id.is_none(),
-            is_truncated,
         };
         let mut is_idle = false;
         self.election
@@ -779,9 +774,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
             is_idle,
         };
         let result = self.send_append(request, count, option.hard_ttl()).await?;
-        self.record_response(&append, &result);
+        let Some(response) = append.convert_result(&result) else {
+            return Err(self.unexpected_response());
+        };
 
-        self.append_response(&append, result)
+        self.record_response(&append, &result);
+        Ok(response)
     }
 
     async fn vote(
@@ -792,7 +790,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let request = Request::Vote {
             candidate: from_openraft::vote(&rpc.vote),
             last: rpc.last_log_id.as_ref().map(from_openraft::log_id),
-            transfer: rpc.leadership_transfer,
+            transfer: rpc.leadership_transfer_from.is_some(),
         };
         self.request_vote(request, option.hard_ttl()).await
     }
@@ -855,5 +853,33 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 })
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn result_outside_the_sent_entries_is_rejected() {
+        let leadership = Leadership::default();
+        let id = |index| Some(LogId { leadership, index });
+        let mut append = SentAppend {
+            leadership,
+            sent_at: Instant::now(),
+            previous: id(4).map(to_openraft::log_id),
+            last: id(6).map(to_openraft::log_id),
+            committed: None,
+        };
+
+        let is_accepted = [3, 4, 6, 7].map(|index| {
+            let result = AppendResult::Partial(id(index));
+            append.convert_result(&result).is_some()
+        });
+        assert_eq!(is_accepted, [false, true, true, false]);
+
+        assert!(append.convert_result(&AppendResult::Conflict).is_some());
+        append.previous = None;
+        assert!(append.convert_result(&AppendResult::Conflict).is_none());
     }
 }

@@ -70,6 +70,6 @@ fn membership(id: Option<LogId>, members: &openraft::Membership<u64, EmptyNode>)
         leadership: id.map(|id| id.leadership).unwrap_or_default(),
         index: id.map_or(0, |id| id.index),
         voter_sets,
-        learners: members.learner_ids().map(NodeId).collect(),
+        learners: members.non_write_voter_ids().map(NodeId).collect(),
     }
 }
