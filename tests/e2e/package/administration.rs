@@ -310,7 +310,8 @@ impl Site<'_> {
             format!("hamesh node undrain {}", self.nodes[drained].name())
         } else {
             self.drained = Some(index);
-            format!("hamesh node drain {}", self.nodes[index].name())
+            // Without --force, the only standby cannot be drained.
+            format!("hamesh node drain --force {}", self.nodes[index].name())
         };
         self.nodes[index].bash(&command).map(drop)
     }
