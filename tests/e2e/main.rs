@@ -2,7 +2,6 @@
 //! virtual machines. `tests/README.md` explains how to run and add them.
 
 mod faults;
-mod guard;
 mod harness;
 mod health;
 mod host;
@@ -27,7 +26,6 @@ fn main() -> Result<ExitCode> {
     }
     let areas = [
         faults::cases(),
-        guard::cases(),
         interop::cases(),
         health::cases(),
         host::cases(),

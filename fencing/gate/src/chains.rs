@@ -56,11 +56,10 @@
 //! that repeat those of the calling chain, and why raw payload is only matched in chains without a
 //! protocol match.
 
-use super::advertisements::RETENTION;
 use super::expression::*;
 use super::sets::{
     DESTINATION_TAG, ND_TARGET_LENGTH, ND_TARGET_OFFSET, PRIORITY_OFFSET, Scope, Set, TAG_NUMBER,
-    VRID_AND_PRIORITY_LENGTH, VRID_OFFSET,
+    VRID_OFFSET,
 };
 use super::table::{KernelFeatures, Table};
 use super::usage::{Tagging, Usage};
@@ -77,8 +76,6 @@ const FLOW_INGRESS: &str = "flow_ingress";
 pub(super) const FLOW_EGRESS: &str = "flow_egress";
 
 // The names of other regular chains. "AH" is the authentication header of VRRPv2.
-const RECORD_PLAIN: &str = "record_plain";
-const RECORD_AH: &str = "record_ah";
 const ADVERT_AH: &str = "advert_ah";
 const ANNOUNCEMENTS: &str = "announcements";
 const ND_TARGET: &str = "nd_target";
@@ -216,8 +213,6 @@ fn regular_chains(table: Table, features: KernelFeatures) -> Vec<Chain> {
             chains.extend(Family::ALL.map(tag_source_chain));
             chains.push(verify_source_chain());
             chains.extend(mesh_chains(features));
-            chains.push(record_chain(RECORD_PLAIN, 0));
-            chains.push(record_chain(RECORD_AH, AH_LENGTH));
         }
         Table::Netdev => chains.push(verify_flow_chain()),
     }
@@ -310,19 +305,17 @@ impl Field {
     /// the lease is valid.
     fn fence_chain(self, table: Table) -> Chain {
         let mut rules = match self {
-            // keepalived receives the MASTER's advertisements on this device while it is BACKUP.
-            Self::InputDevice => [VRRP, AH]
-                .map(|protocol| rule![has_protocol(protocol), leave_chain()])
-                .into(),
             // A direct-routing real server replies from the VIP while another director holds it.
             Self::Source(family) => vec![rule![
                 self.load(table),
                 is_in(Set::Localnode(family).name()),
                 leave_chain()
             ]],
-            Self::OutputDevice | Self::ArpSender | Self::ArpTarget | Self::Destination(_) => {
-                Vec::new()
-            }
+            Self::InputDevice
+            | Self::OutputDevice
+            | Self::ArpSender
+            | Self::ArpTarget
+            | Self::Destination(_) => Vec::new(),
         };
 
         rules.push(self.drop_unless_held(table));
@@ -566,9 +559,6 @@ fn output_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
         rules.push(rule![has_tag(DESTINATION_TAG), set_tag(NO_TAG), accept()]);
     }
 
-    if usage.guard_mode {
-        rules.extend(record_adverts());
-    }
     rules.push(Field::Source(Family::V6).fence_zone(Table::Inet, MetaKey::Oifname));
     rules.push(fence_announcements());
     if let Some(ports) = &usage.mesh_ports {
@@ -928,7 +918,7 @@ fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
     let mut verify = vec![set_tag(NO_TAG)];
     for family in Family::ALL {
         let translated = Field::Source(family).is(Table::Inet, Scope::Guarded);
-        verify.push(rule![translated, key(), update(flag, None), drop_packet()]);
+        verify.push(rule![translated, key(), update(flag), drop_packet()]);
     }
 
     [regular(TAG_MESH, tag), regular(VERIFY_MESH, verify)]
@@ -1019,35 +1009,4 @@ fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
         rule![key.clone(), is_in(held), goto(LEASE)],
         rule![key.clone(), is_in(guarded), drop_packet()],
     ]
-}
-
-/// Records keepalived's advertisements in guard mode, before they are fenced.
-fn record_adverts() -> [Rule; 2] {
-    [
-        rule![has_protocol(VRRP), jump(RECORD_PLAIN)],
-        rule![
-            has_protocol(AH),
-            transport(AH_NEXT_PROTOCOL_OFFSET, 1),
-            equal(&[VRRP]),
-            jump(RECORD_AH)
-        ],
-    ]
-}
-
-/// A chain that records the device, VRID and priority of an advertisement that starts `offset`
-/// bytes after the IP header.
-fn record_chain(name: &'static str, offset: u32) -> Chain {
-    let record = |family| {
-        let key = rule![
-            meta(MetaKey::Oifname),
-            append_transport_to_name(offset + VRID_OFFSET, VRID_AND_PRIORITY_LENGTH)
-        ];
-        rule![
-            is_family(Table::Inet, family),
-            key,
-            update(Set::Adverts(family).name(), Some(RETENTION))
-        ]
-    };
-
-    regular(name, Family::ALL.map(record).into())
 }

@@ -14,11 +14,6 @@ pub struct GateConfig {
     /// The virtual MAC device of each instance that has one. The whole device is fenced with its
     /// instance.
     pub virtual_macs: Vec<VirtualMac>,
-    /// Whether keepalived runs VRRP on this host.
-    ///
-    /// The gate then records its advertisements. keepalived also creates the virtual MAC devices,
-    /// so packet sockets are only fenced on the parent interfaces.
-    pub guard_mode: bool,
     /// The local UDP endpoints of the mesh, which are exempted from source NAT to a VIP.
     pub mesh_endpoints: Vec<SocketAddr>,
     /// The firewall marks of IPVS services. Marked packets are only delivered while the gate is
@@ -45,10 +40,7 @@ impl GateConfig {
     /// The interfaces on which the frames of packet sockets are fenced.
     pub(super) fn egress_interfaces(&self) -> BTreeSet<String> {
         let mut names: BTreeSet<_> = self.vrrp_interfaces.iter().cloned().collect();
-        if !self.guard_mode {
-            names.extend(self.virtual_macs.iter().map(|mac| mac.device.clone()));
-        }
-
+        names.extend(self.virtual_macs.iter().map(|mac| mac.device.clone()));
         names
     }
 }

@@ -111,35 +111,25 @@ pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8
     data
 }
 
-/// Encodes the `typeof` expression for a key that contains raw bytes. `None` for other keys.
+/// Encodes the `typeof` expression for a key of raw bytes. `None` for other keys.
 ///
 /// Raw bytes have no type name, so nft declares such a key by an example expression, as
 /// in `typeof @th,8,8`.
 fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
     const EXPR_PAYLOAD: u32 = 7;
-    const EXPR_META: u32 = 9;
-    const EXPR_CONCAT: u32 = 13;
-    const NFT_META_OIFNAME: u32 = 7;
     const PROTO_BASE_TRANSPORT_HDR: u32 = 3;
 
-    match *key {
-        [Datatype::Raw { offset, length }] => {
-            // No protocol, no named field, then the base, offset and length in bits.
-            let values = [0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8];
-            let fields: Vec<_> = (0..)
-                .zip(values)
-                .map(|(kind, value)| number(kind, value))
-                .collect();
-            Some(expression(EXPR_PAYLOAD, &fields))
-        }
-        [Datatype::InterfaceName, raw] => {
-            let name = expression(EXPR_META, &[number(0, NFT_META_OIFNAME)]);
-            let bytes = type_expression(&[raw])?;
-            let parts = [record(0, &name), record(1, &bytes)];
-            Some(expression(EXPR_CONCAT, &parts))
-        }
-        _ => None,
-    }
+    let [Datatype::Raw { offset, length }] = *key else {
+        return None;
+    };
+
+    // No protocol, no named field, then the base, offset and length in bits.
+    let values = [0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8];
+    let fields: Vec<_> = (0..)
+        .zip(values)
+        .map(|(kind, value)| number(kind, value))
+        .collect();
+    Some(expression(EXPR_PAYLOAD, &fields))
 }
 
 /// Encodes an expression of the given `kind`. Each of its `fields` is a [`record`].

@@ -249,7 +249,7 @@ fn members(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<BTreeSe
 }
 
 /// The attributes of each element of a set.
-pub(super) fn elements(
+fn elements(
     socket: &mut NftSocket,
     table: Table,
     set: Set,

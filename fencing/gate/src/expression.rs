@@ -9,7 +9,6 @@
 use hamesh_state::command::Family;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::*;
-use std::time::Duration;
 
 /// Consecutive expressions of a rule.
 type Part = Vec<Expressions>;
@@ -139,11 +138,6 @@ pub(super) fn append_source_port(family: Family) -> Part {
     payload(register_after_address(family), TRANSPORT_HEADER, 0, 2)
 }
 
-/// Concatenates the loaded interface name with [`transport`] bytes.
-pub(super) fn append_transport_to_name(offset: u32, length: u32) -> Part {
-    payload(Register::Reg2, TRANSPORT_HEADER, offset, length)
-}
-
 /// Computes `value & mask ^ xor` on 32 bits in host byte order.
 pub(super) fn and_xor(mask: u32, xor: u32) -> Part {
     let data = |value: u32| DataAttribute::Value(value.to_ne_bytes().into());
@@ -248,26 +242,18 @@ pub(super) fn map(name: &str) -> Part {
     lookup(name, Lookup::DestinationRegister(Register::Reg1))
 }
 
-/// Adds the loaded key to a dynamic set, or restarts its timeout.
-pub(super) fn update(set: &str, timeout: Option<Duration>) -> Part {
+/// Adds the loaded key to a dynamic set.
+pub(super) fn update(set: &str) -> Part {
     const NFTA_DYNSET_SET_NAME: u16 = 1;
     const NFTA_DYNSET_OP: u16 = 3;
     const NFTA_DYNSET_SREG_KEY: u16 = 4;
-    const NFTA_DYNSET_TIMEOUT: u16 = 6;
     const UPDATE: u32 = 1;
 
-    let mut attributes = vec![
+    let attributes = vec![
         DefaultNla::new(NFTA_DYNSET_SET_NAME, format!("{set}\0").into_bytes()),
         number(NFTA_DYNSET_OP, UPDATE),
         number(NFTA_DYNSET_SREG_KEY, Register::Reg1.into()),
     ];
-    if let Some(timeout) = timeout {
-        let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        attributes.push(DefaultNla::new(
-            NFTA_DYNSET_TIMEOUT,
-            milliseconds.to_be_bytes().into(),
-        ));
-    }
 
     untyped("dynset", attributes)
 }

@@ -5,7 +5,6 @@
 //! everything that it has written. It can therefore recreate the tables if another process damages
 //! them, which is possible before Linux 6.9.
 
-use super::advertisements::AdvertisementLog;
 use super::chains;
 use super::config::GateConfig;
 use super::devices::Devices;
@@ -21,8 +20,7 @@ use super::usage::{Tagging, Usage};
 use super::wall_clock::WallClock;
 use crate::clock::lease_now;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_model::advertisement::ObservedAdvertisement;
-use hamesh_state::command::{Family, GateId, GroupDefinition};
+use hamesh_state::command::{GateId, GroupDefinition};
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
@@ -81,7 +79,6 @@ pub struct Gate {
     deadline: Option<LeaseInstant>,
     /// The last generation of the ruleset at which the gate was known to be intact.
     generation: Option<u32>,
-    advertisements: AdvertisementLog,
     /// `None` if the gate is persistent, and so never needs a repair.
     pub(super) template: Option<RepairTemplate>,
 }
@@ -165,19 +162,6 @@ impl Gate {
     /// The held groups. They are open only while the gate is armed.
     pub fn held(&self) -> &[GroupDefinition] {
         &self.held
-    }
-
-    /// The advertisements that this host sent in the last ten minutes, including dropped ones. They
-    /// are only recorded in [`GateConfig::guard_mode`].
-    pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
-        let now = lease_now();
-        for family in Family::ALL {
-            let elements = dump::elements(&mut self.socket, Table::Inet, Set::Adverts(family))
-                .map_err(read_error)?;
-            self.advertisements.update(now, family, &elements);
-        }
-
-        Ok(self.advertisements.list(now))
     }
 
     /// Deletes the gate's tables. Remove all VIPs first, because nothing fences them afterwards.
@@ -1016,7 +1000,6 @@ impl LockedRuleset {
             options,
             deadline: None,
             generation: Some(committed.generation),
-            advertisements: AdvertisementLog::default(),
             template: RepairTemplate::new(id, committed.features, &committed.devices, &usage),
             usage,
             tagging: Tagging::On,

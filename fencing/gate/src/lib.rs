@@ -13,7 +13,7 @@
 //! - packets for a VIP that this host would deliver, balance or translate;
 //! - packets that get a VIP as their source on this host;
 //! - ARP and neighbour discovery for a VIP, and VRRP advertisements with a priority above 0;
-//! - all traffic of a device with a virtual MAC, except incoming advertisements.
+//! - all traffic of a device with a virtual MAC.
 //!
 //! IPVS services that belong to no VIP group need only conditions 2 and 3. The gate matches them by
 //! address, protocol and port, or by firewall mark ([`GateConfig`]).
@@ -30,7 +30,6 @@
 //! This crate also has the other system calls of the lease protocol: [`lease_now`] and
 //! [`RecordFile`].
 
-mod advertisements;
 mod chains;
 mod clock;
 mod config;

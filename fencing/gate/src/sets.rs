@@ -22,8 +22,6 @@ pub(super) const TAG_NUMBER: u32 = 0x0000_ffff;
 // Byte offsets in a VRRP advertisement (RFC 9568 section 5.1). Each field has one byte.
 pub(super) const VRID_OFFSET: u32 = 1;
 pub(super) const PRIORITY_OFFSET: u32 = 2;
-/// The length of the adjacent VRID and priority.
-pub(super) const VRID_AND_PRIORITY_LENGTH: u32 = 2;
 
 // The target address in a neighbour solicitation or advertisement (RFC 4861 section 4.4).
 pub(super) const ND_TARGET_OFFSET: u32 = 8;
@@ -74,8 +72,6 @@ pub(super) enum Set {
     Mesh(Family),
     /// The kernel adds an element when source NAT has matched a mesh packet.
     MeshUntracked,
-    /// The kernel adds the device, VRID and priority of each advertisement in guard mode.
-    Adverts(Family),
 }
 
 impl Set {
@@ -102,7 +98,7 @@ impl Set {
         }
 
         if table == Table::Inet {
-            let kinds = [Self::NoAccept, Self::Mesh, Self::Adverts];
+            let kinds = [Self::NoAccept, Self::Mesh];
             sets.extend(kinds.into_iter().flat_map(|set| Family::ALL.map(set)));
             sets.extend(Family::ALL.map(Self::Services));
             sets.extend(Family::ALL.map(Self::WildcardServices));
@@ -147,8 +143,6 @@ impl Set {
             Self::Mesh(V4) => "mesh4",
             Self::Mesh(V6) => "mesh6",
             Self::MeshUntracked => "mesh_untracked",
-            Self::Adverts(V4) => "adverts4",
-            Self::Adverts(V6) => "adverts6",
         }
     }
 
@@ -179,13 +173,6 @@ impl Set {
             Self::WildcardServices(family) => vec![Address(family), Protocol],
             Self::Mesh(family) => vec![Address(family), Port],
             Self::MeshUntracked => vec![Protocol],
-            Self::Adverts(_) => vec![
-                InterfaceName,
-                Raw {
-                    offset: VRID_OFFSET,
-                    length: VRID_AND_PRIORITY_LENGTH,
-                },
-            ],
         }
     }
 
@@ -399,7 +386,7 @@ impl Resources {
 }
 
 /// The length of an interface name in a set key, including the NUL padding.
-pub(super) const IFNAMSIZ: usize = 16;
+const IFNAMSIZ: usize = 16;
 
 fn device_key(name: &str) -> Vec<u8> {
     let mut key = name.as_bytes().to_vec();
@@ -415,12 +402,10 @@ pub(super) fn device_name(key: &[u8]) -> Option<String> {
 
 /// Creates a set. `capacity` limits the number of elements, unless it is zero.
 pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) -> Request {
-    let has_timeout = matches!(set, Set::Session | Set::Adverts(_));
-    let is_dynamic = matches!(set, Set::MeshUntracked | Set::Adverts(_));
     let mut flags = SetFlags::empty();
     flags.set(SetFlags::Map, set.is_map());
-    flags.set(SetFlags::Timeout, has_timeout);
-    flags.set(SetFlags::Eval, is_dynamic);
+    flags.set(SetFlags::Timeout, set == Set::Session);
+    flags.set(SetFlags::Eval, set == Set::MeshUntracked);
 
     let key = set.key();
     let value = set.is_map().then_some(Datatype::Priority);

@@ -24,8 +24,6 @@ pub(super) enum Tagging {
 /// The inputs of the gate's rules and set declarations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
-    /// Whether the rules record keepalived's advertisements.
-    pub(super) guard_mode: bool,
     /// The lowest and the highest port of the mesh, if it has any.
     pub(super) mesh_ports: Option<RangeInclusive<u16>>,
     /// The number of elements in each configured set. The rules assume nothing about a set that is
@@ -43,8 +41,6 @@ impl Usage {
     /// Records `config` and the new contents of some sets. Held elements are ignored, because they
     /// change while the rules stay.
     pub(super) fn update(&mut self, config: &GateConfig, elements: &Elements) {
-        self.guard_mode = config.guard_mode;
-
         let ports = || config.mesh_endpoints.iter().map(|endpoint| endpoint.port());
         let bounds = ports().min().zip(ports().max());
         self.mesh_ports = bounds.map(|(lowest, highest)| lowest..=highest);

@@ -46,9 +46,6 @@ pub enum ReleaseCause {
         /// The priority that it advertised.
         priority: u8,
     },
-    /// The keepalived that the holder guards was not MASTER.
-    #[display("keepalived is not MASTER")]
-    KeepalivedBackup,
     /// A reload removed the group, or changed it in a way that needs a new grant.
     #[display("reconfigured")]
     Reconfigured,

@@ -52,7 +52,6 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
 
     let stop = changed_names([
         ("node.data_dir", !same_identity),
-        ("node.guard", old.node.guard != new.node.guard),
         ("node.watchdog", old.node.watchdog != new.node.watchdog),
         ("net_namespace", old.net_namespace != new.net_namespace),
         (

@@ -6,7 +6,7 @@
 
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
-use super::keepalived::{self, ParseMode};
+use super::keepalived;
 use super::raw::{RawConfig, RawNode};
 use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
 use super::select_node::select_node;
@@ -212,7 +212,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
                 return load_with_script_scan(Disk, path).map(|config| config.warnings);
             }
             FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
-            FileFormat::Keepalived => keepalived::parse(&file, config_id, ParseMode::Full, &cx),
+            FileFormat::Keepalived => keepalived::parse(&file, config_id, &cx),
         };
         validate(raw, None, &[], &cx);
     }
@@ -323,27 +323,11 @@ fn load_cluster(node: &RawNode, source: ClusterSource<'_>, cx: &ParseContext) ->
         }
     }
 
-    if node.guard
-        && let Some(instance) = cluster.raw.instances.first()
-    {
-        let error = Diagnostic::error(
-            &instance.name.span,
-            "guard mode does not support VIP groups in cluster.toml",
-        );
-        cx.report(error.help("keep only `[lease]` in cluster.toml"));
-    }
-
     if let Some(path) = &node.keepalived_config {
         let config_id = node.keepalived_id.as_deref();
-        let mode = if node.guard {
-            ParseMode::Guard
-        } else {
-            ParseMode::Full
-        };
-
         match cx.read(&path.value) {
             Ok(file) => {
-                let raw = keepalived::parse(&file, config_id, mode, cx);
+                let raw = keepalived::parse(&file, config_id, cx);
                 cluster.raw.merge(raw, &path.span, cx);
             }
             Err(error) => report_unreadable(path, error),

@@ -36,7 +36,6 @@ pub struct RawNode {
     pub cluster: Option<Spanned<PathBuf>>,
     pub keepalived_config: Option<Spanned<PathBuf>>,
     pub keepalived_id: Option<String>,
-    pub guard: bool,
     pub admin: RawAdmin,
     pub power_fencing: Option<RawPowerFencing>,
 }

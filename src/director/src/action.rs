@@ -59,8 +59,6 @@ pub enum Action {
     VerifyConflict(SuspectedConflict),
     /// List the hosts to probe on each LAN, and reply with `Event::ProbeTargets`.
     ScanNeighbours,
-    /// Read the guarded keepalived's advertisements, and reply with `Event::KeepalivedAdverts`.
-    PollKeepalived,
 
     /// Send a lease message to these nodes, which may include this one.
     Send(BTreeSet<NodeId>, Message),

@@ -119,10 +119,8 @@ impl Activations {
             },
         );
 
-        if !instances.config().node.guard {
-            for instance in instances.in_group(group) {
-                addresses.adopt(instance);
-            }
+        for instance in instances.in_group(group) {
+            addresses.adopt(instance);
         }
     }
 
@@ -190,17 +188,13 @@ impl Activations {
         self.set_stage(group, token, stage);
     }
 
-    /// Claim, step 2: adds the addresses and routes. In guard mode keepalived does that.
+    /// Claim, step 2: adds the addresses and routes.
     fn add_addresses(
         cx: &mut Context,
         instances: &Instances,
         addresses: &mut Addresses,
         group: &str,
     ) -> Stage {
-        if instances.config().node.guard {
-            return Stage::Ready;
-        }
-
         Stage::AddingAddresses(addresses.add(cx, instances.in_group(group)))
     }
 

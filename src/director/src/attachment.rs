@@ -30,25 +30,15 @@ pub(super) struct Attachment {
 impl Attachment {
     /// Computes the attachment from the current `links`. `last_link` is the previous state of the
     /// primary interface, and is used while that interface is missing.
-    pub(super) fn new(
-        config: &InstanceConfig,
-        guard_mode: bool,
-        links: &Links,
-        last_link: &Link,
-    ) -> Self {
+    pub(super) fn new(config: &InstanceConfig, links: &Links, last_link: &Link) -> Self {
         let primary = links.usable(&config.interface);
         let link = primary.cloned().unwrap_or_else(|| Link {
             up: false,
             ..last_link.clone()
         });
 
-        // In guard mode keepalived creates the virtual MAC device.
-        let vmac = if guard_mode {
-            None
-        } else {
-            config.virtual_mac.as_ref()
-        };
         // The VIPs go on the virtual MAC device, which is useless without its parent.
+        let vmac = config.virtual_mac.as_ref();
         let device = match vmac {
             Some(name) if primary.is_some() => links.usable(name),
             Some(_) | None => primary,

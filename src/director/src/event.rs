@@ -7,7 +7,6 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
-use hamesh_model::advertisement::ObservedAdvertisement;
 use hamesh_model::link::Link;
 use hamesh_model::track::TrackEffect;
 use hamesh_state::command::{Family, NodeId};
@@ -78,8 +77,6 @@ pub enum Event {
     Conflict(SuspectedConflict),
     /// The hosts to probe when no director replies.
     ProbeTargets(BTreeMap<LanId, ProbeTargets>),
-    /// The recent advertisements of the guarded keepalived.
-    KeepalivedAdverts(Vec<ObservedAdvertisement>),
 
     /// The combined result of an instance's trackers.
     Track(InstanceName, TrackEffect),

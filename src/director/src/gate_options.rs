@@ -71,8 +71,7 @@ impl GateOptions {
             .flat_map(|config| config.definition().addresses)
             .collect();
 
-        // A guarded keepalived installs its own rules.
-        if !config.node.guard && self.no_accept.as_ref() != Some(&no_accept) {
+        if self.no_accept.as_ref() != Some(&no_accept) {
             cx.fence(FenceOp::SetNoAccept(no_accept.iter().copied().collect()));
             self.no_accept = Some(no_accept);
         }

@@ -18,7 +18,6 @@ use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::address::format_addresses;
-use hamesh_model::advertisement::ObservedAdvertisement;
 use hamesh_model::event::{Event, EventKind, Subject};
 use hamesh_model::link::Link;
 use hamesh_model::route::{Route, Routing};
@@ -110,8 +109,6 @@ struct Tracking {
     services_pending: bool,
     /// True if this director reaches far fewer real servers than the other directors do.
     path_degraded: bool,
-    /// Whether the guarded keepalived is MASTER, once that is known.
-    keepalived_master: Option<bool>,
 }
 
 /// What an instance remembers about the packets that it has received.
@@ -181,7 +178,6 @@ impl Instance {
         let instance_config = config.local_instance(name)?;
         let attachment = Attachment::new(
             instance_config,
-            config.node.guard,
             links,
             &Link::absent(&instance_config.interface),
         );
@@ -205,13 +201,8 @@ impl Instance {
                 trackers_pending,
                 services_pending,
                 path_degraded: false,
-                keepalived_master: None,
             },
-            router: if config.node.guard {
-                Router::new_guard(parameters)
-            } else {
-                Router::new(parameters)
-            },
+            router: Router::new(parameters),
             adverts: AdvertChannel::new(cx, instance_config, inherited.address_lists),
             last_source: attachment.primary_address,
             attachment,
@@ -333,10 +324,6 @@ impl Instance {
     pub(super) fn is_master(&self) -> bool {
         matches!(self.router.state(), State::Master(_))
     }
-
-    fn is_guard(&self) -> bool {
-        self.router.is_guard()
-    }
 }
 
 /// The addresses, routes and links on the host.
@@ -397,8 +384,7 @@ impl Instance {
 
     /// Recomputes the attachment from `links`. Returns true if it has changed.
     pub(super) fn update_links(&mut self, cx: &mut Context, links: &Links) -> bool {
-        let attachment =
-            Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
+        let attachment = Attachment::new(&self.config, links, &self.attachment.link);
 
         if let Some(source) = attachment.primary_address {
             self.router.set_source(source);
@@ -597,31 +583,6 @@ impl Instance {
             self.notify(cx, kind);
         }
     }
-
-    /// Adopts the state and priority of the guarded keepalived from its recent advertisements.
-    ///
-    /// Returns true if the priority has changed.
-    pub(super) fn follow_keepalived(
-        &mut self,
-        cx: &mut Context,
-        adverts: &[ObservedAdvertisement],
-    ) -> bool {
-        let master = keepalived_master_advert(&self.config, adverts);
-
-        let is_master = master.is_some();
-        if self.tracking.keepalived_master != Some(is_master) {
-            self.tracking.keepalived_master = Some(is_master);
-            cx.push_router_event(&self.name, router::Event::KeepalivedMaster(is_master));
-        }
-
-        let previous = self.tracking.priority;
-        self.tracking.priority = master
-            .map(|advert| advert.priority)
-            .or(self.config.priority)
-            .unwrap_or(previous);
-        self.router.set_priority(self.priority());
-        self.tracking.priority != previous
-    }
 }
 
 /// Received advertisements.
@@ -727,12 +688,11 @@ impl Instance {
         priority: u8,
         from_member: bool,
     ) {
-        // keepalived's source address may differ from the address published in gossip.
-        if from_member || self.is_guard() {
+        if from_member {
             self.received.last_member_advert = Some(now);
         }
 
-        // A guard also receives the advertisements of its own keepalived.
+        // A switch port in hairpin mode returns this node's own advertisements.
         if Some(source) == self.last_source {
             return;
         }
@@ -984,24 +944,6 @@ fn external_master_source(event: &router::Event) -> Option<IpAddr> {
     }
 
     None
-}
-
-/// Returns the guarded keepalived's latest advertisement for `config`, if it shows a live MASTER.
-fn keepalived_master_advert<'a>(
-    config: &InstanceConfig,
-    adverts: &'a [ObservedAdvertisement],
-) -> Option<&'a ObservedAdvertisement> {
-    let for_instance = adverts.iter().filter(|advert| {
-        let is_on_device = advert.device == config.interface
-            || Some(&advert.device) == config.virtual_mac.as_ref();
-        advert.family == config.family && advert.vrid == config.vrid && is_on_device
-    });
-    let latest = for_instance.min_by_key(|advert| advert.age)?;
-
-    // The extra interval lets another keepalived become MASTER before this host stops serving.
-    let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
-    let is_master = latest.age < timeout && latest.priority != RESIGNING_PRIORITY;
-    is_master.then_some(latest)
 }
 
 /// The notification for `state`. keepalived has no CLAIMING state, so scripts see it as BACKUP.

@@ -17,7 +17,6 @@ use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
 use hamesh_model::InstanceName;
-use hamesh_model::advertisement::ObservedAdvertisement;
 use hamesh_model::event::{EventKind, Subject};
 use hamesh_model::ipvs::ServiceGroup;
 use hamesh_model::track::TrackEffect;
@@ -321,9 +320,6 @@ impl Instances {
         let Some(router) = self.get(name).map(Instance::router) else {
             return ReleaseCause::NotRequested;
         };
-        if router.is_guard() {
-            return ReleaseCause::KeepalivedBackup;
-        }
 
         let status = router.status();
         match status.external_master {
@@ -637,25 +633,6 @@ impl Instances {
             instance.set_yields(yields);
         }
         self.update_groups_of(cx, [name]);
-    }
-
-    /// In guard mode, adopts the states and priorities that keepalived has advertised.
-    pub(super) fn follow_keepalived(
-        &mut self,
-        cx: &mut Context,
-        adverts: &[ObservedAdvertisement],
-    ) {
-        let mut changed = BTreeSet::new();
-        for instance in self.instances.values_mut() {
-            let has_new_priority = instance.follow_keepalived(cx, adverts);
-            if has_new_priority {
-                changed.insert(instance.group().to_owned());
-            }
-        }
-
-        for group in &changed {
-            self.campaign(cx, group);
-        }
     }
 }
 

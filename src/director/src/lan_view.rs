@@ -96,11 +96,6 @@ impl<'a> LanView<'a> {
 
     /// The time of the last advertisement for `instance` that may have come from the peer.
     fn last_peer_advert(self, instance: &Instance) -> Option<LeaseInstant> {
-        // The source address of a guarded keepalived may differ from the published one.
-        if self.instances.config().node.guard {
-            return instance.last_remote_advert();
-        }
-
         let is_peer_address_known = self
             .peers
             .others(instance)

@@ -154,12 +154,9 @@ pub struct Director {
     links: Links,
     gate_options: GateOptions,
 
-    // The other hosts on the LANs, and the guarded keepalived.
+    // The other hosts on the LANs.
     peers: Peers,
     conflicts: Conflicts,
-    /// In guard mode, when to read keepalived's advertisements from the gate. The gate records
-    /// them without a notification, so it has to be polled.
-    poll_keepalived_at: Option<LeaseInstant>,
 
     // Reloads and the stop.
     reconfiguration: Reconfiguration,
@@ -236,7 +233,6 @@ impl Director {
             cluster: Arc::default(),
             inputs: VecDeque::new(),
             phase: Phase::Inputs,
-            poll_keepalived_at: instances.config().node.guard.then_some(now),
             leases: Leases::new(&cx, holder),
             anycast_fallback: AnycastFallback::new(&cx),
             cx,
@@ -342,7 +338,6 @@ impl Director {
             self.gate_options.next_deadline(),
             self.reconfiguration.next_deadline(),
             self.anycast_fallback.next_deadline(),
-            self.poll_keepalived_at,
         ];
         let timers = timers
             .into_iter()
@@ -507,7 +502,6 @@ impl Director {
             }
             Event::Conflict(conflict) => self.conflicts.defend(cx, peers.links(), conflict),
             Event::ProbeTargets(targets) => peers.set_probe_targets(targets),
-            Event::KeepalivedAdverts(adverts) => instances.follow_keepalived(cx, &adverts),
             Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
             Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
             Event::ServicesReady(name) => instances.set_services_ready(cx, &name),
@@ -697,8 +691,7 @@ impl Director {
                 self.standalone.set_leased(cx, false);
             }
             holder::Action::Stopped => {
-                let guard_mode = instances.config().node.guard;
-                self.shutdown = Some(Shutdown::after_handover(cx, addresses, guard_mode));
+                self.shutdown = Some(Shutdown::after_handover(cx, addresses));
             }
         }
     }
@@ -824,7 +817,7 @@ impl Director {
         self.with_anycast(AnycastFallback::poll);
     }
 
-    /// Runs the tasks that depend on other hosts: gate options, queries, probes and guard mode.
+    /// Runs the tasks that depend on other hosts: gate options, queries and probes.
     fn poll_lan(&mut self) {
         let Self {
             cx,
@@ -842,11 +835,6 @@ impl Director {
         self.leases.poll_holder_query(cx, instances);
         peers.poll(cx, instances, &self.cluster);
         self.conflicts.poll(cx, instances);
-
-        if cx.take_expired(&mut self.poll_keepalived_at) {
-            self.poll_keepalived_at = Some(cx.now() + instances.min_pass_interval());
-            cx.emit(Action::PollKeepalived);
-        }
     }
 
     /// Calls `step` with the anycast fallback and the parts that it acts on.

@@ -157,11 +157,10 @@ impl Links {
         configs: &[&'a Config],
         running: impl Iterator<Item = &'a InstanceConfig>,
     ) {
-        let guard_mode = configs.iter().any(|config| config.node.guard);
         let configured = configs.iter().flat_map(|config| config.instances.values());
-        let mut specs = specs_of(configured, guard_mode);
+        let mut specs = specs_of(configured);
         specs.retain(|_, spec| spec.vmac.is_none());
-        for (name, spec) in specs_of(running, guard_mode) {
+        for (name, spec) in specs_of(running) {
             if spec.vmac.is_some() {
                 specs.insert(name, spec);
             }
@@ -405,21 +404,18 @@ fn watch_set(configs: &[&Config], specs: &BTreeMap<String, LinkSpec>) -> LinkWat
 
 /// The interfaces that `config` needs, by name.
 pub fn link_specs(config: &Config) -> BTreeMap<String, LinkSpec> {
-    specs_of(config.instances.values(), config.node.guard)
+    specs_of(config.instances.values())
 }
 
 /// Combines the needs of all `instances` into one spec per interface.
-fn specs_of<'a>(
-    instances: impl Iterator<Item = &'a InstanceConfig>,
-    guard_mode: bool,
-) -> BTreeMap<String, LinkSpec> {
+fn specs_of<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> BTreeMap<String, LinkSpec> {
     let mut specs: BTreeMap<&str, LinkSpec> = BTreeMap::new();
     for instance in instances {
         for name in instance.required_interfaces() {
             specs.entry(name).or_default();
         }
         if instance.priority.is_some() && instance.uses_vrrp() {
-            add_vrrp_needs(&mut specs, instance, guard_mode);
+            add_vrrp_needs(&mut specs, instance);
         }
     }
 
@@ -430,20 +426,13 @@ fn specs_of<'a>(
 }
 
 /// Adds the virtual MAC devices and the sockets of one VRRP instance to `specs`.
-fn add_vrrp_needs<'a>(
-    specs: &mut BTreeMap<&'a str, LinkSpec>,
-    instance: &'a InstanceConfig,
-    guard_mode: bool,
-) {
-    // In guard mode keepalived creates the devices.
-    if !guard_mode {
-        for device in instance.macvlans() {
-            let spec = specs.entry(device.name).or_default();
-            spec.vmac = Some(VmacSpec {
-                parent: device.parent.to_owned(),
-                mac: device.mac,
-            });
-        }
+fn add_vrrp_needs<'a>(specs: &mut BTreeMap<&'a str, LinkSpec>, instance: &'a InstanceConfig) {
+    for device in instance.macvlans() {
+        let spec = specs.entry(device.name).or_default();
+        spec.vmac = Some(VmacSpec {
+            parent: device.parent.to_owned(),
+            mac: device.mac,
+        });
     }
 
     // Secondary interfaces only announce their VIPs.
@@ -458,12 +447,7 @@ fn add_vrrp_needs<'a>(
     }
 
     // The primary interface and its virtual MAC device also carry advertisements.
-    let vmac = if guard_mode {
-        None
-    } else {
-        instance.virtual_mac.as_ref()
-    };
-    for name in vmac.into_iter().chain([&instance.interface]) {
+    for name in instance.virtual_mac.iter().chain([&instance.interface]) {
         let spec = specs.entry(name).or_default();
         spec.families
             .extend(families_on(&instance.interface).chain([instance.family]));

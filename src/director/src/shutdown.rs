@@ -25,21 +25,7 @@ pub(super) enum Shutdown {
 
 impl Shutdown {
     /// Starts the cleanup once the holder has released all groups, and returns the next stage.
-    ///
-    /// In guard mode the addresses belong to keepalived, so there is nothing to clean up.
-    pub(super) fn after_handover(
-        cx: &mut Context,
-        addresses: &mut Addresses,
-        guard_mode: bool,
-    ) -> Self {
-        if guard_mode {
-            tracing::info!(
-                "gate left closed because keepalived may be MASTER; `hamesh guard --off` removes it"
-            );
-            cx.emit(Action::Stopped { remove_gate: false });
-            return Self::Finished;
-        }
-
+    pub(super) fn after_handover(cx: &mut Context, addresses: &mut Addresses) -> Self {
         addresses.retry_removals();
         Self::StoppingIpvs(cx.start(Operation::ShutDownIpvs))
     }
@@ -79,7 +65,7 @@ impl Shutdown {
         if let Err(error) = result {
             tracing::error!(
                 %error,
-                "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`"
+                "cleanup failed and the gate still blocks the VIPs; run `hamesh remove-gate`"
             );
         }
 

@@ -135,14 +135,6 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
         if let Err(error) = check_runnable(&script.command) {
             warnings.push(format!("track_script.{name} will fail: {error}"));
         }
-
-        let argv = &script.command.argv;
-        if !config.node.guard && argv.windows(2).any(|args| args == ["guard", "--check"]) {
-            warnings.push(format!(
-                "track_script.{name} will fail: `guard --check` requires guard mode. \
-                 Remove the script"
-            ));
-        }
     }
 
     warnings.extend(resource_warnings(config));

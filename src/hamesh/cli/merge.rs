@@ -99,9 +99,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
 }
 
 fn ensure_convertible(config: &Config) -> Result<(), Failure> {
-    let obstacle = if config.node.guard {
-        "it runs in guard mode"
-    } else if config.cluster_file.is_some() {
+    let obstacle = if config.cluster_file.is_some() {
         "it has a cluster.toml too. Add the output of `hamesh config merge` to that file"
     } else if config.net_namespace.is_some() {
         "cluster.toml has no `net_namespace`. Set NetworkNamespacePath= in the unit instead"

@@ -552,7 +552,7 @@ fn find_record(path: &Path, node: &NodeConfig) -> Result<Option<Record>, Failure
     }
 
     // A host that was migrated by hand has no record, but uses keepalived's configuration.
-    if path.exists() && !node.guard && files::configured_keepalived()?.is_some() {
+    if path.exists() && files::configured_keepalived()?.is_some() {
         return Ok(Some(Record {
             keepalived_enabled: true,
             node_file: None,

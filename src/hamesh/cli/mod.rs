@@ -12,7 +12,6 @@ mod events;
 mod exit;
 mod explain;
 mod generate;
-mod guard;
 mod kubernetes;
 mod log;
 mod merge;
@@ -23,6 +22,7 @@ mod output;
 mod pair;
 mod provision;
 mod recovery;
+mod remove_gate;
 mod revisions;
 mod rotate;
 mod service;
@@ -82,14 +82,12 @@ enum Command {
     /// Serve the states of KEEPALIVED-MIB to snmpd, which runs this for `pass_persist`.
     #[command(after_help = "Examples:\n  hamesh snmp --socket /run/hamesh/hamesh.sock")]
     Snmp(options::DaemonOptions),
-    /// Run the daemon in guard mode, to fence an unmodified keepalived.
+    /// Remove the gate and the VIP addresses that a killed daemon has left.
     ///
-    /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their
-    /// lease. Requires `guard = true` in the node configuration.
-    #[command(after_help = "Examples:
-  hamesh guard --check web  # as a vrrp_script of keepalived
-  hamesh guard --off        # before other software takes over the VIPs")]
-    Guard(guard::GuardArgs),
+    /// The next start takes a leftover gate over, so remove it only if other software is to serve
+    /// the VIPs on this host. Fails while hamesh runs.
+    #[command(after_help = "Examples:\n  hamesh remove-gate")]
+    RemoveGate(options::ConfigOption),
     /// Show who serves each VIP, whether the next failure is survived, and any problems.
     ///
     /// Exits with 1 if the health is critical, with 3 if the daemon does not respond, and with 4
@@ -250,7 +248,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::StandIn(command) => command.run()?,
         Command::StaticPod(args) => args.run()?,
         Command::Snmp(daemon) => snmp::run(&daemon)?,
-        Command::Guard(args) => return args.run(),
+        Command::RemoveGate(config) => remove_gate::run(&config)?,
         Command::Events(args) => args.run()?,
         Command::Status(args) => return args.run(),
         Command::Explain(args) => args.run()?,

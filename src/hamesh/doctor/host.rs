@@ -218,8 +218,7 @@ pub fn check_fencing(config: &Config) -> Vec<Finding> {
     or_ok(findings, "no host setting bypasses the gate")
 }
 
-/// Checks that keepalived is running if this node is its guard, and otherwise that it does not
-/// compete with hamesh.
+/// Checks that keepalived does not compete with hamesh.
 pub fn check_keepalived(config: &Config) -> Vec<Finding> {
     // With the mount option `hidepid`, a user sees only its own processes.
     if let Err(error) = fs::metadata("/proc/1/cmdline") {
@@ -229,24 +228,10 @@ pub fn check_keepalived(config: &Config) -> Vec<Finding> {
     }
 
     let running = Keepalived::running_in_this_namespace();
-    if config.node.guard {
-        vec![check_guarded(&running)]
-    } else {
-        or_ok(
-            find_competition(config, &running),
-            "does not compete with hamesh",
-        )
-    }
-}
-
-/// Checks that a guard has a keepalived to fence.
-fn check_guarded(running: &[Keepalived]) -> Finding {
-    if !running.is_empty() {
-        return Finding::ok("runs under this guard");
-    }
-
-    let message = "keepalived does not run, so this guard serves no VIP";
-    Finding::failed(message, "Start it").with_command("systemctl start keepalived")
+    or_ok(
+        find_competition(config, &running),
+        "does not compete with hamesh",
+    )
 }
 
 /// Reports each `running` keepalived that speaks VRRP, or else one that would take VIPs at boot.

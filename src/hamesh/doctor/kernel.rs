@@ -60,11 +60,6 @@ fn list_features(config: &Config, status: Option<&Status>, modules: &Modules) ->
     let nf_tables = modules.find("nf_tables", "fences the VIPs", || query_nf_tables(status));
     let mut features = vec![nf_tables];
 
-    // In guard mode, keepalived programs IPVS and creates the interfaces.
-    if config.node.guard {
-        return features;
-    }
-
     if !config.services.is_empty() {
         features.extend(ipvs_features(config, modules));
     }

@@ -47,11 +47,7 @@ impl AdvertPath<'_> {
 
         let timeout =
             Duration::from_millis(self.sender.interval_ms) * MISSED_ADVERTS + MAX_REPORT_AGE;
-        if receiver.received.is_none() {
-            Some(Delivery::Unknown(
-                "a guard cannot observe advertisements on keepalived's virtual MAC interface",
-            ))
-        } else if receiver.received != self.receiver.received {
+        if receiver.received != self.receiver.received {
             Some(Delivery::Received)
         } else if elapsed >= timeout {
             let reason = receiver.discarded.clone();

@@ -64,12 +64,6 @@ pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> 
     if config.warnings.iter().any(Diagnostic::blocks_migration) {
         reasons.push("a script would stop working under hamesh. Change it as shown above");
     }
-    if config.node.guard {
-        reasons.push(
-            "this node runs in guard mode. See \"Replacing keepalived\" on the manual's page on \
-             guard mode",
-        );
-    }
     if keepalived.vrrp_only && !config.services.is_empty() {
         reasons.push(
             "keepalived runs with --vrrp, but hamesh would also run the virtual servers. Remove \

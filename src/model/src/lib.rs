@@ -2,7 +2,6 @@
 //! here performs I/O.
 
 pub mod address;
-pub mod advertisement;
 pub mod digest;
 pub mod event;
 pub mod histogram;

@@ -164,8 +164,6 @@ pub enum Event {
     Stop,
     /// Neighbour caches may be stale, for example after a partition has healed.
     Announce,
-    /// Whether the local keepalived is MASTER. Used only in guard mode.
-    KeepalivedMaster(bool),
 }
 
 /// An output of the state machine.

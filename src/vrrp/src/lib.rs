@@ -3,8 +3,7 @@
 //! This crate performs no I/O and reads no clock.
 //!
 //! [`advert`] validates received packets. [`router`] runs the election and decides when to request
-//! the lease that a node needs in order to become MASTER. In [`guard`] mode, a local keepalived
-//! runs the election instead.
+//! the lease that a node needs in order to become MASTER.
 //!
 //! MASTER and BACKUP are keepalived's names for the Active and Backup states of RFC 9568. A
 //! *member* is a node of this cluster; any other VRRP router is *external*.
@@ -17,7 +16,6 @@ pub mod checksum;
 pub mod conflict;
 pub mod deadline;
 mod election;
-pub mod guard;
 pub mod hmac;
 pub mod log_limiter;
 pub mod ndp;

@@ -12,7 +12,6 @@ pub use super::election::{
 };
 
 use super::advert::Advert;
-use super::guard::Guard;
 use super::protocol::{OWNER_PRIORITY, Version};
 use super::schedule::{Due, Schedule};
 use super::timing::Timing;
@@ -33,8 +32,6 @@ const MIN_INTERVAL_LIMIT: Duration = Duration::from_secs(3);
 pub struct Router {
     parameters: Parameters,
     state: State,
-    /// Replaces the election in [guard mode](super::guard).
-    guard: Option<Guard>,
     /// The end of the startup delay.
     startup_deadline: LeaseInstant,
     /// Until this time, a start skips [`BackupState::Listening`]. See [`Self::skip_listening`].
@@ -105,7 +102,6 @@ impl Router {
         Self {
             parameters,
             state: State::Init,
-            guard: None,
             startup_deadline: LeaseInstant::default(),
             skips_listening_until: LeaseInstant::default(),
             advertised_at: None,
@@ -116,19 +112,6 @@ impl Router {
             ignored: 0,
             external_master: None,
         }
-    }
-
-    /// Creates a router in [guard mode](super::guard), in INIT.
-    pub fn new_guard(parameters: Parameters) -> Self {
-        Self {
-            guard: Some(Guard::default()),
-            ..Self::new(parameters)
-        }
-    }
-
-    /// Whether the local keepalived runs the election.
-    pub fn is_guard(&self) -> bool {
-        self.guard.is_some()
     }
 
     /// Changes the source address of advertisements.
@@ -148,10 +131,8 @@ impl Router {
 
     /// Continues the advertisement counters of the router that this one replaces.
     pub fn inherit_counters(&mut self, previous: &Status) {
-        if !self.is_guard() {
-            self.sent = previous.sent;
-            self.received = previous.received;
-        }
+        self.sent = previous.sent;
+        self.received = previous.received;
     }
 
     /// Disables `startup_delay`, for an instance that is added to a running daemon.
@@ -176,24 +157,6 @@ impl Router {
             self.advertised_at = (advert.priority > 0).then_some(now);
         }
 
-        if let Some(guard) = &mut self.guard {
-            if matches!(event, Event::AdvertisementReceived { .. }) {
-                self.received += 1;
-            }
-            if let Some(master) = Guard::external_master(now, &self.parameters, &event) {
-                self.external_master = Some(master);
-            }
-
-            let (next, actions) = guard.transition(now, &self.parameters, self.state, &event);
-            self.state = next;
-            return actions;
-        }
-
-        self.run_election(now, event)
-    }
-
-    /// Processes an event outside guard mode.
-    fn run_election(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         let before = self.requested_preemption();
         let input = self.classify(now, event);
         if input == Input::Start {
@@ -242,7 +205,6 @@ impl Router {
         };
 
         match self.state {
-            State::Backup { .. } if self.is_guard() => None,
             // Without advertisements, the preempt delay is the only timer.
             State::Backup {
                 substate: BackupState::Candidate,
@@ -319,9 +281,6 @@ impl Router {
 
     /// Whether the router would now take over from a MASTER with a lower priority.
     fn preempts(&self) -> bool {
-        if self.is_guard() {
-            return self.parameters.preempt;
-        }
         if self.parameters.priority == OWNER_PRIORITY {
             // The address owner always preempts (RFC 9568 section 6.1).
             return true;
@@ -375,7 +334,7 @@ impl Router {
             {
                 Input::HolderConfirmed
             }
-            Event::HolderConfirmed { .. } | Event::KeepalivedMaster(_) => Input::Ignored,
+            Event::HolderConfirmed { .. } => Input::Ignored,
             Event::AdvertisementReceived {
                 advert,
                 source,

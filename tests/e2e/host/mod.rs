@@ -27,8 +27,8 @@ pub fn cases() -> Vec<TestCase> {
         )
         .needs_root(),
         case(
-            "guard_off_after_kill_leaves_nothing",
-            guard_off_after_kill_leaves_nothing,
+            "remove_gate_after_kill_leaves_nothing",
+            remove_gate_after_kill_leaves_nothing,
         )
         .needs_root(),
         case(
@@ -90,17 +90,17 @@ fn stop_with_or_without_quorum_leaves_nothing(dir: &Path) -> Result<()> {
     check_clean(&fixture.lb2.daemon.host)
 }
 
-fn guard_off_after_kill_leaves_nothing(dir: &Path) -> Result<()> {
+fn remove_gate_after_kill_leaves_nothing(dir: &Path) -> Result<()> {
     let mut fixture = Fixture::start(dir, Attachment::Routed, &config())?;
     install_rules(&fixture)?;
     let flows = open_published_flows(&fixture)?;
     let lb1 = &mut fixture.lb1.daemon;
     ensure!(
-        lb1.command(&["guard", "--off"]).is_err(),
+        lb1.command(&["remove-gate"]).is_err(),
         "the gate of a running daemon was removed"
     );
     lb1.kill()?;
-    lb1.command(&["guard", "--off"])?;
+    lb1.command(&["remove-gate"])?;
     check_clean(&lb1.host)?;
     check_blocked(&flows)
 }

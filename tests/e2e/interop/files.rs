@@ -1,15 +1,19 @@
 //! Less common keepalived.conf files, which must have the same effect as under keepalived.
 
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{LB1, LB2, Testbed, UPLINK_PEER, add_uplink, ensure_contains, ip, network};
+use crate::testbed::{
+    LB1, LB2, Testbed, UPLINK_PEER, add_uplink, ensure_contains, ensure_fails, ip, network,
+};
+use crate::vrrp::{ensure_owned_since, run_on};
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use hamesh_lab::topology::Topology;
-use hamesh_lab::wait::wait_for;
+use hamesh_lab::wait::{wait_for, wait_until};
 use std::fs;
 use std::path::Path;
+use std::time::Instant;
 
 /// Each effect is due within seconds. With the counted retries, it would outlast the test.
 const SLOW_CHECKS: &str = r#"
@@ -104,6 +108,15 @@ vrrp_instance mail {
     }
 }
 ";
+const MINIMAL: &str = "
+vrrp_instance web {
+    interface eth0
+    virtual_router_id 7
+    virtual_ipaddress {
+        10.77.0.100/24
+    }
+}
+";
 const GATEWAYS: &str = r#"
 [lease]
 profile = "wan"
@@ -141,6 +154,14 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new(
             "interop::link_local_gateway_is_fenced_on_each_lan",
             link_local_gateway_is_fenced_on_each_lan,
+        ),
+        TestCase::new(
+            "interop::reload_accepts_typo_and_rejects_truncation",
+            reload_accepts_typo_and_rejects_truncation,
+        ),
+        TestCase::new(
+            "interop::run_beside_keepalived_is_refused",
+            run_beside_keepalived_is_refused,
         ),
     ];
     let programs = ["ip", "keepalived", "busybox"];
@@ -214,6 +235,55 @@ fn unicast_pairs_share_a_vrid(dir: &Path) -> Result<()> {
 
     drop(peer);
     wait_output(lb1, "ip address", &["10.77.0.100", "10.77.0.101"])
+}
+
+fn reload_accepts_typo_and_rejects_truncation(dir: &Path) -> Result<()> {
+    let topology = network(dir)?;
+    let cluster = start_alone(&topology, MINIMAL)?;
+    topology.wait_owner("lb1")?;
+    let from = Instant::now();
+
+    let lb1 = cluster.host(LB1);
+    let file = keepalived::config_path(lb1);
+    let check = |options: &[&str]| {
+        let path = file.to_string_lossy();
+        let arguments = [&["config", "check", &path], options].concat();
+        run_on(lb1, &hamesh().to_string_lossy(), &arguments)
+    };
+    check(&["--strict"])?;
+
+    fs::write(&file, format!("{MINIMAL}stray text\n"))?;
+    cluster.command(LB1, &["reload"])?;
+    ensure_contains(&check(&[])?, &["unknown keyword `stray`"])?;
+    ensure_fails(check(&["--strict"]), &["--strict treats as errors"])?;
+
+    fs::write(&file, MINIMAL.trim_end().trim_end_matches('}'))?;
+    check(&[])?;
+    ensure_fails(cluster.command(LB1, &["reload"]), &["may be truncated"])?;
+    ensure_owned_since(&topology.observer, "lb1", from)
+}
+
+fn run_beside_keepalived_is_refused(dir: &Path) -> Result<()> {
+    let topology = network(dir)?;
+    let lb1 = &topology.directors[LB1].host;
+    let mut cluster = start_alone(&topology, MINIMAL)?;
+    topology.wait_owner("lb1")?;
+    cluster.kill(LB1)?;
+
+    // keepalived becomes MASTER behind the leftover gate. Unlike hamesh, it sets no lifetime.
+    let _keepalived = start_keepalived(lb1, MINIMAL)?;
+    let list_permanent = "ip address show permanent";
+    wait_output(lb1, list_permanent, &["10.77.0.100"])?;
+
+    ensure_fails(cluster.command(LB1, &["run"]), &["Stop keepalived first"])?;
+    ensure_contains(&lb1.bash(list_permanent)?, &["10.77.0.100"])?;
+
+    let from = Instant::now();
+    cluster.command(LB1, &["remove-gate"])?;
+    wait_until("keepalived's VIP to answer", || {
+        let reply = topology.observer.first_reply(from, |host| host == "lb1");
+        reply.is_some()
+    })
 }
 
 /// Pings `fe80::1` on `interface`, and returns the neighbour entry of the host that has answered.

@@ -71,7 +71,7 @@ fn serve_in_namespace(dir: &Path) -> Result<()> {
 
     daemon.kill()?;
     ensure_contains(&first.inside.bash("nft list tables")?, &["hamesh"])?;
-    first.command(&["guard", "--off"])?;
+    first.command(&["remove-gate"])?;
     let remains = first.inside.bash("nft list tables; ip address")?;
     ensure!(
         !remains.contains("hamesh") && !remains.contains(&VIP.to_string()),

@@ -26,11 +26,6 @@ pub fn cases() -> Vec<TestCase> {
             rpm_is_installed_upgraded_and_erased,
         )
         .needs(&["nft", "rpmbuild"]),
-        case(
-            "removing_a_guard_leaves_keepalived_serving",
-            removing_a_guard_leaves_keepalived_serving,
-        )
-        .needs(&["nft", "keepalived"]),
     ]
 }
 
@@ -155,32 +150,4 @@ fn ensure_no_gate(node: &Container) -> Result<()> {
     let tables = node.bash("nft list tables")?;
     ensure!(tables.is_empty(), "the gate is still installed:\n{tables}");
     Ok(())
-}
-
-/// A stopped guard leaves the gate closed, and keepalived requires the guard's boot unit.
-fn removing_a_guard_leaves_keepalived_serving(lab: &Fixture) -> Result<()> {
-    let [lb1] = lab.install(["lb1"])?;
-    let instance = format!(
-        "interface eth0\nvirtual_router_id 51\npriority 200\nvirtual_ipaddress {{\n{VIP}/24\n}}"
-    );
-    lb1.write(
-        "/etc/keepalived/keepalived.conf",
-        format!("vrrp_instance web {{\n{instance}\n}}\n"),
-    )?;
-    let guard = "guard = true\nkeepalived_config = '/etc/keepalived/keepalived.conf'";
-    lb1.write(
-        "/etc/hamesh/hamesh.toml",
-        format!(
-            "[node]\nname = 'lb1'\nlisten = '{}:7112'\n{guard}",
-            lb1.address()
-        ),
-    )?;
-    lb1.bash("systemctl enable hamesh-guard-boot; systemctl start keepalived")?;
-    init_cluster(&lb1)?;
-    lab.wait_owner("lb1")?;
-
-    lb1.bash("dpkg --remove hamesh; systemctl is-active keepalived")?;
-    ensure_no_gate(&lb1)?;
-    lb1.bash("systemctl restart keepalived")?;
-    lab.wait_owner("lb1")
 }

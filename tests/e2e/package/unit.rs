@@ -196,10 +196,10 @@ fn flush_after_killing_both_processes(lab: &Fixture) -> Result<()> {
 
     ensure_contains(&lb1.bash("nft list tables")?, &["hamesh"])?;
     ensure_contains(
-        &lb1.bash("! hamesh guard --off 2>&1")?,
+        &lb1.bash("! hamesh remove-gate 2>&1")?,
         &["systemctl stop hamesh"],
     )?;
-    lb1.bash("systemctl stop hamesh; hamesh guard --off; test -z \"$(nft list tables)\"")?;
+    lb1.bash("systemctl stop hamesh; hamesh remove-gate; test -z \"$(nft list tables)\"")?;
     lb1.bash("systemctl start hamesh")?;
     lab.wait_owner("lb1")
 }
@@ -246,7 +246,7 @@ fn gate_socket_passes_to_the_next_supervisor(lab: &Fixture) -> Result<()> {
     wait_for("the unit to fail", || {
         ensure_property(&lb1, "ActiveState", "failed")
     })?;
-    lb1.bash("hamesh guard --off").map(drop)
+    lb1.bash("hamesh remove-gate").map(drop)
 }
 
 fn journal_has_priorities(lab: &Fixture) -> Result<()> {

@@ -119,11 +119,10 @@ const FULL_BOOTS: &[Boot] = &[
     Boot {
         name: "vm::gate_and_watchdog_fence_a_frozen_node",
         vm: GUEST,
-        programs: &["ip", "nft", "keepalived"],
+        programs: &["ip", "nft"],
         checks: checks![
             nftables::flushed_gate_is_restored,
             nftables::saved_ruleset_is_replaced,
-            nftables::guard_keeps_its_lease_across_flushes,
             interfaces::vips_on_vlan_vrf_and_ipvlan_are_fenced,
             node::watchdog_fires_only_while_frozen,
         ],

@@ -1,15 +1,13 @@
 //! The gate on a kernel without nf_tables, and on a kernel before 6.9, where any process can flush
 //! it.
 
-use super::daemon::{Daemon, lease_toml};
+use super::daemon::Daemon;
 use super::network::{Network, SERVER_NAMES, TcpServer, V4, VIP, nft, parse_ip};
 use super::node::{config_with_services, config_without_services};
 use crate::harness::report_latency;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_lab::host::Host;
-use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
+use hamesh_lab::wait::{TIMEOUT, holds_for};
 use netlink_packet_core::NetlinkBuffer;
 use netlink_sys::Socket;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
@@ -63,38 +61,6 @@ pub fn flushed_gate_is_restored(dir: &Path) -> Result<()> {
         !network.serves_at_mac(&daemon.host, VIP[V4])?,
         "the restored gate stays open without a lease"
     );
-    Ok(())
-}
-
-/// The gate records keepalived's advertisements, and a flush erases that record until the next
-/// advertisement.
-pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
-    /// In seconds. Long enough that most flushes are not followed by an advertisement.
-    const ADVERT_INTERVAL: &str = "3";
-
-    let network = Network::for_nat(dir)?;
-    let host = &network.director;
-    let program = keepalived::program()?;
-    let _keepalived =
-        keepalived::start_with_interval(host, &program, VrrpVariant::V3, 100, ADVERT_INTERVAL)?;
-    let options = format!(
-        "guard = true\nkeepalived_config = \"{}\"",
-        keepalived::config_path(host).display()
-    );
-    let daemon = Daemon::bootstrap(host, &options, &lease_toml())?;
-
-    let holds_first_lease = || {
-        let log = daemon.log()?;
-        let claims = log.matches("claimed group=web").count();
-        ensure!(claims == 1, "the guard claimed the VIP {claims} times");
-        ensure!(!log.contains("from=MASTER"), "the guard released its lease");
-        Ok(())
-    };
-    wait_for("the guard to claim the VIP", holds_first_lease)?;
-    for _ in 0..FLUSHES {
-        flush_and_wait_for_gate(host)?;
-        holds_for(Duration::from_secs(1), holds_first_lease)?;
-    }
     Ok(())
 }
 

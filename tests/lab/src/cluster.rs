@@ -36,8 +36,6 @@ struct Node {
 pub struct Cluster {
     program: PathBuf,
     nodes: Vec<Node>,
-    /// Whether the directors run `hamesh guard` beside keepalived.
-    guards: bool,
     /// Extra options of `hamesh run`.
     run_options: &'static [&'static str],
     /// Extra environment variables of every daemon.
@@ -188,7 +186,7 @@ impl Cluster {
         program: &Path,
         cluster_toml: &str,
     ) -> Result<Self> {
-        let cluster = Self::write_node_configs(hosts, program, false)?;
+        let cluster = Self::write_node_configs(hosts, program)?;
         // The other nodes receive cluster.toml when they join.
         let file = cluster.cluster_file(0);
         fs::write(&file, cluster_toml).with_context(|| file.display().to_string())?;
@@ -219,19 +217,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Configures the directors as guards without starting them. Each needs a `keepalived.conf`.
-    ///
-    /// # Errors
-    /// A file cannot be written.
-    pub fn configure_guards(topology: &Topology, program: &Path) -> Result<Self> {
-        Self::write_node_configs(&mesh_hosts(topology), program, true)
-    }
-
-    fn write_node_configs(
-        hosts: &[(Host, Ipv4Addr)],
-        program: &Path,
-        guards: bool,
-    ) -> Result<Self> {
+    fn write_node_configs(hosts: &[(Host, Ipv4Addr)], program: &Path) -> Result<Self> {
         let nodes = hosts
             .iter()
             .map(|(host, _)| Node {
@@ -242,13 +228,12 @@ impl Cluster {
         let cluster = Self {
             program: program.to_owned(),
             nodes,
-            guards,
             run_options: &[],
             environment: Vec::new(),
         };
         for (index, (node, (_, address))) in cluster.nodes.iter().zip(hosts).enumerate() {
             let file = node.config();
-            let text = node_toml(node, guards, &format!("{address}:{MESH_PORT}"), index);
+            let text = node_toml(node, &format!("{address}:{MESH_PORT}"), index);
             fs::write(&file, text).with_context(|| file.display().to_string())?;
             let file = node.host.dir().join(PASS_FILE);
             fs::write(&file, VrrpVariant::PASSWORD).with_context(|| file.display().to_string())?;
@@ -354,14 +339,9 @@ impl Cluster {
     /// # Errors
     /// It cannot be started.
     pub fn start(&mut self, node: usize, environment: &[(&str, String)]) -> Result<()> {
-        let command = if self.guards && node != WITNESS {
-            "guard"
-        } else {
-            "run"
-        };
         let node = &mut self.nodes[node];
         let mut args = vec![
-            command.into(),
+            "run".into(),
             "--config".into(),
             node.config().into_os_string(),
         ];
@@ -659,16 +639,9 @@ fn mesh_hosts(topology: &Topology) -> Vec<(Host, Ipv4Addr)> {
         .collect()
 }
 
-fn node_toml(node: &Node, guards: bool, listen: &str, index: usize) -> String {
+fn node_toml(node: &Node, listen: &str, index: usize) -> String {
     let dir = node.host.dir().display();
     let role = node.role();
-    let sources = match (role, guards) {
-        ("director", true) => {
-            format!("guard = true\nkeepalived_config = \"{dir}/keepalived.conf\"\n")
-        }
-        (_, true) => String::new(),
-        (_, false) => format!("cluster = \"{dir}/cluster.toml\"\n"),
-    };
     format!(
         "[node]
 name = \"{name}\"
@@ -676,7 +649,8 @@ rack = \"r{rack}\"
 role = \"{role}\"
 listen = \"{listen}\"
 data_dir = \"{dir}/data\"
-{sources}
+cluster = \"{dir}/cluster.toml\"
+
 [admin]
 socket = \"{socket}\"
 listen = \"{METRICS_ADDRESS}\"

@@ -523,10 +523,9 @@ impl Executor {
                 }
                 cx.replica.stop(self.now);
             }
-            // Other hosts on the LAN, guard mode and notifications are not simulated.
+            // Other hosts on the LAN and notifications are not simulated.
             Action::VerifyConflict(_)
             | Action::ScanNeighbours
-            | Action::PollKeepalived
             | Action::Notify(_)
             | Action::LeaseChanged(_)
             | Action::AllowRefresh(_)

@@ -109,7 +109,6 @@ impl PersistentFaults {
             | ReleaseCause::Fault(_)
             | ReleaseCause::ClaimFailed
             | ReleaseCause::ExternalMaster { .. }
-            | ReleaseCause::KeepalivedBackup
             | ReleaseCause::Reconfigured => false,
         }
     }

@@ -40,7 +40,7 @@ fn trio() -> Value {
     });
 
     json!({
-        "version": "", "node": "lb1", "incarnation": 1, "guard": false, "nodes": nodes,
+        "version": "", "node": "lb1", "incarnation": 1, "nodes": nodes,
         "vips": [vip], "services": [], "bfd": [], "warnings": [], "health": "ok", "problems": [],
         "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 },
     })

@@ -36,7 +36,7 @@ pub(super) fn transfer(
     Some(receiver.recv_from(&mut [0]).ok()?.1.ip())
 }
 
-/// An open gate with elements in every set that the daemon fills, and with recorded advertisements.
+/// An open gate with elements in every set that the daemon fills.
 pub(super) fn populated_gate(lan: &Lan) -> Gate {
     let ipv6 = GroupDefinition {
         family: Family::V6,
@@ -50,7 +50,6 @@ pub(super) fn populated_gate(lan: &Lan) -> Gate {
             instance: ipv6.clone(),
             device: "vrrp.200".into(),
         }],
-        guard_mode: true,
         mesh_endpoints: vec![(DIRECTOR, 7112).into(), "[fd09::1]:7112".parse().unwrap()],
         service_marks: [7].into(),
         service_endpoints: ["10.9.0.2:80", "10.9.0.3:0", "[fd09::2]:80", "[fd09::3]:0"]
@@ -70,7 +69,6 @@ pub(super) fn populated_gate(lan: &Lan) -> Gate {
     gate.set_no_accept(&[OTHER_VIP.into(), ipv6.addresses[0]])
         .unwrap();
     gate.arm(lease_now() + LONG_LEASE).unwrap();
-    ipv4::adverts_that_pass(lan);
     gate
 }
 
@@ -90,7 +88,7 @@ fn saved_ruleset_loads_at_boot_and_stays_closed() {
         .unwrap();
         let saved = nft(&lan.director, "list ruleset");
         assert!(
-            saved.contains("\"vrrp.200\"") && saved.contains("\"eth0\" . 0x"),
+            saved.contains("\"vrrp.200\"") && saved.contains("typeof @th,8,8"),
             "{saved}"
         );
         // Before Linux 6.9 the tables have no owner, and a loaded copy outlives nft.

@@ -1,7 +1,6 @@
 //! The gate in the kernel. Each test creates its own network namespaces.
 
 mod accept_mode;
-mod advertisements;
 mod expiry;
 mod firewall;
 mod ipv4;

@@ -13,7 +13,7 @@ mod vrrp;
 
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
 use super::format::FileFormat;
-use super::keepalived::{self, ParseMode};
+use super::keepalived;
 use super::schema::{
     BfdConfig, Config, InstanceConfig, IpvsConfig, NotifyConfig, ServiceConfig, StaticConfig,
     SyncGroup, TrackScript, UpDownDelays,
@@ -89,7 +89,7 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
         None => cx.files.short_host_name().to_lowercase(),
     };
 
-    let raw = keepalived::parse(&file, options.config_id, ParseMode::Full, &cx);
+    let raw = keepalived::parse(&file, options.config_id, &cx);
     let namespace = raw.net_namespace.clone();
     let config = validate(raw, None, &[], &cx);
 

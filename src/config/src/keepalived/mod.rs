@@ -16,7 +16,6 @@
 mod command;
 mod control;
 mod globals;
-mod guard;
 mod keywords;
 mod lexer;
 mod lvs;
@@ -45,15 +44,6 @@ const KEYWORDS: KeywordSet = KeywordSet(
      static_routes static_rules net_namespace",
 );
 
-/// How much of the file is interpreted.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ParseMode {
-    /// All statements, because hamesh replaces keepalived.
-    Full,
-    /// Only the statements that are needed to fence the VIPs of a running keepalived.
-    Guard,
-}
-
 /// Parses `file` and its includes. Invalid parts are reported to `cx` and omitted from the result.
 ///
 /// `config_id` selects `@id` lines, like keepalived's `--config-id`, and defaults to the host name
@@ -61,7 +51,6 @@ pub(super) enum ParseMode {
 pub(super) fn parse(
     file: &Arc<SourceFile>,
     config_id: Option<&str>,
-    mode: ParseMode,
     cx: &ParseContext,
 ) -> RawConfig {
     if file.text.trim().is_empty() {
@@ -76,18 +65,8 @@ pub(super) fn parse(
     let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
     let mut statements = lexer::parse(file, &config_id, cx);
     vrrp::remove_forward_references(&mut statements, cx);
-    if mode == ParseMode::Guard {
-        guard::retain_relevant(&mut statements);
-        guard::reject_hidden_vips(&statements, cx);
-    }
 
-    let config = cx.recover("the line is ignored", || interpret(&statements, cx));
-    if mode == ParseMode::Guard {
-        guard::reject_address_vmacs(&config.instances, cx);
-        guard::reject_shared_vrids(&config.instances, cx);
-    }
-
-    config
+    cx.recover("the line is ignored", || interpret(&statements, cx))
 }
 
 /// Builds the configuration from the top-level statements.

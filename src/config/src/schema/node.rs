@@ -27,8 +27,6 @@ pub struct NodeConfig {
     pub interface: Option<String>,
     /// The directory for keys, the Raft log and other persistent state.
     pub data_dir: PathBuf,
-    /// Guard mode: a local keepalived runs VRRP, and hamesh only fences its VIPs.
-    pub guard: bool,
     /// A watchdog device that resets the machine if the lease thread stalls.
     pub watchdog: Option<PathBuf>,
 }
@@ -43,7 +41,6 @@ impl NodeConfig {
             address: listen.into(),
             interface: None,
             data_dir: DEFAULT_DATA_DIR.into(),
-            guard: false,
             watchdog: None,
         }
     }

@@ -4,7 +4,6 @@
 mod advertisements;
 mod control;
 mod groups;
-mod guard;
 mod scripts;
 mod services;
 mod strict;
@@ -502,6 +501,8 @@ fn vmac_names_use_vmac_prefix() {
             .collect::<Vec<_>>()
     };
     assert_eq!(named(&all), ["vrrp.51", "vrrp6.51"]);
+    let ipv6_first = instance("a", "", "2001:db8::1/64") + &instance("b", "", "10.0.0.1/24");
+    assert_eq!(named(&ipv6_first), ["vrrp.51", "vrrp1.51"]);
     let globals = "global_defs {\nvmac_prefix vip\n}\n";
     assert_eq!(named(&format!("{globals}{all}")), ["vip.51", "vip6.51"]);
     for words in ["mine", "netlink_notify_msg name mine"] {
@@ -510,6 +511,15 @@ fn vmac_names_use_vmac_prefix() {
             ["mine"]
         );
     }
+}
+
+#[test]
+fn first_top_level_net_namespace_is_used() {
+    let namespace = |text: &str| load_conf(&format!("{INSTANCE}}}\n{text}")).net_namespace;
+
+    let repeated = namespace("net_namespace blue\nnet_namespace red\n");
+    assert_eq!(repeated.as_deref(), Some("blue"));
+    assert_eq!(namespace("global_defs {\nnet_namespace blue\n}\n"), None);
 }
 
 #[test]
@@ -658,10 +668,10 @@ proptest::proptest! {
 
     #[test]
     fn parsers_never_panic(text in "([a-z_ ]|[{}\\[\\]=\"'#!$@~.,0-9\n]|vrrp_instance |virtual_ipaddress |\\[vip.a\\]\n|é){0,80}") {
-        use crate::keepalived::{ParseMode, parse};
+        use crate::keepalived::parse;
         let cx = ParseContext::new(Disk);
         let file = Arc::new(SourceFile { path: "x".into(), text });
-        parse(&file, Some("lb1"), ParseMode::Full, &cx);
+        parse(&file, Some("lb1"), &cx);
         toml::parse_cluster(&file, &cx);
         toml::parse_node(&file, &cx);
         if let Err(errors) = cx.finish(|_| None::<()>) {

@@ -1,7 +1,7 @@
 //! Sync groups, in both formats.
 
 use super::*;
-use crate::keepalived::{ParseMode, parse};
+use crate::keepalived::parse;
 use crate::validate::validate;
 
 const TOML: &str = "[vip.b]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"10.0.0.1/24\"]\n\
@@ -33,7 +33,7 @@ fn with_instances(instances: &str, sync: &str) -> (Vec<InstanceConfig>, Vec<Stri
         path: "k.conf".into(),
         text: format!("{instances}{sync}"),
     });
-    let validated = validate(parse(&file, None, ParseMode::Full, &cx), None, &[], &cx);
+    let validated = validate(parse(&file, None, &cx), None, &[], &cx);
     let messages = cx
         .diagnostics()
         .into_iter()

@@ -42,7 +42,6 @@ fn read_node(
     let data_dir = node
         .path("data_dir")
         .unwrap_or_else(|| DEFAULT_DATA_DIR.into());
-    let guard = node.flag("guard");
     let watchdog = node.path("watchdog");
     let interface = node.string("interface");
     let address = read_mesh_address(node, &listen);
@@ -54,7 +53,6 @@ fn read_node(
         address,
         interface,
         data_dir,
-        guard,
         watchdog,
     });
 
@@ -70,7 +68,6 @@ fn read_node(
         cluster,
         keepalived_config,
         keepalived_id,
-        guard,
         admin,
         power_fencing,
     }

@@ -88,16 +88,7 @@ pub fn validate(
 
 /// Checks that a node refers to the files that its role requires.
 pub fn validate_node(node: &RawNode, cx: &ParseContext) {
-    if node.guard && (node.role == Role::Witness || node.keepalived_config.is_none()) {
-        let error = Diagnostic::error(
-            &node.span,
-            "guard mode needs the role `director` and a `keepalived_config`",
-        );
-        cx.report(error.help("use the file that the local keepalived is started with"));
-    } else if node.role == Role::Director
-        && node.cluster.is_none()
-        && node.keepalived_config.is_none()
-    {
+    if node.role == Role::Director && node.cluster.is_none() && node.keepalived_config.is_none() {
         let error = Diagnostic::error(
             &node.span,
             "a director needs `cluster`, `keepalived_config` or both",

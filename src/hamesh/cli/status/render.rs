@@ -104,8 +104,7 @@ fn headline(status: &Status) -> String {
         parts.push(paint(BAD, "no quorum on the lease port"));
     }
 
-    let mode = if status.guard { " (guard mode)" } else { "" };
-    parts.push(format!("seen from {node}{mode}"));
+    parts.push(format!("seen from {node}"));
     parts.join("   ")
 }
 

@@ -46,8 +46,8 @@ pub struct InstanceReport {
     pub interval_ms: u64,
     /// Whether the node is MASTER.
     pub master: bool,
-    /// The number of valid advertisements received. Null if the node cannot observe them.
-    pub received: Option<u64>,
+    /// The number of valid advertisements received.
+    pub received: u64,
     /// Why advertisements were discarded in the last few seconds.
     pub discarded: Option<String>,
 }

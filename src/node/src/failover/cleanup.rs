@@ -39,11 +39,6 @@ pub async fn remove_claims(
     // Each of the following steps runs even if an earlier one has failed.
     let gate_closed = ruleset.close();
 
-    // In guard mode, the addresses and routes belong to keepalived.
-    if config.node.guard {
-        return Ok(gate_closed?);
-    }
-
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
     let mut vips = config.vips();
     // A reload may have been interrupted before it removed an address.
@@ -58,10 +53,10 @@ pub async fn remove_claims(
     Ok(gate_closed?)
 }
 
-/// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.
+/// Removes the gate of a daemon that no longer runs, after its addresses, virtual MAC devices and
+/// NAT mappings. After an error, the gate stays in place.
 ///
-/// If `data_dir` is given, the daemon's IPVS services and virtual MAC devices are removed too. Pass
-/// `None` if they may belong to a guarded keepalived. After an error, the gate stays in place.
+/// The daemon's IPVS services are recorded in `data_dir`, and remain if that is `None`.
 pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
     let runtime = Builder::new_current_thread()
         .enable_all()
@@ -81,14 +76,9 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
 
         if let Some(data_dir) = data_dir {
             lvs::remove_stale_services(data_dir)?;
-            for device in &devices {
-                links.remove(device).await?;
-            }
-        } else {
-            // keepalived is MASTER for the remaining addresses, and keeps their connections.
-            for (_, assigned) in addresses.find_everywhere(&vips).await? {
-                released.remove(&assigned.vip.address);
-            }
+        }
+        for device in &devices {
+            links.remove(device).await?;
         }
 
         delete_nat_mappings(&released)

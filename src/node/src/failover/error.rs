@@ -28,8 +28,7 @@ pub enum FailoverError {
     Reload(#[from] ReloadError),
     #[error(
         "{0} is already on this host, and another process has a VRRP socket open. Stop \
-         keepalived first, or set `guard = true` in [node]. If keepalived is not running, run \
-         `ip address del {0} dev INTERFACE`"
+         keepalived first. If keepalived is not running, run `ip address del {0} dev INTERFACE`"
     )]
     OtherMaster(Vip),
     #[error(
@@ -42,11 +41,6 @@ pub enum FailoverError {
          device another name"
     )]
     DeviceTaken(String),
-    #[error(
-        "guard mode needs Linux 5.16 or newer: this kernel cannot block keepalived's gratuitous \
-         ARP. keepalived is left unguarded"
-    )]
-    GuardUnsupported,
     #[error("the lease thread has stopped")]
     Stopped,
 }

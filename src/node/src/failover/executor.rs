@@ -109,12 +109,8 @@ impl Executor {
         outputs: Outputs,
     ) -> Result<Self, FailoverError> {
         let (response_sender, responses) = mpsc::unbounded_channel();
-        let netlink = Netlink::start(
-            config.node.guard,
-            response_sender.clone(),
-            outputs.interface_states.clone(),
-        )
-        .map_err(FailoverError::io("start the netlink thread"))?;
+        let netlink = Netlink::start(response_sender.clone(), outputs.interface_states.clone())
+            .map_err(FailoverError::io("start the netlink thread"))?;
 
         let off_lan = off_lan_file::open(&config.node.data_dir);
         let tie_breaker = TieBreakerDriver::new(inputs, config.clone(), outputs.takeover.clone());
@@ -414,11 +410,6 @@ impl Executor {
             } => self.transmitter.probe(&interface, mac, source, target),
             Action::VerifyConflict(suspect) => self.netlink.send(Request::VerifyConflict(suspect)),
             Action::ScanNeighbours => self.outputs.scan_requests.notify_one(),
-            Action::PollKeepalived => {
-                if let Some(adverts) = self.gate_driver.keepalived_adverts() {
-                    self.handle_event(Event::KeepalivedAdverts(adverts));
-                }
-            }
             Action::Send(recipients, message) => {
                 if let Some(reply) = leases.send(&recipients, &message) {
                     self.handle_event(Event::Message(leases.node(), reply));

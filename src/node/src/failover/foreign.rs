@@ -16,8 +16,8 @@ use std::net::IpAddr;
 ///
 /// The gate selects by address and by device name, so it would block the existing one.
 pub async fn check_nothing_is_taken(old: &Config, new: &Config) -> Result<(), FailoverError> {
-    // A witness has no gate, and in guard mode keepalived creates the addresses and devices.
-    if new.node.role != Role::Director || new.node.guard {
+    // A witness has no gate.
+    if new.node.role != Role::Director {
         return Ok(());
     }
 

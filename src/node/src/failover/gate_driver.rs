@@ -9,7 +9,6 @@ use hamesh_gate::{
 };
 use hamesh_kernel::socket::register_descriptor;
 use hamesh_mesh::transport::lease_address;
-use hamesh_model::advertisement::ObservedAdvertisement;
 use hamesh_model::ipvs::ServiceKey;
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::GroupDefinition;
@@ -197,14 +196,6 @@ impl GateDriver {
         }
     }
 
-    /// The advertisements of a guarded keepalived that the gate has observed, if they are readable.
-    pub(super) fn keepalived_adverts(&mut self) -> Option<Vec<ObservedAdvertisement>> {
-        let adverts = self.monitored.as_mut()?.gate.observed_advertisements();
-        adverts
-            .inspect_err(|error| tracing::warn!(%error, "cannot read keepalived's advertisements"))
-            .ok()
-    }
-
     pub(super) fn take_gate(&mut self) -> Option<Gate> {
         self.monitored.take().map(|monitored| monitored.gate)
     }
@@ -361,7 +352,6 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
         service_endpoints,
         vrrp_interfaces: vrrp_interfaces.into_iter().map(str::to_owned).collect(),
         virtual_macs: virtual_macs.collect(),
-        guard_mode: configs.iter().any(|config| config.node.guard),
         exempt_addresses: exempt_addresses(instances()),
     }
 }

@@ -462,7 +462,7 @@ impl Failover {
         if let Err(error) = result {
             tracing::error!(
                 %error,
-                "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`"
+                "cleanup failed and the gate still blocks the VIPs; run `hamesh remove-gate`"
             );
         }
     }

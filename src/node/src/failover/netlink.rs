@@ -60,7 +60,6 @@ impl Netlink {
     /// Starts the thread. It registers new sockets with the caller's runtime, and publishes whether
     /// each watched interface is up in `interface_states`.
     pub(super) fn start(
-        guard_mode: bool,
         responses: mpsc::UnboundedSender<Response>,
         interface_states: watch::Sender<BTreeMap<String, bool>>,
     ) -> io::Result<Self> {
@@ -70,7 +69,7 @@ impl Netlink {
         hamesh_kernel::thread::spawn("netlink", move || async move {
             privsep::enable_realtime(realtime::NETLINK_THREAD_PRIORITY);
             let run = async {
-                let (handle, worker) = Worker::new(guard_mode, lease_runtime, responses.clone())?;
+                let (handle, worker) = Worker::new(lease_runtime, responses.clone())?;
                 spawn_link_monitor(&handle.watched, responses, interface_states)?;
 
                 ready.send(Ok(handle)).ok();
@@ -158,7 +157,6 @@ struct Worker {
     lease_deadline: watch::Receiver<LeaseInstant>,
     /// The runtime with which new sockets are registered.
     lease_runtime: Handle,
-    guard_mode: bool,
     links: Links,
     addresses: Addresses,
     refresh: Refresh,
@@ -169,7 +167,6 @@ struct Worker {
 
 impl Worker {
     fn new(
-        guard_mode: bool,
         lease_runtime: Handle,
         responses: mpsc::UnboundedSender<Response>,
     ) -> io::Result<(Netlink, Self)> {
@@ -189,7 +186,6 @@ impl Worker {
             refresh_results: refresh_sender,
             lease_deadline: handle.lease_deadline.subscribe(),
             lease_runtime,
-            guard_mode,
             links,
             addresses,
             refresh: Refresh::default(),
@@ -288,7 +284,7 @@ impl Worker {
                 }
 
                 let _runtime = self.lease_runtime.enter();
-                let sockets = LinkSockets::open(&interface, &spec, self.guard_mode)?;
+                let sockets = LinkSockets::open(&interface, &spec)?;
                 self.responses
                     .send(Response::Opened {
                         id,
@@ -517,7 +513,7 @@ mod tests {
     fn with_worker(test: impl AsyncFnOnce(Fixture) + Send + 'static) {
         with_veth_pair(async |_| {
             let (sender, responses) = mpsc::unbounded_channel();
-            let (netlink, worker) = Worker::new(false, Handle::current(), sender).unwrap();
+            let (netlink, worker) = Worker::new(Handle::current(), sender).unwrap();
             let eth0 = worker
                 .links
                 .get("eth0", &[])

@@ -16,7 +16,7 @@ use crate::host::privsep;
 use hamesh_config::Config;
 use hamesh_director::{LinkSpec, link_specs, localnode_addresses};
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_gate::{Gate, GateError, RecordFile};
+use hamesh_gate::{Gate, RecordFile};
 use hamesh_kernel::address::Addresses;
 use hamesh_kernel::link::{self, Links};
 use hamesh_kernel::ownership::Origin;
@@ -137,17 +137,15 @@ pub(super) async fn prepare_host(
     let leftovers = Leftovers::new(config, resumed.as_ref());
     let mut open_links = Vec::new();
     for (name, link) in existing_links {
-        if !config.node.guard {
-            leftovers
-                .remove_stale_addresses(&addresses, name, &link.interface)
-                .await?;
-        }
+        leftovers
+            .remove_stale_addresses(&addresses, name, &link.interface)
+            .await?;
 
         // A virtual MAC device must not send anything before the gate is in place.
         if specs[name].vmac.is_some() {
             links.set_up(&link.interface).await?;
         }
-        let sockets = LinkSockets::open(&link.interface, &specs[name], config.node.guard)?;
+        let sockets = LinkSockets::open(&link.interface, &specs[name])?;
         open_links.push(OpenLink { link, sockets });
     }
     routes.remove_all_except(&leftovers.kept_routing).await?;
@@ -290,7 +288,7 @@ struct PreparedGate {
     resumed: Option<LeaseRecord>,
 }
 
-/// Adopts or installs the gate, and checks that it supports guard mode if that is configured.
+/// Adopts or installs the gate, unless fault injection has disabled it.
 async fn prepare_gate(
     config: &Config,
     record: Option<LeaseRecord>,
@@ -305,10 +303,7 @@ async fn prepare_gate(
         });
     }
 
-    let (mut gate, resumed) = take_over_gate(config, record, links, addresses).await?;
-    if config.node.guard {
-        gate = require_egress_hook(gate)?;
-    }
+    let (gate, resumed) = take_over_gate(config, record, links, addresses).await?;
     Ok(PreparedGate {
         gate: Some(gate),
         resumed,
@@ -332,23 +327,21 @@ async fn take_over_gate(
 
     // The new gate will not guard addresses and devices that are no longer configured, so they are
     // removed first.
-    if !config.node.guard {
-        let stale = ruleset.stale_addresses(&definitions)?;
-        if !stale.is_empty() {
-            tracing::info!(
-                addresses = %format_addresses(&stale),
-                "removing addresses that are no longer configured"
-            );
-            addresses.remove_everywhere(&stale).await?;
-        }
+    let stale = ruleset.stale_addresses(&definitions)?;
+    if !stale.is_empty() {
+        tracing::info!(
+            addresses = %format_addresses(&stale),
+            "removing addresses that are no longer configured"
+        );
+        addresses.remove_everywhere(&stale).await?;
+    }
 
-        for device in ruleset.stale_devices(&gate_config)? {
-            tracing::info!(
-                device,
-                "removing a virtual MAC device that is no longer configured"
-            );
-            links.remove(&device).await?;
-        }
+    for device in ruleset.stale_devices(&gate_config)? {
+        tracing::info!(
+            device,
+            "removing a virtual MAC device that is no longer configured"
+        );
+        links.remove(&device).await?;
     }
 
     let id = gate_id(ruleset.existing_gate())?;
@@ -364,37 +357,6 @@ async fn take_over_gate(
     }
 
     Ok((ruleset.install(id, &definitions, &gate_config)?, None))
-}
-
-/// The result of [`close_gate`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CloseOutcome {
-    /// A closed gate was installed.
-    Closed,
-    /// hamesh is running or restarting, and owns the gate, so nothing was changed.
-    OwnedByDaemon,
-}
-
-/// Installs a closed gate before keepalived starts. A guard that starts later takes the gate over.
-pub fn close_gate(config: &Config) -> Result<CloseOutcome, FailoverError> {
-    let ruleset = match Gate::acquire() {
-        Err(GateError::Locked | GateError::Owned(_)) => return Ok(CloseOutcome::OwnedByDaemon),
-        ruleset => ruleset?,
-    };
-
-    let id = gate_id(ruleset.existing_gate())?;
-    let gate = ruleset.install(id, &config.definitions(), &gate_config(&[config]))?;
-    require_egress_hook(gate)?;
-    Ok(CloseOutcome::Closed)
-}
-
-/// Removes `gate` and fails if it cannot filter packet sockets, which guard mode needs.
-fn require_egress_hook(gate: Gate) -> Result<Gate, FailoverError> {
-    if gate.fences_packet_sockets() {
-        return Ok(gate);
-    }
-    gate.remove()?;
-    Err(FailoverError::GuardUnsupported)
 }
 
 /// Returns the existing identifier, or else a random one.

@@ -26,21 +26,17 @@ pub(super) struct LinkSockets {
 }
 
 impl LinkSockets {
-    /// Opens the sockets that `spec` needs, and registers them with the current runtime. Except in
-    /// guard mode, also sets the interface's sysctls.
+    /// Opens the sockets that `spec` needs, and registers them with the current runtime. Also sets
+    /// the interface's sysctls.
     ///
     /// These calls can wait for the kernel's RTNL lock, so a running lease thread must
     /// not make them.
-    pub(super) fn open(
-        interface: &Interface,
-        spec: &LinkSpec,
-        guard_mode: bool,
-    ) -> Result<Self, FailoverError> {
+    pub(super) fn open(interface: &Interface, spec: &LinkSpec) -> Result<Self, FailoverError> {
         let name = &interface.name;
-        if !guard_mode && !spec.families.is_empty() {
+        if !spec.families.is_empty() {
             sysctl::promote_secondaries(name)?;
         }
-        if !guard_mode && spec.localnode {
+        if spec.localnode {
             sysctl::restrict_arp_replies(name)?;
             sysctl::restrict_arp_source(name)?;
         }

@@ -19,7 +19,6 @@ mod transport;
 mod vmac;
 
 pub(super) use track::remove_forward_references;
-pub(super) use transport::KEYWORDS as TRANSPORT_KEYWORDS;
 
 use super::globals::Globals;
 use super::lexer::Statement;

@@ -11,7 +11,7 @@ use hamesh_vrrp::unicast::{Peer, Unicast};
 use hamesh_vrrp::{TTL, multicast_group};
 use std::net::IpAddr;
 
-pub(in crate::keepalived) const KEYWORDS: KeywordSet = KeywordSet(
+pub(super) const KEYWORDS: KeywordSet = KeywordSet(
     "mcast_dst_ip mcast_src_ip unicast_src_ip track_src_ip unicast_peer unicast_ttl \
      unicast_fault_no_peer
      check_unicast_src",

@@ -761,11 +761,6 @@ impl CommandHandler {
         let held = summarize_names(&held_groups(&self.cluster.state(), node));
         let reason = if held.is_empty() {
             "it is still the leader or the only voter, because no other node is ready".to_owned()
-        } else if self.config.borrow().node.guard {
-            format!(
-                "it still holds {held}, because no other keepalived is MASTER. \
-                 Stop keepalived on {name}"
-            )
         } else {
             format!("it still holds {held}, because no other node is eligible")
         };

@@ -86,7 +86,6 @@ impl StatusCollector {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.identity.record.name.clone(),
             incarnation: self.cluster.incarnation,
-            guard: snapshot.config.node.guard,
             health: Health::of(&problems),
             cluster: builder.cluster(),
             nodes: snapshot

@@ -29,7 +29,6 @@ impl Serialize for FullStatus {
             version,
             node,
             incarnation,
-            guard,
             health,
             cluster,
             nodes,
@@ -45,7 +44,6 @@ impl Serialize for FullStatus {
         map.serialize_entry("version", version)?;
         map.serialize_entry("node", node)?;
         map.serialize_entry("incarnation", incarnation)?;
-        map.serialize_entry("guard", guard)?;
         map.serialize_entry("health", health)?;
         map.serialize_entry("cluster", cluster)?;
         map.serialize_entry("nodes", nodes)?;

@@ -155,9 +155,6 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
 
 /// Whether a keepalived on this host would probably run the same instances as hamesh.
 fn would_keepalived_compete(config: &Config) -> bool {
-    if config.node.guard {
-        return false;
-    }
     if config.uses_keepalived_conf {
         return true;
     }
@@ -272,8 +269,7 @@ async fn check_vip_copies(
             findings.insert(HostFinding::PermanentAnnouncement { vip, device });
         } else if !placement.devices.contains(&device.as_str()) {
             findings.insert(HostFinding::VipOnOtherDevice { vip, device });
-        } else if !config.node.guard {
-            // In guard mode, keepalived is expected to add the VIP to this device.
+        } else {
             findings.insert(HostFinding::ForeignVip { vip, device });
         }
     }

@@ -84,11 +84,6 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
         return Some(Obstacle::Fault(name.clone()));
     }
 
-    // In guard mode, keepalived runs the VRRP timers instead.
-    if snapshot.config.node.guard {
-        return None;
-    }
-
     let (name, _) = instances
         .iter()
         .find(|(name, instance)| is_advertised(snapshot, name, instance))?;

@@ -27,8 +27,6 @@ pub struct Status {
     pub node: String,
     /// Increases with each start of the local daemon, also without a quorum.
     pub incarnation: u64,
-    /// Whether the local node runs in guard mode.
-    pub guard: bool,
     pub health: Health,
     pub cluster: ClusterStatus,
     pub nodes: Vec<NodeStatus>,

@@ -49,7 +49,7 @@ pub(super) struct RankedMember<'a> {
     pub(super) id: NodeId,
     pub(super) name: &'a str,
     pub(super) standing: Standing<'a>,
-    /// `None` while the member is not a candidate, as in guard mode or behind an external MASTER.
+    /// `None` while the member is not a candidate, as behind an external MASTER.
     pub(super) candidate: Option<&'a Candidate>,
     /// Why the member does or does not displace the holder. `None` for a holder.
     pub(super) reason: Option<Reason>,

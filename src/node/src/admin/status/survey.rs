@@ -142,8 +142,7 @@ fn instance_reports(
     let mut reports = BTreeMap::new();
     for (name, status) in &director.instances {
         if let Some(instance) = config.instances.get(name)
-            && let Some(report) =
-                instance_report(instance, status, &host_addresses, config.node.guard)
+            && let Some(report) = instance_report(instance, status, &host_addresses)
         {
             reports.insert(name.clone(), report);
         }
@@ -153,13 +152,11 @@ fn instance_reports(
 
 /// Describes one instance. Returns `None` if it does not use VRRP, or is in INIT or FAULT.
 ///
-/// `host_addresses` are this host's addresses other than VIPs. `guard` is true in guard mode, where
-/// keepalived runs VRRP instead of hamesh.
+/// `host_addresses` are this host's addresses other than VIPs.
 fn instance_report(
     config: &InstanceConfig,
     status: &InstanceStatus,
     host_addresses: &[InterfaceAddress],
-    guard: bool,
 ) -> Option<InstanceReport> {
     let state = status.vrrp.state.kind();
     if !config.uses_vrrp() || matches!(state, StateKind::Init | StateKind::Fault) {
@@ -173,9 +170,6 @@ fn instance_report(
         .filter(|subnet| Family::of(subnet.addr()) == config.family)
         .collect();
 
-    // keepalived's private macvlan hides the MASTER's advertisements from the interface on which a
-    // guard listens.
-    let is_hidden = guard && config.virtual_mac.is_some();
     let discard = status
         .recent_discards
         .within(lease_now(), DISCARD_REPORT_DURATION)
@@ -192,7 +186,7 @@ fn instance_report(
         ah: matches!(config.auth, Auth::Ah(_)),
         interval_ms: u64::try_from(config.interval.as_millis()).unwrap_or(u64::MAX),
         master: state == StateKind::Master,
-        received: (!is_hidden).then_some(status.vrrp.received),
+        received: status.vrrp.received,
         discarded: discard.map(|(sender, reason)| format!("from {sender}: {reason}")),
     })
 }

@@ -207,10 +207,6 @@ impl Release<'_> {
                     "{holder} yielded: the external MASTER {source} advertises priority {priority}"
                 ),
             ),
-            ReleaseCause::KeepalivedBackup => (
-                TransferCause::ExternalRouter,
-                format!("keepalived on {holder} is not MASTER"),
-            ),
             ReleaseCause::Reconfigured => (
                 TransferCause::Reloaded,
                 format!("a reload on {holder} changed or removed it"),

@@ -76,8 +76,6 @@ fn is_caused_by_host(error: &FailoverError) -> bool {
 
     matches!(
         error,
-        FailoverError::OtherMaster(_)
-            | FailoverError::GuardUnsupported
-            | FailoverError::Gate(GateError::NoNfTables)
+        FailoverError::OtherMaster(_) | FailoverError::Gate(GateError::NoNfTables)
     )
 }

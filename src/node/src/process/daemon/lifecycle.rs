@@ -199,7 +199,7 @@ async fn run_node(
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
 
     let is_director = config.node.role == Role::Director;
-    if is_director && !config.node.guard {
+    if is_director {
         failover::check_no_other_master(&config).await?;
     }
 

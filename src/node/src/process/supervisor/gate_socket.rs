@@ -4,7 +4,7 @@
 //! passes a copy to each daemon, and another to systemd's descriptor store. The next supervisor
 //! receives the socket from systemd, or as its standard input after a restart in place.
 //!
-//! systemd closes its copy when the unit stops or fails, so that `hamesh guard --off` can remove
+//! systemd closes its copy when the unit stops or fails, so that `hamesh remove-gate` can remove
 //! the gate.
 
 use super::systemd;

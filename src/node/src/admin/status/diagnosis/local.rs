@@ -478,12 +478,10 @@ fn instance_problems(
     check_interfaces(snapshot, name, instance, &mut problems);
     check_trackers(trackers, name, instance, &mut problems);
 
-    // A standby that requests a held lease has missed the holder's advertisements. That does not
-    // apply in guard mode, where a node requests the lease whenever its keepalived is MASTER.
+    // A standby that requests a held lease has missed the holder's advertisements.
     if let Some(holder) = holder
         && holder != snapshot.local
         && snapshot.quorum
-        && !snapshot.config.node.guard
         && instance.vrrp.state.kind() == StateKind::Claiming
         && snapshot.mode_of(name) == VipMode::Vrrp
     {

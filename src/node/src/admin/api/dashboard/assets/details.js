@@ -25,7 +25,7 @@ export const detailsPage = {
   },
 };
 
-function clusterFacts({ cluster, nodes, guard }) {
+function clusterFacts({ cluster, nodes }) {
   const voters = nodes.filter((node) => node.voter);
   const reachable = voters.filter((node) => node.lease_port_reachable).length;
   const majority = Math.floor(voters.length / 2) + 1;
@@ -36,7 +36,6 @@ function clusterFacts({ cluster, nodes, guard }) {
     ["Voters", `${reachable} of ${voters.length} reachable, ${majority} needed`],
     ["Guarantee", GUARANTEES[cluster.guarantee]],
     cluster.tie_breaker && ["Tie-breaker", h("span.mono", cluster.tie_breaker)],
-    guard && ["Guard mode", "on"],
     ["Raft leader", cluster.leader ?? h("span.bad", "none")],
     ["Raft term", formatNumber(cluster.term)],
     ["Applied log entry", formatNumber(cluster.applied)],

@@ -1,0 +1,26 @@
+//! `hamesh remove-gate`: removes the gate and the VIPs that a killed daemon has left.
+
+use super::exit::Failure;
+use super::options::ConfigOption;
+use hamesh_kernel::netns;
+use hamesh_node::failover;
+
+/// Also works if the configuration is invalid or missing, as when the package is removed.
+pub fn run(config: &ConfigOption) -> Result<(), Failure> {
+    let file = &config.path;
+    match hamesh_config::load(file) {
+        Ok(config) => netns::enter(config.net_namespace.as_deref())?,
+        Err(_) => eprintln!(
+            "warning: cannot load {}; using the current network namespace",
+            file.display()
+        ),
+    }
+
+    // hamesh.toml names the data directory even if a file that it refers to is invalid.
+    let settings = hamesh_config::load_node_settings(file).ok();
+    let data_dir = settings.map(|(node, _)| node.data_dir);
+    failover::remove_gate(data_dir.as_deref())?;
+
+    println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
+    Ok(())
+}
