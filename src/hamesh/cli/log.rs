@@ -6,22 +6,22 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use hamesh_config::load_node_settings;
-use hamesh_model::address::format_addresses;
 use hamesh_raft::{Store, StoreError};
-use hamesh_state::command::{
-    Command, Declaration, FencingToken, GroupName, Handover, NodeId, Outcome, RealServerOverride,
-    Release, SessionId,
-};
+use hamesh_state::command::{FencingToken, GroupName, NodeId, Outcome};
 use hamesh_state::entry::{EntryPayload, LogEntry};
-use hamesh_state::pool::PoolChange;
+use hamesh_state::pool::Approval;
 use hamesh_state::state::State;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
 /// The index that is printed for the grants in the snapshot, which precede all listed entries.
 const SNAPSHOT_INDEX: u64 = 0;
+/// The length of the shortest key, hash or authentication code in a command, in bytes.
+const MIN_SECRET_LEN: usize = size_of::<Approval>();
+/// A longer list, such as the servers of a large pool, is printed as its length.
+const MAX_PRINTED_ITEMS: usize = 100;
 
 #[derive(clap::Args)]
 pub struct LogArgs {
@@ -42,25 +42,21 @@ impl LogArgs {
         self.print_new_grants(SNAPSHOT_INDEX, &state, &mut printed);
 
         for entry in entries {
-            self.apply_and_print(&entry, &mut state);
+            self.apply_and_print(&entry, &mut state)?;
             self.print_new_grants(entry.index, &state, &mut printed);
         }
 
         Ok(())
     }
 
-    /// Applies `entry` to `state`, and prints it with the reason if it was refused.
-    fn apply_and_print(&self, entry: &LogEntry, state: &mut State) {
+    /// Applies `entry` to `state`, and prints it with its outcome.
+    fn apply_and_print(&self, entry: &LogEntry, state: &mut State) -> serde_json::Result<()> {
         let index = entry.index;
-        let (action, description) = describe_payload(state, &entry.payload);
-
-        let mut refusal = None;
-        if let EntryPayload::Command(command) = &entry.payload {
-            let outcome = state.apply(index, entry.leadership, command);
-            if let Outcome::Refused(reason) = outcome {
-                refusal = Some(reason);
-            }
-        }
+        let payload = serialize_payload(&entry.payload)?;
+        let outcome = match entry.command() {
+            Some((index, leadership, command)) => state.apply(index, leadership, command),
+            None => Outcome::Done,
+        };
 
         let term = entry.leadership.term;
         let leader = member_name(state, entry.leadership.node);
@@ -69,17 +65,20 @@ impl LogArgs {
                 "index": index,
                 "term": term,
                 "leader": leader,
-                "action": action,
-                "description": description,
-                "refusal": refusal,
+                "payload": payload,
+                "outcome": outcome,
             });
             println!("{line}");
         } else {
-            let refusal = refusal
-                .map(|reason| format!(" (refused: {reason})"))
-                .unwrap_or_default();
-            println!("{index:>6} {term:>4} {leader:<8} {action:<13} {description}{refusal}");
+            let suffix = if outcome == Outcome::Done {
+                String::new()
+            } else {
+                format!(" -> {}", json!(outcome))
+            };
+            println!("{index:>6} {term:>4} {leader:<8} {payload}{suffix}");
         }
+
+        Ok(())
     }
 
     /// Prints the grants in `state` that are new since the last call.
@@ -153,263 +152,131 @@ fn member_name(state: &State, node: NodeId) -> String {
         .map_or_else(|| "-".to_owned(), |member| member.name.clone())
 }
 
-/// Like [`describe_command`], for any kind of log entry.
-fn describe_payload(state: &State, payload: &EntryPayload) -> (&'static str, String) {
-    match payload {
-        EntryPayload::Command(command) => describe_command(state, command),
-        EntryPayload::Membership(membership) => {
-            let voters: Vec<_> = membership
-                .voters()
-                .into_iter()
-                .map(|node| member_name(state, node))
-                .collect();
-            let voters = voters.join(", ");
-            ("membership", format!("the voters are {voters}"))
-        }
-        EntryPayload::Blank => ("election", "a leader was elected".to_owned()),
-    }
-}
-
-/// Lists `grants`, as in `web to lb1, dns to lb2`.
-fn list_grants(state: &State, grants: &[(GroupName, SessionId)]) -> String {
-    let grants: Vec<_> = grants
-        .iter()
-        .map(|(group, sid)| format!("{group} to {}", state.session_owner(*sid)))
-        .collect();
-    grants.join(", ")
-}
-
-/// Formats `grants` as a clause to append to a description. It is empty if there are none.
-fn grants_suffix(state: &State, grants: &[(GroupName, SessionId)]) -> String {
-    if grants.is_empty() {
-        String::new()
-    } else {
-        format!("; {}", list_grants(state, grants))
-    }
-}
-
-fn describe_declaration(declaration: &Declaration) -> String {
-    format!(
-        "{} with priority {}",
-        declaration.group, declaration.priority
-    )
-}
-
-/// Describes the release of one group.
-fn describe_release(state: &State, release: &Release) -> String {
-    let Release {
-        group,
-        token,
-        to,
-        cause,
-    } = release;
-    let successor = match to {
-        Some(sid) => format!(" to {}", state.session_owner(*sid)),
-        None => String::new(),
+/// Returns the JSON of a command or another payload, without secrets and long lists.
+fn serialize_payload(payload: &EntryPayload) -> serde_json::Result<Value> {
+    // `serde_json::to_value` would reject the 128-bit IDs.
+    let text = match payload {
+        EntryPayload::Command(command) => serde_json::to_string(command)?,
+        EntryPayload::Blank | EntryPayload::Membership(_) => serde_json::to_string(payload)?,
     };
-    format!("{group} with token {token} was released{successor}: {cause}")
+
+    let mut value = serde_json::from_str(&text)?;
+    abridge(&mut value);
+    Ok(value)
 }
 
-/// Returns a keyword for the action column, and a sentence that describes `command`.
+/// Replaces the byte strings, the long lists and the 128-bit IDs in `value` with a note.
 ///
-/// `state` is the state before the command is applied.
-fn describe_command(state: &State, command: &Command) -> (&'static str, String) {
-    let node_name = |node: &NodeId| member_name(state, *node);
-    let owner = |sid: &SessionId| state.session_owner(*sid);
+/// Secrets are recognised by their shape, so that those of a new command are omitted too.
+fn abridge(value: &mut Value) {
+    match value {
+        Value::Array(items) if is_byte_string(items) || items.len() > MAX_PRINTED_ITEMS => {
+            *value = format!("({} items)", items.len()).into();
+        }
+        Value::Object(entries) if entries.len() > MAX_PRINTED_ITEMS => {
+            *value = format!("({} items)", entries.len()).into();
+        }
+        // No command has a fraction, so this is an ID that the parser has rounded.
+        Value::Number(number) if number.is_f64() => *value = "(random ID)".into(),
 
-    match command {
-        Command::Bootstrap {
-            name, first_member, ..
-        } => (
-            "bootstrap",
-            format!("{} created the cluster {name}", first_member.name),
-        ),
-        Command::Invite { id, role, .. } => (
-            "invite",
-            format!("join token {id} for a {role} was created"),
-        ),
-        Command::RevokeInvitation { id } => ("revoke", format!("join token {id} was revoked")),
-        Command::Join { member, .. } => (
-            "join",
-            format!(
-                "{} joined as a {} at {}",
-                member.name, member.role, member.address
-            ),
-        ),
-        Command::Register { node, address, .. } => (
-            "register",
-            format!("{} started at {address}", node_name(node)),
-        ),
-        Command::Rejoin { node, .. } => (
-            "rejoin",
-            format!("{} reported an unusable log", node_name(node)),
-        ),
-        Command::AnnounceStop { node, .. } => {
-            ("announce-stop", format!("{} is stopping", node_name(node)))
-        }
-        Command::AdvanceEpoch { epoch, .. } => (
-            "advance-epoch",
-            format!("tokens continue from {}", epoch.first_token),
-        ),
-        Command::ReplaceKey { node, .. } => (
-            "replace-key",
-            format!("{} registered its key", node_name(node)),
-        ),
-        Command::OpenSession { node, ttl, .. } => (
-            "open-session",
-            format!(
-                "{} uses a lease of {}",
-                node_name(node),
-                humantime::format_duration(*ttl)
-            ),
-        ),
-        Command::ShortenLease { sid, ttl, .. } => (
-            "shorten-lease",
-            format!(
-                "{} returns to a lease of {}",
-                owner(sid),
-                humantime::format_duration(*ttl)
-            ),
-        ),
-        Command::CloseSession { sid, grants } => (
-            "close-session",
-            format!(
-                "{} ended its lease{}",
-                owner(sid),
-                grants_suffix(state, grants)
-            ),
-        ),
-        Command::DeclareCandidacy { sid, declarations } => {
-            let groups: Vec<_> = declarations.iter().map(describe_declaration).collect();
-            (
-                "candidate",
-                format!("{} is a candidate for {}", owner(sid), groups.join(", ")),
-            )
-        }
-        Command::WithdrawCandidacy { sid, groups } => (
-            "withdraw",
-            format!(
-                "{} is no longer a candidate for {}",
-                owner(sid),
-                groups.join(", ")
-            ),
-        ),
-        Command::Release(releases) => {
-            let sentences: Vec<_> = releases
-                .iter()
-                .map(|release| describe_release(state, release))
-                .collect();
-            ("release", sentences.join("; "))
-        }
-        Command::PrepareTransfer { sid, successors } => {
-            let mut text = format!("{} prepares a handover", owner(sid));
-            for Handover { group, to, cause } in successors {
-                text += &format!("; {group} goes to {}: {cause}", owner(to));
+        Value::Array(items) => {
+            for item in items {
+                abridge(item);
             }
-            ("transfer", text)
         }
-        Command::Amend {
-            group, definition, ..
-        } => (
-            "amend",
-            format!(
-                "{group} has the addresses {}",
-                format_addresses(&definition.addresses)
-            ),
-        ),
-        Command::Fence { sid, cause } => (
-            "fence",
-            format!("{} may no longer renew its lease: {cause}", owner(sid)),
-        ),
-        Command::Expire { sid, grants, .. } => (
-            "expire",
-            format!(
-                "the lease of {} expired{}",
-                owner(sid),
-                grants_suffix(state, grants)
-            ),
-        ),
-        Command::Grant { grants } => ("grant", list_grants(state, grants)),
-        Command::Pin {
-            group,
-            node: Some(node),
-        } => ("pin", format!("{group} is pinned to {}", node_name(node))),
-        Command::Pin { group, node: None } => ("unpin", format!("{group} is no longer pinned")),
-        Command::Drain {
-            node,
-            drained: true,
-        } => ("drain", format!("{} is drained", node_name(node))),
-        Command::Drain {
-            node,
-            drained: false,
-        } => ("undrain", format!("{} is in service", node_name(node))),
-        Command::Remove { node } => ("remove", format!("{} was removed", node_name(node))),
-        Command::StartTrial(new) => (
-            "apply",
-            format!(
-                "{} applied the configuration {}",
-                new.author,
-                new.digest.abbreviated()
-            ),
-        ),
-        Command::SetTieBreaker {
-            address: Some(address),
-        } => ("tie-breaker", format!("the tie-breaker is {address}")),
-        Command::SetTieBreaker { address: None } => {
-            ("tie-breaker", "the tie-breaker was removed".to_owned())
+        Value::Object(entries) => {
+            for entry in entries.values_mut() {
+                abridge(entry);
+            }
         }
-        Command::RaiseFormatLevel(level) => (
-            "finalize",
-            format!("the format level was raised to {level}"),
-        ),
-        Command::EndTrial {
-            revision,
-            failure: None,
-        } => ("confirm", format!("revision {revision} is confirmed")),
-        Command::EndTrial {
-            revision,
-            failure: Some(reason),
-        } => (
-            "rollback",
-            format!("revision {revision} was rolled back: {reason}"),
-        ),
-        Command::OverrideRealServer {
-            service,
-            server,
-            setting,
-        } => {
-            let effect = match setting {
-                Some(RealServerOverride::Weight(weight)) => format!("has the weight {weight}"),
-                Some(RealServerOverride::Drain) => "is drained".to_owned(),
-                Some(RealServerOverride::Disable) => "is disabled".to_owned(),
-                None => "has no override".to_owned(),
-            };
-            ("override", format!("{server} of {service} {effect}"))
-        }
-        Command::ChangePool { service, change } => ("pool", describe_pool_change(service, change)),
-        Command::AddSealedKey(_) => (
-            "seal",
-            "the key for added servers was passed on to a new CA".to_owned(),
-        ),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
 
-fn describe_pool_change(service: &str, change: &PoolChange) -> String {
-    match change {
-        PoolChange::Add(server, _) | PoolChange::Restore(server) => {
-            format!("{server} was added to {service}")
+fn is_byte_string(items: &[Value]) -> bool {
+    items.len() >= MIN_SECRET_LEN && items.iter().all(Value::is_number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_state::command::{Command, GateId, InvitationId, Role, SessionId};
+    use hamesh_state::pool::{ListedServer, MAX_LISTED_SERVERS, PoolChange};
+    use std::net::SocketAddr;
+    use std::time::Duration;
+
+    /// Fills each secret, and occurs in no other field.
+    const SECRET_BYTE: u8 = 231;
+    const SERVER: ListedServer = ListedServer {
+        weight: None,
+        approval: Approval([SECRET_BYTE; 16]),
+    };
+
+    fn print(command: Command) -> String {
+        let payload = EntryPayload::Command(command.into());
+        serialize_payload(&payload).unwrap().to_string()
+    }
+
+    fn change_pool(change: PoolChange) -> Command {
+        let service = "web".to_owned();
+        Command::ChangePool { service, change }
+    }
+
+    fn server_address(port: usize) -> SocketAddr {
+        format!("192.0.2.1:{port}").parse().unwrap()
+    }
+
+    #[test]
+    fn command_is_printed_with_its_fields() {
+        let grants = vec![("web".to_owned(), SessionId(7))];
+        assert_eq!(
+            print(Command::Grant { grants }),
+            r#"{"Grant":{"grants":[["web",7]]}}"#
+        );
+    }
+
+    #[test]
+    fn secrets_are_omitted() {
+        let invite = Command::Invite {
+            id: InvitationId(1),
+            secret_hash: [SECRET_BYTE; 32],
+            role: Role::Director,
+            expires_at: Duration::ZERO,
+            count: 1,
+        };
+        let add_server = change_pool(PoolChange::Add(server_address(80), SERVER));
+        let add_key = Command::AddSealedKey(vec![SECRET_BYTE; 60]);
+
+        for command in [invite, add_server, add_key] {
+            let text = print(command);
+            assert!(!text.contains(&SECRET_BYTE.to_string()), "{text}");
         }
-        PoolChange::Reset => format!("{service} returned to its configured servers"),
-        PoolChange::Remove { server, .. } => format!("{server} was removed from {service}"),
-        PoolChange::Replace { servers, .. } => {
-            format!(
-                "the servers of {service} were replaced by {}",
-                servers.len()
-            )
-        }
-        PoolChange::Resolve { name, servers } => {
-            format!("{name} of {service} stands for {} servers", servers.len())
-        }
-        PoolChange::FinishDrains { .. } => format!("removed servers of {service} have drained"),
+    }
+
+    #[test]
+    fn long_lists_are_printed_as_their_length() {
+        let addresses = (1..=MAX_LISTED_SERVERS).map(server_address);
+        let text = print(change_pool(PoolChange::Replace {
+            servers: addresses.clone().map(|address| (address, SERVER)).collect(),
+            configured: addresses.collect(),
+        }));
+
+        assert_eq!(text.matches("(1000 items)").count(), 2, "{text}");
+    }
+
+    #[test]
+    fn id_of_128_bits_is_not_printed_rounded() {
+        let text = print(Command::OpenSession {
+            node: NodeId(1),
+            incarnation: 1,
+            attempt: 1,
+            ttl: Duration::from_secs(1),
+            promise: Duration::from_secs(1),
+            lengthened: false,
+            gate: GateId(u128::MAX),
+            closed_gate: None,
+        });
+
+        assert!(text.contains(r#""gate":"(random ID)""#), "{text}");
     }
 }

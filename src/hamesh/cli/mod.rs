@@ -171,6 +171,9 @@ enum Command {
     #[command(after_help = "Examples:\n  hamesh ca rotate  # after removing a director")]
     Ca(rotate::CaCommand),
     /// Print this node's Raft log. The daemon must be stopped.
+    ///
+    /// Each line has the index, the term, the leader and the command as JSON. Keys, hashes and long
+    /// lists are omitted. The format can change in any release.
     #[command(after_help = "Examples:
   hamesh log | grep granted
   hamesh log --json")]

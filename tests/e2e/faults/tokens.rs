@@ -145,7 +145,7 @@ enum LogLine {
     },
     Entry {
         index: u64,
-        action: String,
+        payload: serde_json::Value,
     },
 }
 
@@ -191,7 +191,7 @@ impl RaftLogs {
     /// The index of the first entry that expired a session, in any log.
     pub fn first_expiry(&self) -> Option<u64> {
         let expiry = |line: &LogLine| match line {
-            LogLine::Entry { index, action } if action == "expire" => Some(*index),
+            LogLine::Entry { index, payload } if payload.get("Expire").is_some() => Some(*index),
             LogLine::Entry { .. } | LogLine::Grant { .. } => None,
         };
         self.0.iter().flatten().filter_map(expiry).min()

@@ -19,6 +19,9 @@ const NEXT_BUILD: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/next/debug/hames
 const OLD: FormatLevel = LEVELS.newest;
 const NEW: FormatLevel = OLD + 1;
 
+/// In the output of `hamesh log`: a registration with the field that `next.patch` adds.
+const REGISTERED_VERSION: &str = concat!(r#""version":""#, env!("CARGO_PKG_VERSION"));
+
 pub fn cases() -> Vec<TestCase> {
     let cases = [
         scenario_with(
@@ -69,7 +72,7 @@ fn fail_over_while_mixed(fixture: &mut Fixture) -> Result<()> {
     // The old build has stored these entries of a new leader, including the registrations of new
     // nodes.
     ensure!(
-        !raft_log(fixture, LB2)?.contains("with version"),
+        !raft_log(fixture, LB2)?.contains(REGISTERED_VERSION),
         "the log has a field of the next level"
     );
     Ok(())
@@ -164,7 +167,7 @@ fn upgrade_and_finalize(fixture: &mut Fixture) -> Result<()> {
     })?;
 
     ensure!(
-        raft_log(fixture, LB3)?.matches("with version").count() == 1,
+        raft_log(fixture, LB3)?.matches(REGISTERED_VERSION).count() == 1,
         "expected the last start of lb1"
     );
     fixture.cluster.install(LB3, hamesh())?;
