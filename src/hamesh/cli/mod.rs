@@ -3,7 +3,8 @@
 //! Each command has a module with its arguments and a `run` function. Most commands send a request
 //! to the daemon through `client`, and all report errors as an `exit::Failure`.
 //!
-//! The doc comments on commands and arguments are the `--help` texts.
+//! The doc comments on commands and arguments are the `--help` texts. The first paragraph of a
+//! command is its line in `hamesh --help`, and should fit into 65 columns.
 
 mod client;
 mod config;
@@ -12,6 +13,7 @@ mod events;
 mod exit;
 mod explain;
 mod generate;
+mod help;
 mod kubernetes;
 mod log;
 mod merge;
@@ -35,7 +37,7 @@ mod token;
 mod upgrade;
 mod vip;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches, Parser};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::host::lvs::IpvsMode;
 use hamesh_node::process::{daemon, supervisor};
@@ -51,19 +53,20 @@ use std::process::ExitCode;
   hamesh migrate --dry-run                             # check a host that runs keepalived
   hamesh help init                                     # show the examples of a command")]
 enum Command {
-    /// Create a cluster with this node as its first member, and start the service.
+    /// Create a cluster on this node, and start the service.
     Init(setup::InitArgs),
-    /// Print a token that lets a node join the cluster, or list and revoke tokens.
+    /// Create, list or revoke the tokens with which nodes join.
     Token(token::TokenArgs),
     /// Add this node to an existing cluster, and start the service.
     Join(setup::JoinArgs),
-    /// Replace keepalived on this host while the VIPs stay up, or return to it.
+    /// Replace keepalived while the VIPs stay up, or return to it.
     ///
     /// Migrate one host at a time, in any order. The first host creates the cluster, and the others
     /// join it with a token. If hamesh does not become ready, the host returns to keepalived.
     Migrate(migrate::MigrateArgs),
-    /// Choose how two directors survive the failure of either: a witness, a tie-breaker or power
-    /// fencing.
+    /// Choose how two directors survive the failure of either.
+    ///
+    /// The choices are a witness, a tie-breaker and power fencing.
     Pair(pair::PairArgs),
     /// Run the daemon and its supervisor in the foreground.
     #[command(after_help = "Examples:
@@ -77,18 +80,20 @@ enum Command {
     /// The commands behind keepalived.service on a migrated host.
     #[command(subcommand, hide = true, name = supervisor::STAND_IN_COMMAND)]
     StandIn(stand_in::StandInCommand),
-    /// Print a static pod that gives a Kubernetes control plane its VIP.
+    /// Print a static pod for the VIP of a Kubernetes control plane.
     StaticPod(kubernetes::StaticPodArgs),
-    /// Serve the states of KEEPALIVED-MIB to snmpd, which runs this for `pass_persist`.
+    /// Serve the states of KEEPALIVED-MIB to snmpd.
+    ///
+    /// snmpd runs this command for `pass_persist`.
     #[command(after_help = "Examples:\n  hamesh snmp --socket /run/hamesh/hamesh.sock")]
     Snmp(options::DaemonOptions),
-    /// Remove the gate and the VIP addresses that a killed daemon has left.
+    /// Remove the gate and the VIPs that a killed daemon has left.
     ///
     /// The next start takes a leftover gate over, so remove it only if other software is to serve
     /// the VIPs on this host. Fails while hamesh runs.
     #[command(after_help = "Examples:\n  hamesh remove-gate")]
     RemoveGate(options::ConfigOption),
-    /// Show who serves each VIP, whether the next failure is survived, and any problems.
+    /// Show who serves each VIP, the redundancy, and any problems.
     ///
     /// Exits with 1 if the health is critical, with 3 if the daemon does not respond, and with 4
     /// without a quorum.
@@ -98,18 +103,20 @@ enum Command {
   hamesh status --wait=2m --check  # before you continue with the next node
   hamesh status --json | jq -r '.vips[].holder'")]
     Status(status::StatusArgs),
-    /// Show the history of the cluster: failovers with their causes, faults, reloads and commands.
+    /// Show past failovers and their causes, faults and commands.
     #[command(after_help = "Examples:
   hamesh events --since 1h
   hamesh events --vip web --follow
   hamesh events --json | jq 'select(.transfer)'")]
     Events(events::EventsArgs),
-    /// Show who holds a VIP and why, why each other node does not, and who would take over.
+    /// Show why a node holds a VIP, and who would take over.
+    ///
+    /// Also shows why each other node does not hold it.
     #[command(after_help = "Examples:
   hamesh explain web
   hamesh explain 192.0.2.10 --json")]
     Explain(explain::ExplainArgs),
-    /// Test this host and the network between all nodes, and print a fix for each failure.
+    /// Test this host and the network, and print a fix for each failure.
     ///
     /// Changes no setting and runs no script, except a fence agent to read the power state. The
     /// host checks also work while the daemon is stopped. Exits with 1 if a check fails.
@@ -117,11 +124,12 @@ enum Command {
   hamesh doctor
   hamesh doctor --json | jq '.findings[] | select(.outcome == \"failed\")'")]
     Doctor(doctor::DoctorArgs),
-    /// Reload this node's configuration. If it is invalid, the running configuration stays in
-    /// effect.
+    /// Reload this node's configuration.
+    ///
+    /// If it is invalid, the running configuration stays in effect.
     #[command(after_help = "Examples:\n  hamesh reload")]
     Reload(options::DaemonOptions),
-    /// Restart the daemon in place with the installed binary. No VIP moves.
+    /// Restart in place with the installed binary. No VIP moves.
     ///
     /// If the new binary rejects the configuration or the cluster's format level, the old daemon
     /// keeps running and the command exits with 1.
@@ -129,13 +137,13 @@ enum Command {
   hamesh upgrade             # after replacing /usr/bin/hamesh
   hamesh upgrade --finalize  # once, after all nodes are upgraded")]
     Upgrade(upgrade::UpgradeOptions),
-    /// Restore service on this director after the quorum is lost for good.
+    /// Restore service after the quorum is lost for good.
     ///
-    /// This node continues the cluster as its only voter, with higher fencing tokens. The other
+    /// This director continues the cluster as its only voter, with higher fencing tokens. The other
     /// members rejoin by themselves. The daemon need not be running.
     #[command(after_help = "Examples:\n  hamesh recover\n  hamesh recover --yes --exclude lb2")]
     Recover(recovery::RecoverArgs),
-    /// Save this director's keys, its configuration and the cluster's state to a file.
+    /// Save this director's keys, configuration and state to a file.
     #[command(after_help = "Examples:\n  hamesh backup /root/hamesh.backup")]
     Backup(recovery::BackupArgs),
     /// Recreate a director from its backup after all nodes are lost.
@@ -178,7 +186,7 @@ enum Command {
   hamesh log | grep granted
   hamesh log --json")]
     Log(log::LogArgs),
-    /// Change the configuration of the cluster, or validate or convert files.
+    /// Change the cluster's configuration, or check or convert files.
     #[command(subcommand)]
     #[command(after_help = "Examples:
   hamesh config apply new.toml
@@ -188,8 +196,9 @@ enum Command {
     /// Write the man pages, the shell completions and the JSON Schemas.
     #[command(hide = true)]
     Generate(generate::GenerateArgs),
-    /// Show load balancing and failover of a small cluster in private network namespaces. Needs no
-    /// configuration.
+    /// Show load balancing and failover in a temporary cluster.
+    ///
+    /// The cluster runs in private network namespaces, and needs no configuration.
     #[cfg(feature = "demo")]
     #[command(after_help = "Examples:
   hamesh demo
@@ -231,7 +240,18 @@ impl IpvsOption {
 
 /// Runs the command given in the process arguments.
 pub fn main() -> ExitCode {
-    execute(Command::parse()).unwrap_or_else(exit::Failure::report)
+    execute(parse_arguments()).unwrap_or_else(exit::Failure::report)
+}
+
+/// The definition of the whole command line.
+fn definition() -> clap::Command {
+    help::group_commands(Command::command())
+}
+
+/// Parses the process arguments. Exits after `--help` or a usage error.
+fn parse_arguments() -> Command {
+    let matches = definition().get_matches();
+    Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
 /// Runs `command`. A command that has no exit code of its own succeeds with 0.
@@ -268,7 +288,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Ca(command) => command.run()?,
         Command::Log(args) => args.run()?,
         Command::Config(command) => command.run()?,
-        Command::Generate(args) => args.run(Command::command())?,
+        Command::Generate(args) => args.run(definition())?,
         #[cfg(feature = "demo")]
         Command::Demo(options) => return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?),
     }
