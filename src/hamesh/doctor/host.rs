@@ -275,19 +275,7 @@ fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
 /// Lists the `vips` that a keepalived.conf mentions, if it is readable and mentions any.
 fn shared_vips(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
-
-    let mut shared = BTreeSet::new();
-    for line in text.lines() {
-        // Both `#` and `!` start a comment.
-        let code = line.split(['#', '!']).next().unwrap_or_default();
-        for word in code.split([' ', '\t', '/', '{', '}']) {
-            if let Ok(address) = word.parse::<IpAddr>()
-                && vips.contains(&address)
-            {
-                shared.insert(address);
-            }
-        }
-    }
+    let shared = host_check::mentioned_vips(&text, vips);
 
     if shared.is_empty() {
         None

@@ -161,17 +161,27 @@ fn would_keepalived_compete(config: &Config) -> bool {
 
     // The former file of a merged node is usually still there.
     match fs::read_to_string(KEEPALIVED_CONF) {
-        Ok(text) => mentions_any(&text, &config.vips()),
+        Ok(text) => !mentioned_vips(&text, &config.vips()).is_empty(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
 
-/// Whether the `text` of a keepalived.conf has one of `addresses`.
-fn mentions_any(text: &str, addresses: &BTreeSet<IpAddr>) -> bool {
-    let words = text.split(|c: char| c.is_whitespace() || c == '/');
-    words
-        .filter_map(|word| word.parse().ok())
-        .any(|address| addresses.contains(&address))
+/// Selects the `vips` that the `text` of a keepalived.conf mentions outside its comments.
+pub fn mentioned_vips(text: &str, vips: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+    let mut mentioned = BTreeSet::new();
+    for line in text.lines() {
+        // Both `#` and `!` start a comment.
+        let code = line.split(['#', '!']).next().unwrap_or_default();
+        for word in code.split([' ', '\t', '/', '{', '}']) {
+            if let Ok(address) = word.parse::<IpAddr>()
+                && vips.contains(&address)
+            {
+                mentioned.insert(address);
+            }
+        }
+    }
+
+    mentioned
 }
 
 async fn is_keepalived_running() -> bool {
@@ -288,6 +298,15 @@ fn defines_gate(ruleset: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn vip_in_a_comment_is_not_mentioned() {
+        let vip = |host| IpAddr::from([192, 0, 2, host]);
+        let text = "192.0.2.1/24 # 192.0.2.2\n! 192.0.2.3\n{192.0.2.4}\n192.0.2.50";
+
+        let mentioned = mentioned_vips(text, &(1..=5).map(vip).collect());
+        assert_eq!(mentioned, [vip(1), vip(4)].into());
+    }
 
     #[test]
     fn only_a_definition_of_the_gate_counts_as_a_saved_copy() {
