@@ -7,7 +7,7 @@ use super::inputs::Checked;
 use super::rehearsal::{
     Outcome, TestedTracker, find_address_users, running_position, test_services, test_trackers,
 };
-use crate::checks::track::{TrackHandle, priority_delta};
+use crate::checks::track::{TrackHandle, effective_priority, priority_delta};
 use crate::host::resources::FAILURES_BEFORE_YIELD;
 use hamesh_config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
@@ -139,7 +139,9 @@ fn check_vips(
         let check = VipCheck {
             group: group.to_owned(),
             had_priority: old.local_instance(name).is_some(),
-            priority: instance.priority.map(|base| adjust_priority(base, delta)),
+            priority: instance
+                .priority
+                .map(|base| effective_priority(base, delta)),
             nopreempt: instance.nopreempt,
             ..VipCheck::default()
         };
@@ -208,17 +210,6 @@ fn predict_delta(track: &Track, outcome: &Outcome) -> Result<i64, String> {
         Ok(()) => Err("a tracker with `reverse` is up".to_owned()),
         Err(reason) => Err(reason.clone()),
     }
-}
-
-/// Adds the trackers' `delta` to a priority. The address owner's priority never changes, and any
-/// other stays in the range of a backup router (RFC 9568 section 5.2.4).
-fn adjust_priority(base: u8, delta: i64) -> u8 {
-    if base == OWNER_PRIORITY {
-        return base;
-    }
-
-    let adjusted = (i64::from(base) + delta).clamp(1, i64::from(OWNER_PRIORITY - 1));
-    u8::try_from(adjusted).unwrap_or(base)
 }
 
 /// Finds the `served` addresses that `new` keeps, but under a new lease. See

@@ -14,5 +14,5 @@ mod tests;
 mod tracker;
 
 pub use task::{TrackHandle, TrackInputs, start};
-pub(crate) use tracker::priority_delta;
 pub use tracker::{TrackState, TrackStatus};
+pub(crate) use tracker::{effective_priority, priority_delta};

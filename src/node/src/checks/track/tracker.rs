@@ -137,7 +137,7 @@ impl TrackingInstance {
         reason = "the cache inside a regular expression does not affect the order"
     )]
     fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
-        let mut priority = i64::from(self.base_priority);
+        let mut total_delta = 0;
         let mut incomplete = false;
         let mut provisional = false;
         let mut assumed_fault = false;
@@ -146,7 +146,7 @@ impl TrackingInstance {
             let state = &targets[&track.target];
             match (state.value, &track.target) {
                 (Some(value), _) => match priority_delta(track, value) {
-                    Some(delta) => priority += delta,
+                    Some(delta) => total_delta += delta,
                     None if state.assumed => assumed_fault = true,
                     None => return Some(TrackEffect::Fault),
                 },
@@ -156,7 +156,7 @@ impl TrackingInstance {
                     provisional = true;
                 }
                 (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
-                    priority += priority_delta(track, DOWN).unwrap_or(0);
+                    total_delta += priority_delta(track, DOWN).unwrap_or(0);
                     provisional = true;
                 }
                 (None, _) => incomplete = true,
@@ -170,13 +170,7 @@ impl TrackingInstance {
             return Some(TrackEffect::Fault);
         }
 
-        let priority = match self.base_priority {
-            OWNER_PRIORITY => OWNER_PRIORITY,
-            _ => {
-                let clamped = priority.clamp(MIN_PRIORITY.into(), MAX_PRIORITY.into());
-                u8::try_from(clamped).unwrap_or(MIN_PRIORITY)
-            }
-        };
+        let priority = effective_priority(self.base_priority, total_delta);
         if provisional {
             Some(TrackEffect::Provisional(priority))
         } else {
@@ -566,6 +560,17 @@ fn would_gain_in_opposite_state(track: &Track, state: &TargetState) -> bool {
 
     let opposite = if value == UP { DOWN } else { UP };
     priority_delta(track, opposite).is_some_and(|delta| delta > 0)
+}
+
+/// Adds the trackers' `delta` to the configured priority `base`. The address owner's priority never
+/// changes, and any other stays in the range of a backup router (RFC 9568 section 5.2.4).
+pub(crate) fn effective_priority(base: u8, delta: i64) -> u8 {
+    if base == OWNER_PRIORITY {
+        return base;
+    }
+
+    let clamped = (i64::from(base) + delta).clamp(MIN_PRIORITY.into(), MAX_PRIORITY.into());
+    u8::try_from(clamped).unwrap_or(MIN_PRIORITY)
 }
 
 /// The amount that `track` adds to the priority when its object has `value`, or `None` for FAULT.
