@@ -11,10 +11,10 @@
 //! for a replay.
 
 use super::advert::{Discard, IpHeader};
-use super::hmac::constant_time_eq;
 use super::protocol::{PROTOCOL, Password};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
+use subtle::ConstantTimeEq;
 
 /// The IP protocol number.
 pub const AH: u8 = 51;
@@ -144,7 +144,7 @@ impl AhAuthenticator {
         }
 
         let expected = self.digest(ip, payload, header.destination);
-        if !constant_time_eq(&expected, &digest) {
+        if !bool::from(expected.ct_eq(&digest)) {
             return Err(Discard::Digest);
         }
 

@@ -19,6 +19,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
+use subtle::ConstantTimeEq;
 
 /// The permitted key lengths in bytes.
 pub const KEY_LEN: RangeInclusive<usize> = 32..=64;
@@ -228,7 +229,7 @@ impl HmacAuthenticator {
             .get(&key_id)
             .ok_or(Discard::Key(key_id))?;
         let expected = digest(key, header.source, &message[..advert.len() + PREFIX_LEN]);
-        if !constant_time_eq(&expected, &received) {
+        if !bool::from(expected.ct_eq(&received)) {
             return Err(Discard::Digest);
         }
 
@@ -339,12 +340,6 @@ fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
     let mut digest = [0; DIGEST_LEN];
     digest.copy_from_slice(&context.sign().as_ref()[..DIGEST_LEN]);
     digest
-}
-
-/// Compares two digests in a time that does not depend on their contents.
-pub(super) fn constant_time_eq<const N: usize>(one: &[u8; N], other: &[u8; N]) -> bool {
-    let difference = one.iter().zip(other).fold(0, |bits, (a, b)| bits | (a ^ b));
-    difference == 0
 }
 
 /// Returns how long before `now` the `sequence` was generated. Negative if it is in the future.
