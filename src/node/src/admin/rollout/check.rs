@@ -7,7 +7,7 @@ use super::inputs::Checked;
 use super::rehearsal::{
     Outcome, TestedTracker, find_address_users, running_position, test_services, test_trackers,
 };
-use crate::checks::track::{TrackHandle, effective_priority, priority_delta};
+use crate::checks::track::{TrackHandle, TrackState, effective_priority, priority_delta};
 use crate::host::resources::FAILURES_BEFORE_YIELD;
 use hamesh_config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
@@ -202,7 +202,7 @@ fn predict_trackers(
 
 /// Returns the amount that `track` adds to the priority, or the reason why it causes FAULT.
 fn predict_delta(track: &Track, outcome: &Outcome) -> Result<i64, String> {
-    if let Some(delta) = priority_delta(track, outcome.is_ok().into()) {
+    if let Some(delta) = priority_delta(track, TrackState::up_if(outcome.is_ok())) {
         return Ok(delta);
     }
 

@@ -104,13 +104,19 @@ fn weights_match_keepalived() {
     for (weight, reverse, up, down) in table {
         let track = tracked(TrackTarget::Interface("eth1".to_owned()), weight, reverse);
         assert_eq!(
-            (priority_delta(&track, 1), priority_delta(&track, 0)),
+            (
+                priority_delta(&track, TrackState::Up),
+                priority_delta(&track, TrackState::Down)
+            ),
             (up, down),
             "weight {weight}, reverse {reverse}"
         );
         let session = tracked(TrackTarget::Bfd("peer".to_owned()), weight, reverse);
         assert_eq!(
-            (priority_delta(&session, 1), priority_delta(&session, 0)),
+            (
+                priority_delta(&session, TrackState::Up),
+                priority_delta(&session, TrackState::Down)
+            ),
             (up, down),
             "bfd, weight {weight}, reverse {reverse}"
         );
@@ -137,7 +143,7 @@ fn file_value_is_multiplied_by_weight() {
     for (weight, reverse, value, delta) in table {
         let track = tracked(TrackTarget::File("/run/x".into()), weight, reverse);
         assert_eq!(
-            priority_delta(&track, value),
+            priority_delta(&track, TrackState::Value(value)),
             delta,
             "weight {weight}, reverse {reverse}, number {value}"
         );

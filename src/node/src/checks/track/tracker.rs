@@ -31,11 +31,6 @@ const MIN_PRIORITY: u8 = 1;
 /// The highest priority that tracking can produce. VRRP reserves 255 for the address owner.
 const MAX_PRIORITY: u8 = OWNER_PRIORITY - 1;
 
-/// The value of an object that is up. Objects have numeric values, because a file has a number.
-const UP: i64 = 1;
-/// The value of an object that is down.
-const DOWN: i64 = 0;
-
 /// An input of the [`Tracker`].
 #[derive(Debug)]
 pub(super) enum Event {
@@ -71,11 +66,12 @@ pub(super) enum Action {
 }
 
 /// The state of a tracked object.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum TrackState {
     /// There is no result yet.
+    #[default]
     Unknown,
     /// The object is up.
     Up,
@@ -84,6 +80,13 @@ pub enum TrackState {
     /// The value of a tracked file.
     #[serde(untagged)]
     Value(i64),
+}
+
+impl TrackState {
+    /// The state of an object other than a file.
+    pub(crate) fn up_if(up: bool) -> Self {
+        if up { Self::Up } else { Self::Down }
+    }
 }
 
 /// A tracked object and its effect on one instance.
@@ -145,21 +148,23 @@ impl TrackingInstance {
         for track in &self.tracks {
             let state = &targets[&track.target];
             match (state.value, &track.target) {
-                (Some(value), _) => match priority_delta(track, value) {
+                // As in keepalived, a weighted script starts without effect, and a weighted BFD
+                // session starts down.
+                (TrackState::Unknown, TrackTarget::Script(_) | TrackTarget::Check(_))
+                    if track.weight != 0 =>
+                {
+                    provisional = true;
+                }
+                (TrackState::Unknown, TrackTarget::Bfd(_)) if track.weight != 0 => {
+                    total_delta += priority_delta(track, TrackState::Down).unwrap_or(0);
+                    provisional = true;
+                }
+                (TrackState::Unknown, _) => incomplete = true,
+                (value, _) => match priority_delta(track, value) {
                     Some(delta) => total_delta += delta,
                     None if state.assumed => assumed_fault = true,
                     None => return Some(TrackEffect::Fault),
                 },
-                // As in keepalived, a weighted script starts without effect, and a weighted BFD
-                // session starts down.
-                (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => {
-                    provisional = true;
-                }
-                (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
-                    total_delta += priority_delta(track, DOWN).unwrap_or(0);
-                    provisional = true;
-                }
-                (None, _) => incomplete = true,
             }
         }
 
@@ -182,8 +187,7 @@ impl TrackingInstance {
 /// The latest result for a tracked object.
 #[derive(Debug, Default)]
 struct TargetState {
-    /// The value of a file; otherwise [`UP`] or [`DOWN`]. `None` before the first result.
-    value: Option<i64>,
+    value: TrackState,
     /// The value comes from `init_fail`, and the script has not finished a run yet.
     assumed: bool,
     /// The reason for the most recent failure.
@@ -274,7 +278,7 @@ impl Tracker {
                         continue;
                     };
                     if config.init_fail {
-                        state.value = Some(DOWN);
+                        state.value = TrackState::Down;
                         state.assumed = true;
                         state.reason = Some("no successful run yet".to_owned());
                     }
@@ -410,11 +414,11 @@ impl Tracker {
             Event::FileRead(path, result) => self.record_file(now, path, result),
             Event::Interface { name, up } => {
                 let reason = (!up).then(|| "link down or no carrier".to_owned());
-                self.record(&TrackTarget::Interface(name), up.into(), reason);
+                self.record(&TrackTarget::Interface(name), TrackState::up_if(up), reason);
             }
             Event::Bfd { name, up, reason } => {
                 let reason = if up { None } else { reason };
-                self.record(&TrackTarget::Bfd(name), up.into(), reason);
+                self.record(&TrackTarget::Bfd(name), TrackState::up_if(up), reason);
             }
             Event::ProcessesCounted(process, Ok(count)) => {
                 self.record_process_count(now, process, count);
@@ -430,10 +434,10 @@ impl Tracker {
     }
 
     /// Replaces the state of `target`, if it is tracked.
-    fn record(&mut self, target: &TrackTarget, value: i64, reason: Option<String>) {
+    fn record(&mut self, target: &TrackTarget, value: TrackState, reason: Option<String>) {
         if let Some(state) = self.targets.get_mut(target) {
             *state = TargetState {
-                value: Some(value),
+                value,
                 reason,
                 ..TargetState::default()
             };
@@ -448,16 +452,16 @@ impl Tracker {
     ) {
         let file = TrackTarget::File(path);
         match result {
-            Ok(Some(value)) => self.record(&file, value, None),
+            Ok(Some(value)) => self.record(&file, TrackState::Value(value), None),
             Ok(None) => self.record_empty_file(now, &file),
-            Err(error) => self.record(&file, 0, Some(error.to_string())),
+            Err(error) => self.record(&file, TrackState::Value(0), Some(error.to_string())),
         }
     }
 
     /// Records 0, but keeps a previous non-zero value for [`EMPTY_FILE_GRACE`].
     fn record_empty_file(&mut self, now: LeaseInstant, file: &TrackTarget) {
         if let Some(state) = self.targets.get_mut(file)
-            && state.value.is_some_and(|value| value != 0)
+            && matches!(state.value, TrackState::Value(value) if value != 0)
         {
             let empty_since = *state.empty_since.get_or_insert(now);
             if now.since(empty_since) < EMPTY_FILE_GRACE {
@@ -465,7 +469,7 @@ impl Tracker {
             }
         }
 
-        self.record(file, 0, None);
+        self.record(file, TrackState::Value(0), None);
     }
 
     fn record_process_count(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
@@ -479,7 +483,11 @@ impl Tracker {
             Some(max) => format!("{count} running, expected {} to {max}", process.min_count),
             None => format!("{count} running, expected at least {}", process.min_count),
         });
-        self.record(&TrackTarget::Process(process), up.into(), reason);
+        self.record(
+            &TrackTarget::Process(process),
+            TrackState::up_if(up),
+            reason,
+        );
     }
 
     /// Records the result of a script or check.
@@ -492,22 +500,22 @@ impl Tracker {
 
         let state = self.targets.entry(target).or_default();
         schedule.running = false;
-        let is_first = state.value.is_none() || state.assumed;
+        let is_first = state.value == TrackState::Unknown || state.assumed;
         state.assumed = false;
 
         let (value, threshold) = if result.is_ok() {
-            (UP, schedule.rise)
+            (TrackState::Up, schedule.rise)
         } else {
-            (DOWN, schedule.fall)
+            (TrackState::Down, schedule.fall)
         };
         schedule.streak += 1;
-        if is_first || state.value == Some(value) || schedule.streak >= threshold {
-            state.value = Some(value);
+        if is_first || state.value == value || schedule.streak >= threshold {
+            state.value = value;
             schedule.streak = 0;
         }
 
         // While the object is rising, keep the reason for its last failure.
-        if result.is_err() || state.value == Some(UP) {
+        if result.is_err() || state.value == TrackState::Up {
             state.reason = result.err();
         }
     }
@@ -523,25 +531,17 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
         TrackTarget::Check(check) => format!("check {check}"),
     };
 
-    let delta = match state.value {
-        Some(value) => priority_delta(track, value),
-        None => Some(0),
-    };
+    let delta = priority_delta(track, state.value);
     let failing = match delta {
         _ if track.is_role => false,
         None | Some(..0) => true,
-        Some(0) => would_gain_in_opposite_state(track, state),
+        Some(0) => would_gain_in_opposite_state(track, state.value),
         Some(1..) => false,
     };
 
     TrackStatus {
         object,
-        state: match (&track.target, state.value) {
-            (_, None) => TrackState::Unknown,
-            (TrackTarget::File(_), Some(value)) => TrackState::Value(value),
-            (_, Some(DOWN)) => TrackState::Down,
-            (_, Some(_)) => TrackState::Up,
-        },
+        state: state.value,
         priority_delta: delta.unwrap_or(0),
         fault: delta.is_none(),
         failing,
@@ -550,15 +550,13 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
 }
 
 /// Whether an object that is up or down would raise the priority if it were in the opposite state.
-fn would_gain_in_opposite_state(track: &Track, state: &TargetState) -> bool {
-    if matches!(track.target, TrackTarget::File(_)) {
-        return false;
-    }
-    let Some(value) = state.value else {
-        return false;
+fn would_gain_in_opposite_state(track: &Track, state: TrackState) -> bool {
+    let opposite = match state {
+        TrackState::Up => TrackState::Down,
+        TrackState::Down => TrackState::Up,
+        TrackState::Unknown | TrackState::Value(_) => return false,
     };
 
-    let opposite = if value == UP { DOWN } else { UP };
     priority_delta(track, opposite).is_some_and(|delta| delta > 0)
 }
 
@@ -573,16 +571,18 @@ pub(crate) fn effective_priority(base: u8, delta: i64) -> u8 {
     u8::try_from(clamped).unwrap_or(MIN_PRIORITY)
 }
 
-/// The amount that `track` adds to the priority when its object has `value`, or `None` for FAULT.
-pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
-    let sign = if track.reverse { -1 } else { 1 };
-    let weight = sign * i64::from(track.weight);
-    let up = value != 0;
+/// The amount that `track` adds to the priority while its object is in `state`, or `None` for
+/// FAULT.
+pub(crate) fn priority_delta(track: &Track, state: TrackState) -> Option<i64> {
+    let is_healthy = match state {
+        TrackState::Unknown => return Some(0),
+        TrackState::Up => true,
+        TrackState::Down => false,
+        TrackState::Value(number) => number == 0,
+    };
 
-    // An object without a weight causes FAULT when it fails. A file fails unless it contains 0.
-    let is_file = matches!(track.target, TrackTarget::File(_));
+    // An object without a weight causes FAULT when it fails.
     if track.weight == 0 {
-        let is_healthy = if is_file { value == 0 } else { up };
         let is_fault = if track.reverse {
             is_healthy
         } else {
@@ -591,8 +591,10 @@ pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
         return if is_fault { None } else { Some(0) };
     }
 
-    if is_file {
-        let delta = value.saturating_mul(weight);
+    let sign = if track.reverse { -1 } else { 1 };
+    let weight = sign * i64::from(track.weight);
+    if let TrackState::Value(number) = state {
+        let delta = number.saturating_mul(weight);
         if delta < -MAX_PRIORITY_DELTA {
             return None;
         }
@@ -600,7 +602,11 @@ pub(crate) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
     }
 
     // A positive weight applies while the object is up, and a negative one while it is down.
-    let applies = if track.weight > 0 { up } else { !up };
+    let applies = if track.weight > 0 {
+        is_healthy
+    } else {
+        !is_healthy
+    };
     Some(if applies { weight } else { 0 })
 }
 
