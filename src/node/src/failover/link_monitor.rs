@@ -93,7 +93,7 @@ struct LookupFailed;
 /// Looks up interfaces, and passes their debounced states to `report`.
 struct LinkTracker<F> {
     links: Links,
-    debounce: Debounce,
+    debounce: Debounce<String>,
     /// The last reported index of each interface, or `None` if it was reported as missing.
     indices: BTreeMap<String, Option<u32>>,
     report: F,

@@ -6,11 +6,11 @@ use hamesh_config::UpDownDelays;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
 
-/// Debounces the states of named objects, such as interfaces.
-#[derive(Debug, Default)]
-pub struct Debounce {
-    delays: BTreeMap<String, UpDownDelays>,
-    objects: BTreeMap<String, ObjectState>,
+/// Debounces the states of objects that have a key `K`, such as the name of an interface.
+#[derive(Debug)]
+pub struct Debounce<K> {
+    delays: BTreeMap<K, UpDownDelays>,
+    objects: BTreeMap<K, ObjectState>,
 }
 
 #[derive(Debug)]
@@ -21,9 +21,15 @@ struct ObjectState {
     pending_until: Option<LeaseInstant>,
 }
 
-impl Debounce {
+impl<K: Clone + Ord> Default for Debounce<K> {
+    fn default() -> Self {
+        Self::new(&BTreeMap::new())
+    }
+}
+
+impl<K: Clone + Ord> Debounce<K> {
     /// Creates a debouncer. Objects without an entry in `delays` change state immediately.
-    pub fn new(delays: &BTreeMap<String, UpDownDelays>) -> Self {
+    pub fn new(delays: &BTreeMap<K, UpDownDelays>) -> Self {
         Self {
             delays: delays.clone(),
             objects: BTreeMap::new(),
@@ -35,7 +41,7 @@ impl Debounce {
         self.objects = previous
             .objects
             .into_iter()
-            .filter(|(name, _)| self.delays.contains_key(name))
+            .filter(|(key, _)| self.delays.contains_key(key))
             .collect();
         self
     }
@@ -43,12 +49,12 @@ impl Debounce {
     /// Records the observed state of an object, and returns the debounced one.
     ///
     /// The first observation takes effect immediately.
-    pub fn update(&mut self, now: LeaseInstant, name: &str, up: bool) -> bool {
-        let Some(delays) = self.delays.get(name) else {
+    pub fn update(&mut self, now: LeaseInstant, key: &K, up: bool) -> bool {
+        let Some(delays) = self.delays.get(key) else {
             return up;
         };
 
-        let object = self.objects.entry(name.to_owned()).or_insert(ObjectState {
+        let object = self.objects.entry(key.clone()).or_insert(ObjectState {
             up,
             pending_until: None,
         });
@@ -70,8 +76,8 @@ impl Debounce {
     }
 
     /// Forgets an object that no longer exists.
-    pub fn remove(&mut self, name: &str) {
-        self.objects.remove(name);
+    pub fn remove(&mut self, key: &K) {
+        self.objects.remove(key);
     }
 
     /// The earliest time at which a delay ends. The caller must then call [`Self::update`] again.
@@ -95,9 +101,9 @@ mod tests {
             down: seconds(2),
             up: seconds(3),
         };
-        let mut debounce = Debounce::new(&BTreeMap::from([("eth0".to_owned(), delays)]));
-        let mut at = |second, name: &str, up| {
-            let debounced = debounce.update(LeaseInstant::default() + seconds(second), name, up);
+        let mut debounce = Debounce::new(&BTreeMap::from([("eth0", delays)]));
+        let mut at = |second, name, up| {
+            let debounced = debounce.update(LeaseInstant::default() + seconds(second), &name, up);
             (
                 debounced,
                 debounce
@@ -122,9 +128,9 @@ mod tests {
         assert_eq!(at(7, "eth0", true), (false, Some(10)));
         assert_eq!(at(10, "eth0", true), (true, None));
         assert_eq!(at(11, "eth1", false), (false, None), "no delay configured");
-        debounce.remove("eth0");
+        debounce.remove(&"eth0");
         assert!(
-            !debounce.update(LeaseInstant::default() + seconds(12), "eth0", false),
+            !debounce.update(LeaseInstant::default() + seconds(12), &"eth0", false),
             "re-created without carrier"
         );
     }

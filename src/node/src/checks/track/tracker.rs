@@ -115,7 +115,8 @@ pub(super) struct Tracker {
     instances: BTreeMap<InstanceName, TrackingInstance>,
     targets: BTreeMap<TrackTarget, TargetState>,
     schedules: BTreeMap<TrackTarget, Schedule>,
-    process_debounce: Debounce,
+    /// The key includes all settings, so a reload that changes one starts with a fresh state.
+    process_debounce: Debounce<TrackProcess>,
     /// When the processes are counted next. `None` if no process is tracked.
     next_process_poll: Option<Duration>,
 }
@@ -271,7 +272,7 @@ impl Tracker {
                 TrackTarget::Interface(_) | TrackTarget::Bfd(_) | TrackTarget::File(_) => {}
                 TrackTarget::Process(process) => {
                     self.next_process_poll = Some(Duration::ZERO);
-                    delays.insert(debounce_key(process), process.delays);
+                    delays.insert(process.clone(), process.delays);
                 }
                 TrackTarget::Script(name) => {
                     let Some(config) = scripts.get(name) else {
@@ -475,9 +476,7 @@ impl Tracker {
     fn record_process_count(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
         let in_range =
             count >= process.min_count && process.max_count.is_none_or(|max| count <= max);
-        let up = self
-            .process_debounce
-            .update(now, &debounce_key(&process), in_range);
+        let up = self.process_debounce.update(now, &process, in_range);
 
         let reason = (!up).then(|| match process.max_count {
             Some(max) => format!("{count} running, expected {} to {max}", process.min_count),
@@ -608,10 +607,4 @@ pub(crate) fn priority_delta(track: &Track, state: TrackState) -> Option<i64> {
         !is_healthy
     };
     Some(if applies { weight } else { 0 })
-}
-
-/// The name of `process` in the debouncer. It covers all settings, so a reload that changes one of
-/// them starts with a fresh state.
-fn debounce_key(process: &TrackProcess) -> String {
-    format!("{process:?}")
 }
