@@ -7,33 +7,75 @@
 
 use super::route::parse_scope;
 use super::value::{check_interface_name, parse_prefix};
-use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::schema::AddressOptions;
 use hamesh_model::address::{FLAGS, Label, Vip};
 use ipnet::{IpNet, Ipv4Net};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::ControlFlow;
 
-/// Parses an address and its options. Returns `None` if the address is missing or invalid.
+/// An address that can be assigned to an interface, and the words of its options.
+pub struct AddressLine<'a> {
+    /// `None` if the address is invalid. The options are checked even then.
+    address: Option<IpNet>,
+    span: &'a Span,
+    options: &'a [Spanned<String>],
+}
+
+impl<'a> AddressLine<'a> {
+    /// Parses the first of `words`, and reports an invalid address. `None` if there is no word.
+    pub fn parse(words: &'a [Spanned<String>], cx: &ParseContext) -> Option<Self> {
+        let (Spanned { value: text, span }, options) = words.split_first()?;
+        Some(Self {
+            address: report_invalid(parse_assignable(text), span, cx),
+            span,
+            options,
+        })
+    }
+
+    /// Takes an `address` that is already parsed, and reports it if it is reserved.
+    pub fn new(
+        address: &'a Spanned<IpNet>,
+        options: &'a [Spanned<String>],
+        cx: &ParseContext,
+    ) -> Self {
+        let Spanned { value: net, span } = address;
+        let checked = check_not_reserved(net.addr()).map(|()| *net);
+        Self {
+            address: report_invalid(checked, span, cx),
+            span,
+            options,
+        }
+    }
+}
+
+fn report_invalid(
+    address: Result<IpNet, AddressError<'_>>,
+    span: &Span,
+    cx: &ParseContext,
+) -> Option<IpNet> {
+    match address {
+        Ok(address) => Some(address),
+        Err(error) => {
+            let help = "for example \"203.0.113.10/24\"";
+            cx.reject(Diagnostic::error(span, error.to_string()).help(help))
+        }
+    }
+}
+
+/// Parses the options of an address. Returns `None` if the address is invalid.
 ///
 /// `on_unknown` is called for each word that is not a known option. If it breaks, the rest of the
 /// line is ignored.
 pub fn parse_address(
-    words: &[Spanned<String>],
+    line: &AddressLine<'_>,
     on_unknown: impl Fn(&Spanned<String>) -> ControlFlow<()>,
     cx: &ParseContext,
 ) -> Option<(Spanned<IpNet>, AddressOptions)> {
-    let mut words = words.iter();
-    let first = words.next()?;
-    let mut address = match parse_assignable(&first.value) {
-        Ok(address) => Some(address),
-        Err(error) => {
-            let help = "for example \"203.0.113.10/24\"";
-            cx.reject(Diagnostic::error(&first.span, error.to_string()).help(help))
-        }
-    };
-
+    let mut address = line.address;
     let mut options = AddressOptions::default();
+
+    let mut words = line.options.iter();
     while let Some(keyword) = words.next() {
         match keyword.value.as_str() {
             "no_track" => options.untracked = true,
@@ -59,7 +101,7 @@ pub fn parse_address(
 
     let address = Spanned {
         value: address?,
-        span: first.span.clone(),
+        span: line.span.clone(),
     };
     Some((address, options))
 }
@@ -68,7 +110,7 @@ pub fn parse_address(
 ///
 /// Returns the name of its interface, which is `dev` or else `default_interface`, and the address.
 pub fn parse_static_address(
-    words: &[Spanned<String>],
+    line: &AddressLine<'_>,
     default_interface: Option<&str>,
     cx: &ParseContext,
 ) -> Option<(String, Vip)> {
@@ -78,7 +120,7 @@ pub fn parse_static_address(
         cx.report(Diagnostic::error(&word.span, message).help(EXAMPLE));
         ControlFlow::Break(())
     };
-    let (Spanned { value: net, span }, options) = parse_address(words, on_unknown, cx)?;
+    let (Spanned { value: net, span }, options) = parse_address(line, on_unknown, cx)?;
 
     if let Some(parent) = options.parent {
         let error = Diagnostic::error(&span, "a static address cannot have a virtual MAC");
@@ -86,7 +128,7 @@ pub fn parse_static_address(
     }
 
     let Some(interface) = options.device.or(default_interface.map(str::to_owned)) else {
-        let message = format!("`{}` needs an interface", words[0].value);
+        let message = format!("`{net}` needs an interface");
         return cx.reject(Diagnostic::error(&span, message).help(EXAMPLE));
     };
 
@@ -123,7 +165,15 @@ enum AddressError<'a> {
 fn parse_assignable(text: &str) -> Result<IpNet, AddressError<'_>> {
     let (ip, length) = text.split_once('/').unwrap_or((text, ""));
     let ip: IpAddr = ip.parse().map_err(|_| AddressError::Syntax(text))?;
+    check_not_reserved(ip)?;
 
+    let max_length = IpNet::from(ip).max_prefix_len();
+    parse_prefix(text)
+        .filter(|net| net.prefix_len() > 0)
+        .ok_or(AddressError::PrefixLength(length, max_length))
+}
+
+fn check_not_reserved(ip: IpAddr) -> Result<(), AddressError<'static>> {
     let reserved = match ip {
         IpAddr::V4(ip) => ip.is_broadcast(),
         IpAddr::V6(ip) => ip.to_ipv4_mapped().is_some(),
@@ -132,10 +182,7 @@ fn parse_assignable(text: &str) -> Result<IpNet, AddressError<'_>> {
         return Err(AddressError::Reserved(ip));
     }
 
-    let max_length = IpNet::from(ip).max_prefix_len();
-    parse_prefix(text)
-        .filter(|net| net.prefix_len() > 0)
-        .ok_or(AddressError::PrefixLength(length, max_length))
+    Ok(())
 }
 
 /// Applies one `KEYWORD VALUE` option.

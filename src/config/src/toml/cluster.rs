@@ -167,7 +167,9 @@ fn read_static(section: &Section<'_>) -> StaticConfig {
 
     for words in section.list("addresses").filter_map(Value::words) {
         syntax::warn_static_no_track(&words, cx);
-        if let Some((interface, vip)) = syntax::parse_static_address(&words, None, cx) {
+        if let Some(line) = syntax::AddressLine::parse(&words, cx)
+            && let Some((interface, vip)) = syntax::parse_static_address(&line, None, cx)
+        {
             statics.addresses.entry(interface).or_default().push(vip);
         }
     }

@@ -299,7 +299,8 @@ fn read_addresses(
     let mut addresses = Vec::new();
     for item in list.and_then(Value::list).unwrap_or_default() {
         if let Some(words) = item.words()
-            && let Some((address, options)) = syntax::parse_address(&words, on_unknown, cx)
+            && let Some(line) = syntax::AddressLine::parse(&words, cx)
+            && let Some((address, options)) = syntax::parse_address(&line, on_unknown, cx)
         {
             address_options.insert(address.value.addr(), options);
             addresses.push(address);

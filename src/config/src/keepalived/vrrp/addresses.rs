@@ -6,7 +6,7 @@ use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word};
 use crate::keepalived::value;
 use crate::schema::AddressOptions;
-use crate::syntax::{check_interface_name, parse_address};
+use crate::syntax::{AddressLine, check_interface_name, parse_address};
 use hamesh_model::address::Label;
 use hamesh_state::command::Family;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
@@ -24,15 +24,18 @@ const VALUE_OPTIONS: KeywordSet = KeywordSet("dev peer scope label brd broadcast
 const FLAG_OPTIONS: KeywordSet =
     KeywordSet("use_vmac no_track home mngtmpaddr noprefixroute autojoin");
 
-/// Returns the words of a virtual or static address without those that keepalived ignores. The
-/// first word is always `IP/LENGTH`.
+/// Splits the line of a virtual or static address into the address and the words of its options,
+/// without those that keepalived ignores.
 ///
 /// Returns `None` if keepalived skips the whole line.
-pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Word>> {
+pub(super) fn split_address(
+    words: &[Word],
+    cx: &ParseContext,
+) -> Option<(Spanned<IpNet>, Vec<Word>)> {
     let (first, options) = words.split_first()?;
     let address = parse_prefix(first, cx)?;
 
-    let mut used = vec![first.clone().map(|_| address.to_string())];
+    let mut used = Vec::new();
     let mut options = options.iter();
     while let Some(option) = options.next() {
         let name = option.value.as_str();
@@ -51,7 +54,7 @@ pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Wor
         }
     }
 
-    Some(used)
+    Some((first.clone().map(|_| address), used))
 }
 
 /// Checks the value of the option `name`. Returns `None` if keepalived skips the line.
@@ -128,12 +131,10 @@ impl VirtualAddresses {
     pub fn parse_list(&mut self, list: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
         let is_advertised = list.keyword() == "virtual_ipaddress";
         for line in list.children() {
-            let Some(words) = address_words(&line.words(), cx) else {
+            let Some((address, words)) = split_address(&line.words(), cx) else {
                 continue;
             };
-            let Ok(ip) = words[0].value.parse().map(|address: IpNet| address.addr()) else {
-                continue;
-            };
+            let ip = address.value.addr();
 
             // Only excluded addresses may be of the other family.
             if is_advertised {
@@ -143,7 +144,7 @@ impl VirtualAddresses {
                 }
             }
 
-            match self.parse_new_address(ip, &words, cx) {
+            match self.parse_new_address(&address, &words, cx) {
                 Some(address) if is_advertised => self.advertised.push(address),
                 Some(address) => self.excluded.push(address),
                 None if is_advertised => self.advertised_only.push(ip),
@@ -152,15 +153,16 @@ impl VirtualAddresses {
         }
     }
 
-    /// Parses the result of [`address_words`]. Returns `None` if the address is a duplicate or
+    /// Parses the result of [`split_address`]. Returns `None` if the address is a duplicate or
     /// cannot be assigned.
     fn parse_new_address(
         &mut self,
-        ip: IpAddr,
+        address: &Spanned<IpNet>,
         words: &[Word],
         cx: &ParseContext,
     ) -> Option<Spanned<IpNet>> {
-        let span = &words[0].span;
+        let ip = address.value.addr();
+        let span = &address.span;
         if ip.is_multicast() && words.iter().any(|word| word.value == "autojoin") {
             return cx.refuse(Diagnostic::error(
                 span,
@@ -176,8 +178,9 @@ impl VirtualAddresses {
                 ControlFlow::Break(())
             }
         };
-        let (address, mut options) =
-            cx.recover("it is ignored", || parse_address(words, on_unknown, cx))?;
+        let (address, mut options) = cx.recover("it is ignored", || {
+            parse_address(&AddressLine::new(address, words, cx), on_unknown, cx)
+        })?;
 
         if let Some(earlier) = self.options.get(&ip) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));

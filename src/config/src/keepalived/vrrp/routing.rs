@@ -1,14 +1,14 @@
 //! The `virtual_routes` and `virtual_rules` of an instance, and the `static_*` blocks.
 
-use super::addresses::address_words;
+use super::addresses::split_address;
 use super::track_group::{self, TrackedEntry};
 use crate::diagnostic::{Diagnostic, ParseContext};
 use crate::keepalived::globals::Globals;
 use crate::keepalived::lexer::{Statement, Word};
 use crate::schema::StaticConfig;
 use crate::syntax::{
-    UNSUPPORTED_ROUTE_OPTIONS, is_ipv6_rule, parse_route, parse_rule, parse_static_address,
-    warn_static_no_track,
+    AddressLine, UNSUPPORTED_ROUTE_OPTIONS, is_ipv6_rule, parse_route, parse_rule,
+    parse_static_address, warn_static_no_track,
 };
 use hamesh_model::address::Vip;
 use hamesh_model::route::{Route, Routing, Rule};
@@ -164,10 +164,11 @@ fn static_address(
     default_interface: &str,
     cx: &ParseContext,
 ) -> Option<(String, Vip)> {
-    let mut words = address_words(words, cx)?;
-    words.retain(|word| word.value != "use_vmac");
+    let (address, mut options) = split_address(words, cx)?;
+    options.retain(|word| word.value != "use_vmac");
 
     cx.recover("it is ignored", || {
-        parse_static_address(&words, Some(default_interface), cx)
+        let line = AddressLine::new(&address, &options, cx);
+        parse_static_address(&line, Some(default_interface), cx)
     })
 }
