@@ -342,11 +342,8 @@ impl Driver {
         changes.insert(NEIGHBOURS_KEY.to_owned(), neighbours.ok());
         apply_changes(&mut chitchat, changes);
 
-        let mut facts = self.snapshot(&chitchat, &members, &connections);
+        let facts = self.snapshot(&chitchat, &members, &connections);
         let has_new_facts = facts != *self.output.borrow();
-        if has_new_facts {
-            self.mark_live_nodes(&mut facts);
-        }
 
         let ids = chitchat.node_states().keys();
         self.monitor.state().dead = ids.filter(|id| !is_alive(&facts, id)).cloned().collect();
@@ -409,8 +406,7 @@ impl Driver {
         has_new_version || has_lost_live_node
     }
 
-    /// Builds the facts to publish from `chitchat`. If they have changed, their liveness is not
-    /// valid until [`Self::mark_live_nodes`].
+    /// Builds the facts to publish from `chitchat`.
     fn snapshot(
         &self,
         chitchat: &Chitchat,
@@ -445,6 +441,11 @@ impl Driver {
                 version,
             };
             snapshot.insert(node, facts);
+        }
+
+        // Liveness follows from the facts, so it only changes with them.
+        if snapshot != *self.output.borrow() {
+            self.mark_live_nodes(&mut snapshot);
         }
 
         snapshot
