@@ -12,7 +12,7 @@ use super::gate_driver::{GateDriver, GateStatus};
 use super::lease_service::{LeaseInputs, LeaseService, is_due};
 use super::netlink::{Netlink, Request, Response};
 use super::off_lan_file;
-use super::recovery::{self, AddressListFile, OpenLink, PreparedHost};
+use super::resume::{self, AddressListFile, OpenLink, PreparedHost};
 use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
 use super::tie_breaker::{Parts, TieBreakerDriver};
@@ -537,8 +537,8 @@ fn holder_identity(inputs: &LeaseInputs, gate: Option<&Gate>) -> Result<Identity
     Ok(Identity {
         node: inputs.cluster.node,
         incarnation: inputs.cluster.incarnation,
-        process: u64::from_be_bytes(recovery::random_bytes()?),
-        gate: recovery::gate_id(gate.map(Gate::id))?,
+        process: u64::from_be_bytes(resume::random_bytes()?),
+        gate: resume::gate_id(gate.map(Gate::id))?,
     })
 }
 

@@ -6,7 +6,7 @@ use super::event_loop::{Command, Commands, EventLoop, FailoverStatus, StatusOrde
 use super::executor::{Executor, LinkStateUpdate, Outputs};
 use super::lease_service::LeaseInputs;
 use super::probe_targets::Scanner;
-use super::recovery::prepare_host;
+use super::resume::prepare_host;
 use crate::cluster::facts::{LINK_STATES, peer_links};
 use crate::host::lvs::Lvs;
 use crate::host::privsep::{self, ReportWriter};

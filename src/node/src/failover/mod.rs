@@ -6,7 +6,7 @@
 //! The netlink thread changes addresses, routes and devices on its behalf, and monitors the
 //! interfaces.
 //!
-//! `handle` starts the lease thread, and `recovery` prepares the host on it. `event_loop` then
+//! `handle` starts the lease thread, and `resume` prepares the host on it. `event_loop` then
 //! passes each input to `lease_service` (the voter and the grantor) or to `executor` (the
 //! director). The executor performs the director's actions through `gate_driver`, `netlink` and
 //! `tx`, and receives packets through `rx`.
@@ -26,7 +26,7 @@ mod link_monitor;
 mod netlink;
 mod off_lan_file;
 mod probe_targets;
-mod recovery;
+mod resume;
 mod ruleset;
 mod rx;
 mod sockets;
@@ -42,6 +42,6 @@ pub use foreign::check_nothing_is_taken;
 pub use gate_driver::GateStatus;
 pub use handle::{Failover, recover};
 pub use lease_service::LeaseInputs;
-pub use recovery::{check_no_other_master, has_lease_record, lease_record_file};
+pub use resume::{check_no_other_master, has_lease_record, lease_record_file};
 pub use static_network::StaticNetwork;
 pub use tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker};
