@@ -1,6 +1,6 @@
 //! Compares the running configuration with a newly loaded one.
 //!
-//! Before a reload, [`disruptive_change`] finds settings that cannot be reloaded, and
+//! Before a reload, [`disruptive_change`] finds settings that need a new process, and
 //! [`emptied_file`] and [`truncation`] find files that appear to be partly written. [`summary`]
 //! describes what the reload changes.
 
@@ -13,7 +13,7 @@ use std::path::Path;
 /// A summary lists at most this many names of one kind. Beyond that it gives a count.
 const MAX_LISTED_NAMES: usize = 8;
 
-/// Changed settings that a reload cannot apply, and the procedure that applies them.
+/// Changed settings that the running daemon cannot apply, and the procedure that applies them.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DisruptiveChange {
     /// The settings are part of the membership, so the node must join again.
@@ -25,23 +25,21 @@ pub enum DisruptiveChange {
     Rejoin(Vec<&'static str>),
     /// The node must be stopped and started. After a restart in place (an exec), the new process
     /// could not take over the lease or the watchdog.
-    #[error("{} cannot change while hamesh runs. Stop hamesh and start it again", .0.join(", "))]
-    Stop(Vec<&'static str>),
-    /// The lease duration changed. A restart in place applies this only on a node without VIPs.
     #[error(
-        "the lease duration (lease.ttl or lease.profile) cannot be reloaded. \
-         Use `systemctl restart hamesh`"
+        "{} cannot change while hamesh runs. Run `systemctl restart hamesh`, which moves the VIPs",
+        .0.join(", ")
     )]
-    LeaseTtl,
-    /// Any restart applies these settings, including a restart in place.
+    Stop(Vec<&'static str>),
+    /// A reload of the node's own files applies these settings by restarting in place. A rollout
+    /// cannot, because it would restart all nodes at once, and again to roll back.
     #[error(
-        "{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place",
+        "{} cannot change in a revision. Edit each node's own file, and run `hamesh reload` there",
         .0.join(", ")
     )]
     Restart(Vec<&'static str>),
 }
 
-/// Returns the most disruptive kind of change, or `None` if a reload can apply all changes.
+/// Returns the most disruptive kind of change, or `None` if the running daemon can apply all.
 pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange> {
     // Another data directory can contain an identity that matches the new name and role.
     let same_identity = old.node.data_dir == new.node.data_dir;
@@ -78,8 +76,6 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         Some(DisruptiveChange::Rejoin(rejoin))
     } else if !stop.is_empty() {
         Some(DisruptiveChange::Stop(stop))
-    } else if old.lease.ttl != new.lease.ttl {
-        Some(DisruptiveChange::LeaseTtl)
     } else if !restart.is_empty() {
         Some(DisruptiveChange::Restart(restart))
     } else {
@@ -248,17 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn changed_lease_ttl_needs_a_full_restart() {
-        let change =
-            |extra| disruptive_change(&config("lb1", 7112, ""), &config("lb1", 7112, extra));
-        assert_eq!(
-            change("[lease]\nttl = '2s'"),
-            Some(DisruptiveChange::LeaseTtl)
-        );
-        assert_eq!(
-            change("[lease]\ndamping = '0s'"),
-            Some(DisruptiveChange::Restart(vec!["[lease]"]))
-        );
+    fn changed_lease_timing_needs_a_restart() {
+        for setting in ["[lease]\nttl = '2s'", "[lease]\ndamping = '0s'"] {
+            assert_eq!(
+                disruptive_change(&config("lb1", 7112, ""), &config("lb1", 7112, setting)),
+                Some(DisruptiveChange::Restart(vec!["[lease]"]))
+            );
+        }
     }
 
     #[test]

@@ -108,6 +108,11 @@ impl Client {
 
     /// Sends `command` and returns its output.
     pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
+        Ok(self.submit(command)?.output)
+    }
+
+    /// Sends `command` and returns the whole response.
+    pub fn submit(&self, command: &AdminCommand) -> Result<CommandResponse, Failure> {
         let may_wait_for_leases = !matches!(
             command,
             AdminCommand::Reload | AdminCommand::CreateToken { .. }
@@ -118,8 +123,7 @@ impl Client {
             RESPONSE_TIMEOUT
         };
 
-        let response: CommandResponse = self.post("/v1/commands", command, limit)?;
-        Ok(response.output)
+        self.post("/v1/commands", command, limit)
     }
 
     /// Reads server-sent events from `path`, until `receive` returns [`ControlFlow::Break`].

@@ -3,6 +3,7 @@
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
+use super::upgrade::reload;
 use crate::setup::files;
 use anyhow::Context;
 use hamesh_config::{Config, Merged};
@@ -80,7 +81,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
     let original = fs::read_to_string(node_file)
         .with_context(|| format!("cannot read {}", node_file.display()))?;
     rewrite(node_file, &use_cluster_file(&original)?)?;
-    if let Err(failure) = client.execute(&AdminCommand::Reload) {
+    if let Err(failure) = reload(client) {
         rewrite(node_file, &original)?;
         // This clears the warning about the rejected reload.
         client.call(&AdminCommand::Reload).ok();

@@ -38,7 +38,6 @@ mod upgrade;
 mod vip;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
-use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::host::lvs::IpvsMode;
 use hamesh_node::process::{daemon, supervisor};
 use std::process::ExitCode;
@@ -124,9 +123,10 @@ enum Command {
   hamesh doctor
   hamesh doctor --json | jq '.findings[] | select(.outcome == \"failed\")'")]
     Doctor(doctor::DoctorArgs),
-    /// Reload this node's configuration.
+    /// Apply the changes to this node's configuration files.
     ///
-    /// If it is invalid, the running configuration stays in effect.
+    /// The daemon restarts in place if a setting needs that. If the change is rejected, the running
+    /// configuration stays in effect and the command exits with 1.
     #[command(after_help = "Examples:\n  hamesh reload")]
     Reload(options::DaemonOptions),
     /// Restart in place with the installed binary. No VIP moves.
@@ -276,7 +276,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Status(args) => return args.run(),
         Command::Explain(args) => args.run()?,
         Command::Doctor(args) => return args.run(),
-        Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,
+        Command::Reload(daemon) => upgrade::reload(&daemon.client()?)?,
         Command::Upgrade(options) => upgrade::run(&options)?,
         Command::Recover(args) => args.run()?,
         Command::Backup(args) => args.run()?,

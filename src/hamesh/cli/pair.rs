@@ -8,6 +8,7 @@ use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use super::provision::create_token;
 use super::status::guarantee_line;
+use super::upgrade;
 use crate::setup::power_fencing::{self, Agent};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::command_handler::AdminError;
@@ -185,10 +186,7 @@ fn reload(client: &Client, path: &Path) -> Result<(), Failure> {
         "{} was changed. Correct the cause, and run `hamesh reload`",
         path.display()
     );
-    client
-        .call(&AdminCommand::Reload)
-        .map(drop)
-        .map_err(|failure| failure.with_advice(&advice))
+    upgrade::reload(client).map_err(|failure| failure.with_advice(&advice))
 }
 
 /// Whether the cluster consists of exactly two directors.

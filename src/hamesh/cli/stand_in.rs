@@ -6,6 +6,7 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
+use super::upgrade;
 use crate::setup::files::{self, NODE_FILE};
 use crate::setup::systemd::{HAMESH, KEEPALIVED};
 use hamesh_node::admin::api::command::AdminCommand;
@@ -82,7 +83,7 @@ fn run(node: &Node) -> Result<(), Failure> {
     signals.thread_block()?;
     rustix::thread::set_name(c"keepalived")?;
 
-    node.client.execute(&AdminCommand::Reload)?;
+    upgrade::reload(&node.client)?;
     node.set_in_service(true)?;
     files::write(PID_FILE.as_ref(), &format!("{}\n", process::id()))?;
     sd_notify::notify(&[NotifyState::Ready])?;
@@ -99,7 +100,7 @@ fn handle_signals(signals: SigSet) {
             continue;
         }
 
-        let reload = Node::load().and_then(|node| node.client.execute(&AdminCommand::Reload));
+        let reload = Node::load().and_then(|node| upgrade::reload(&node.client));
         if let Err(failure) = reload {
             failure.report();
         }

@@ -1,6 +1,6 @@
-//! `hamesh upgrade`: restarts the daemon in place, and waits for the result.
+//! `hamesh reload` and `hamesh upgrade`, which both wait for the result of a restart in place.
 //!
-//! With `--finalize`, it instead switches the cluster to the formats of this version.
+//! `hamesh upgrade --finalize` instead switches the cluster to the formats of this version.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -41,14 +41,30 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
 
     let before = client.summary()?;
     client.call(&AdminCommand::Upgrade)?;
+    complete_restart(&client, &before)
+}
 
+/// Puts the node's files into effect, and prints the result. Returns after any restart in place.
+pub fn reload(client: &Client) -> Result<(), Failure> {
+    let before = client.summary()?;
+    let response = client.submit(&AdminCommand::Reload)?;
+    println!("{}", response.output);
+
+    if response.restarting {
+        complete_restart(client, &before)?;
+    }
+    Ok(())
+}
+
+/// Waits until the process that reported `before` has restarted in place, and prints the result.
+fn complete_restart(client: &Client, before: &Status) -> Result<(), Failure> {
     // A node that had no quorum cannot be expected to have one after the restart.
     let goal = if before.cluster.quorum {
         RestartGoal::Registered
     } else {
         RestartGoal::Responding
     };
-    let after = wait_for_restart(&client, &before, goal)?;
+    let after = wait_for_restart(client, before, goal)?;
 
     println!(
         "{} has restarted with version {} (previously {})",
@@ -69,22 +85,21 @@ pub fn wait_for_restart(
         let (code, problem) = match client.summary() {
             Err(_) => (
                 ErrorCode::DaemonUnreachable,
-                "the restarted daemon does not respond",
+                "the restarted daemon does not respond. See `journalctl -u hamesh`",
             ),
-            Ok(status) if status.incarnation == before.incarnation => {
-                (ErrorCode::Failed, "the daemon did not restart")
-            }
-            Ok(status) if goal == RestartGoal::Registered && !is_registered(&status) => {
-                (ErrorCode::NoQuorum, "the restarted daemon has no quorum")
-            }
+            Ok(status) if status.incarnation == before.incarnation => (
+                ErrorCode::Failed,
+                "the daemon did not restart. See `journalctl -u hamesh`",
+            ),
+            Ok(status) if goal == RestartGoal::Registered && !is_registered(&status) => (
+                ErrorCode::NoQuorum,
+                "the restarted daemon has no quorum. `hamesh status` shows why",
+            ),
             Ok(status) => return Ok(status),
         };
 
         if Instant::now() >= deadline {
-            return Err(Failure::new(
-                code,
-                format!("{problem}. See `journalctl -u hamesh`"),
-            ));
+            return Err(Failure::new(code, problem));
         }
         sleep(POLL_INTERVAL);
     }

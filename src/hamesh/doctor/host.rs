@@ -84,7 +84,7 @@ fn check_listen_addresses(config: &Config) -> Vec<Finding> {
         };
 
         let fix =
-            "Assign the address to an interface, or correct `node.listen` and run `hamesh upgrade`";
+            "Assign the address to an interface, or correct `node.listen` and run `hamesh reload`";
         findings.push(Finding::failed(
             format!("cannot listen on {listen}: {cause}"),
             fix,

@@ -75,7 +75,7 @@ fn renumber_with_nonlocal_bind(fixture: &mut Fixture) -> Result<()> {
         LB3,
         &[
             &format!("no interface has the address {old}"),
-            "hamesh upgrade",
+            "hamesh reload",
         ],
     )?;
     let warnings = fixture.cluster.status(LB3)?.warnings.join("\n");
@@ -93,7 +93,7 @@ fn renumber_with_nonlocal_bind(fixture: &mut Fixture) -> Result<()> {
             &new.to_string(),
         ),
     )?;
-    fixture.cluster.command(LB3, &["upgrade"])?;
+    fixture.cluster.command(LB3, &["reload"])?;
     fixture.wait_healthy()
 }
 

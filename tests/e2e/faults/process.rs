@@ -248,8 +248,58 @@ fn rolling_upgrade(fixture: &mut Fixture) -> Result<()> {
                 "the command returned before the restart"
             );
         }
+
+        refuse_reload_that_cannot_restart(fixture)?;
+        reload_all_nodes_at_once(fixture)?;
         outlast_long_lease(fixture)
     })
+}
+
+fn refuse_reload_that_cannot_restart(fixture: &Fixture) -> Result<()> {
+    let before = fixture.cluster.incarnation(LB1)?;
+    let error = fixture
+        .reload(LB1, &default_config())
+        .err()
+        .context("the holder accepted another lease duration")?;
+    ensure_contains(
+        &format!("{error:#}"),
+        &["exit status: 1", "lease.ttl", "systemctl restart hamesh"],
+    )?;
+
+    fixture.wait_warning(LB1, &["rejected its last reload"])?;
+    ensure!(
+        fixture.cluster.incarnation(LB1)? == before,
+        "the daemon restarted"
+    );
+    Ok(())
+}
+
+/// Changes a setting that needs a restart, as a configuration management tool would.
+fn reload_all_nodes_at_once(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
+    let config = edit(
+        &long_lease_config(),
+        "damping = \"0s\"",
+        "damping = \"1ms\"",
+    );
+    let mut incarnations = Vec::new();
+    for node in NODES {
+        fixture.write_config(node, &config)?;
+        incarnations.push((node, cluster.incarnation(node)?));
+    }
+
+    for node in [WITNESS, LB2, LB3] {
+        cluster.process(node)?.signal(Signal::SIGHUP)?;
+    }
+    let output = cluster.command(LB1, &["reload"])?;
+    ensure_contains(&output, &["to change [lease]", "lb1 has restarted"])?;
+
+    for (node, before) in incarnations {
+        cluster.wait(node, "a new incarnation", |status| {
+            status.incarnation(cluster.name(node)).ok() > Some(before)
+        })?;
+    }
+    Ok(())
 }
 
 fn restart_after_kill(fixture: &mut Fixture) -> Result<()> {

@@ -176,7 +176,7 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
             (edit(&valid, "vrid", "vird"), ["error: lb3: ", "vird"]),
             (
                 edit(&valid, "profile = \"default\"", "ttl = \"3s\""),
-                ["error: lb1: ", "cannot be reloaded"],
+                ["error: lb1: ", "[lease] cannot change in a revision"],
             ),
         ] {
             apply(fixture, LB2, &text, &[], REFUSED, &phrases)?;

@@ -32,7 +32,7 @@ pub enum AdminCommand {
     /// Replaces the CA and all certificates. Needs a director, and every node must be reachable.
     /// Not permitted over TCP.
     RotateCa,
-    /// Reloads this node's configuration.
+    /// Reloads this node's configuration, with a restart in place if a change needs one.
     Reload,
     /// Restarts this node's daemon in place, with the binary on disk. The response precedes the
     /// restart. Not permitted over TCP.
@@ -258,9 +258,27 @@ impl fmt::Display for AdminCommand {
     }
 }
 
-/// Sent once the command has taken effect.
+/// Sent once the command has taken effect, or before the restart that completes it.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct CommandResponse {
     /// The join token for `create_token`, and otherwise a message for the operator.
     pub output: String,
+    /// Whether the daemon now restarts. It has done so once the status has another `incarnation`.
+    pub restarting: bool,
+}
+
+impl CommandResponse {
+    pub(super) fn completed(output: String) -> Self {
+        Self {
+            output,
+            restarting: false,
+        }
+    }
+
+    pub(super) fn before_restart(output: &str) -> Self {
+        Self {
+            output: output.to_owned(),
+            restarting: true,
+        }
+    }
 }

@@ -3,7 +3,7 @@
 //! Most commands validate their arguments, propose a change to the Raft log, and then wait until
 //! the local state shows the result. Reloads and restarts are passed to the daemon instead.
 
-use super::command::{AdminCommand, PoolServer};
+use super::command::{AdminCommand, CommandResponse, PoolServer};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
@@ -61,8 +61,16 @@ const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
 /// The fewest voters that keep their quorum when one of them stops.
 const MIN_REDUNDANT_VOTERS: usize = 3;
 
-/// Requests a reload from the daemon, which replies with a summary of the changes.
-pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + Sync>>>;
+/// Requests a reload from the daemon.
+pub type ReloadRequest = oneshot::Sender<Result<ReloadOutcome, Box<dyn Error + Send + Sync>>>;
+
+/// The result of a reload whose files are valid.
+pub enum ReloadOutcome {
+    /// The files are in effect. The text summarises the changes.
+    Applied(String),
+    /// Nothing has changed yet, because the settings that the text lists need a restart in place.
+    NeedsRestart(String),
+}
 
 /// Requests a restart in place from the daemon, which replies once it has accepted or rejected it.
 pub struct RestartRequest {
@@ -74,6 +82,8 @@ pub struct RestartRequest {
 pub enum RestartPurpose {
     /// Switch to the binary and the configuration on disk.
     Upgrade,
+    /// The same, to complete a reload. A refusal also counts as a rejected reload.
+    Reload,
     /// Continue the cluster as its only voter, without the members that `excluded` names.
     Recover { excluded: BTreeSet<String> },
 }
@@ -131,7 +141,7 @@ pub enum AdminError {
     Proposal(#[from] ProposalError),
     #[error("reload rejected: {0}")]
     ReloadRejected(Box<dyn Error + Send + Sync>),
-    #[error("restart rejected: {0}. The daemon keeps running")]
+    #[error("restart rejected: {0}. The daemon keeps running with its previous configuration")]
     RestartRejected(String),
     #[error("the daemon is stopping or restarting")]
     Stopping,
@@ -216,9 +226,9 @@ pub struct CommandHandler {
 }
 
 impl CommandHandler {
-    /// Executes `command`, and returns the text for the CLI to print.
-    pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
-        match command {
+    /// Executes `command`, and returns the response for the client.
+    pub async fn execute(&self, command: AdminCommand) -> Result<CommandResponse, AdminError> {
+        let output = match command {
             AdminCommand::CreateToken { role, ttl, count } => {
                 let count = count.map_or(1, |count| count.get().into());
                 self.create_token(role, ttl, count).await
@@ -226,13 +236,13 @@ impl CommandHandler {
             AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
             AdminCommand::RotateCertificate => self.rotate_certificate().await,
             AdminCommand::RotateCa => self.rotate_ca().await,
-            AdminCommand::Reload => self.reload().await,
+            AdminCommand::Reload => return self.reload().await,
             AdminCommand::Upgrade => {
                 self.restart(RestartPurpose::Upgrade).await?;
-                Ok("restarting in place".to_owned())
+                return Ok(CommandResponse::before_restart("restarting in place"));
             }
             AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
-            AdminCommand::Recover { force, exclude } => self.recover(force, exclude).await,
+            AdminCommand::Recover { force, exclude } => return self.recover(force, exclude).await,
             AdminCommand::ExportState => {
                 let view = self.cluster.raft.view().borrow().clone();
                 Ok(recovery::export_state(view.applied, &view.state))
@@ -265,7 +275,9 @@ impl CommandHandler {
             AdminCommand::ResetServers { service } => self.reset_servers(&service).await,
             AdminCommand::SetInService { in_service: true } => Ok(self.enter_service()),
             AdminCommand::SetInService { in_service: false } => self.leave_service().await,
-        }
+        };
+
+        output.map(CommandResponse::completed)
     }
 }
 
@@ -375,18 +387,29 @@ impl CommandHandler {
 
 /// Reloads, restarts and upgrades.
 impl CommandHandler {
-    async fn reload(&self) -> Result<String, AdminError> {
+    /// Puts this node's files into effect, with a restart in place if they need one.
+    pub async fn reload(&self) -> Result<CommandResponse, AdminError> {
         let (request, reply) = oneshot::channel();
         self.reloads
             .send(request)
             .await
             .map_err(|_| AdminError::Stopping)?;
 
-        let changes = reply
+        let outcome = reply
             .await
             .map_err(|_| AdminError::Stopping)?
             .map_err(AdminError::ReloadRejected)?;
-        Ok(format!("reloaded: {changes}"))
+
+        match outcome {
+            ReloadOutcome::Applied(changes) => {
+                Ok(CommandResponse::completed(format!("reloaded: {changes}")))
+            }
+            ReloadOutcome::NeedsRestart(settings) => {
+                self.restart(RestartPurpose::Reload).await?;
+                let output = format!("restarting in place to change {settings}");
+                Ok(CommandResponse::before_restart(&output))
+            }
+        }
     }
 
     async fn restart(&self, purpose: RestartPurpose) -> Result<(), AdminError> {
@@ -404,10 +427,16 @@ impl CommandHandler {
     }
 
     /// Restarts this director as the only voter, without the members that `excluded` names.
-    async fn recover(&self, force: bool, excluded: BTreeSet<String>) -> Result<String, AdminError> {
+    async fn recover(
+        &self,
+        force: bool,
+        excluded: BTreeSet<String>,
+    ) -> Result<CommandResponse, AdminError> {
         recovery::check(&self.collector, force).await?;
         self.restart(RestartPurpose::Recover { excluded }).await?;
-        Ok("restarting as the only voter".to_owned())
+        Ok(CommandResponse::before_restart(
+            "restarting as the only voter",
+        ))
     }
 
     /// Raises the cluster's format level to the newest that this version supports.

@@ -249,16 +249,19 @@ pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(
     }
 
     let mut address = configured;
-    // This process has the port, so only the IP address can be tested.
-    if running
-        .listen
-        .is_some_and(|current| current.port() == address.port())
-    {
+    // If this process has the port, only the IP address can be tested.
+    if running.listen.is_some_and(|own| conflicts(own, address)) {
         address.set_port(0);
     }
 
     std::net::TcpListener::bind(address).map_err(|error| ListenError::Tcp(configured, error))?;
     Ok(())
+}
+
+/// Whether a listener on one address can prevent a listener on the other.
+fn conflicts(first: SocketAddr, second: SocketAddr) -> bool {
+    let has_wildcard = first.ip().is_unspecified() || second.ip().is_unspecified();
+    first.port() == second.port() && (first.ip() == second.ip() || has_wildcard)
 }
 
 #[cfg(test)]
@@ -282,5 +285,9 @@ mod tests {
             "{error}"
         );
         check_tcp_listener(&running, &admin(Some((taken.ip(), 0).into()))).unwrap();
+
+        let same_port = |ip: [u8; 4]| admin(Some((ip, taken.port()).into()));
+        check_tcp_listener(&with_listener, &same_port([0, 0, 0, 0])).unwrap();
+        check_tcp_listener(&same_port([127, 0, 0, 2]), &with_listener).unwrap_err();
     }
 }

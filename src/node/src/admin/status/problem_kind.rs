@@ -581,7 +581,7 @@ impl ProblemKind {
             }
             Self::ListenAddressMissing(_) => {
                 "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh \
-                 upgrade` there"
+                 reload` there"
             }
             Self::Drained(node) => {
                 &format!("Run `hamesh node undrain {node}` to return it to service")
@@ -604,10 +604,7 @@ impl ProblemKind {
             }
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
             Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
-            Self::NotReloaded(_) => {
-                "Run `hamesh reload`, or `hamesh upgrade` for a setting such as node.listen, or \
-                 undo the edit. To change cluster.toml on all nodes, use `hamesh config apply`"
-            }
+            Self::NotReloaded(_) => "Run `hamesh reload` there, or undo the edit",
             Self::RevisionBehind(_) => "It retries until the cause is corrected",
             Self::HolderUnreachable {
                 standby,
@@ -628,7 +625,7 @@ impl ProblemKind {
                     format!(", and check whether the notify script {script} blocks the mesh")
                 })
             ),
-            Self::ReloadRejected => "Run `hamesh config check` there, correct the file and reload",
+            Self::ReloadRejected => "Run `hamesh reload` there, which prints the reason",
             Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => &format!(
                 "`hamesh service show {service}` lists the servers and their failed checks"
             ),

@@ -367,7 +367,7 @@ impl Daemon {
         let admin_thread =
             thread::spawn("admin", pending).context("cannot start the admin thread")?;
         wiring.serve_peer_requests(&admin_thread, &collector, &rollout);
-        let api = ApiServer::start(&admin_thread, collector, commands)?;
+        let api = ApiServer::start(&admin_thread, collector, commands.clone())?;
 
         // This must be the last fallible step: exiting with an armed watchdog would reset the
         // machine.
@@ -375,11 +375,12 @@ impl Daemon {
             failover.attach_watchdog(open_watchdog(device)?);
         }
 
-        let reload_loop = reloader.clone().run(reload_requests, hangup);
+        let reload_loop = reloader.clone().run(reload_requests);
+        let hangup_loop = reload_on_signal(hangup, commands);
         let membership_task = tokio::spawn(membership.clone().run());
         let lease_thread_exit = tokio::spawn(lease_thread_exit);
         let reload_task = admin_thread.spawn(async move {
-            tokio::join!(reload_loop, rollout::run(&rollout));
+            tokio::join!(reload_loop, hangup_loop, rollout::run(&rollout));
         });
 
         Ok(Self {
@@ -796,6 +797,13 @@ impl Wiring<'_> {
         };
 
         Arc::new(Rollout::load(inputs).await)
+    }
+}
+
+/// Performs `hamesh reload` for each signal. The result appears in the log and in the history.
+async fn reload_on_signal(mut signal: Signal, commands: Arc<CommandHandler>) {
+    while signal.recv().await.is_some() {
+        commands.reload().await.ok();
     }
 }
 

@@ -1,10 +1,11 @@
 //! Applies a changed configuration to the running daemon.
 //!
 //! A reload starts with `hamesh reload`, SIGHUP or a rollout. All steps that can fail come first,
-//! so a rejected reload leaves the running configuration in effect.
+//! so a rejected reload leaves the running configuration in effect. A change that needs a new
+//! process is left to [`restart`](super::restart).
 
 use super::candidate::Candidate;
-use crate::admin::api::command_handler::ReloadRequest;
+use crate::admin::api::command_handler::{ReloadOutcome, ReloadRequest};
 use crate::admin::rollout::{Checked, Reload, new_scripts};
 use crate::checks::bfd::{Bfd, BfdError};
 use crate::cluster::handle::ClusterHandle;
@@ -22,7 +23,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio::signal::unix::Signal;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinError, spawn_blocking};
 
@@ -83,33 +83,25 @@ pub struct Reloader {
 }
 
 impl Reloader {
-    /// Handles `hamesh reload` and SIGHUP, one at a time.
-    pub async fn run(
-        self: Arc<Self>,
-        mut requests: mpsc::Receiver<ReloadRequest>,
-        mut hangup: Signal,
-    ) {
-        loop {
-            let client = tokio::select! {
-                Some(client) = requests.recv() => Some(client),
-                Some(()) = hangup.recv() => None,
-                else => return,
-            };
-
+    /// Handles the operator's reloads, one at a time.
+    pub async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<ReloadRequest>) {
+        while let Some(client) = requests.recv().await {
             let result = self.reload().await;
             self.rejected.send_replace(result.is_err());
             self.report_result(&result);
 
-            if let Some(client) = client {
-                client.send(result.map_err(Into::into)).ok();
-            }
+            client.send(result.map_err(Into::into)).ok();
         }
     }
 
     /// Logs the result of a reload, and adds it to the history.
-    fn report_result(&self, result: &Result<String, ReloadError>) {
+    fn report_result(&self, result: &Result<ReloadOutcome, ReloadError>) {
         match result {
-            Ok(changes) => {
+            // The restart records its own result.
+            Ok(ReloadOutcome::NeedsRestart(settings)) => {
+                tracing::info!(settings, "the reload needs a restart in place");
+            }
+            Ok(ReloadOutcome::Applied(changes)) => {
                 tracing::info!(changes, "configuration reloaded");
                 self.record(
                     "config_reloaded",
@@ -142,13 +134,20 @@ impl Reloader {
         ));
     }
 
-    /// Puts the files on disk into effect, and returns a summary of the changes.
-    async fn reload(&self) -> Result<String, ReloadError> {
+    /// Puts the files on disk into effect, unless they need a restart in place.
+    async fn reload(&self) -> Result<ReloadOutcome, ReloadError> {
         let _exclusive = self.exclusive.lock().await;
 
         let transition = self.load(None).await?;
         transition.check_complete()?;
-        self.activate(transition).await
+
+        match self.validate(&transition).await {
+            Ok(()) => Ok(ReloadOutcome::Applied(self.activate(transition).await?)),
+            Err(ReloadError::Disruptive(DisruptiveChange::Restart(settings))) => {
+                Ok(ReloadOutcome::NeedsRestart(settings.join(", ")))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Puts the candidate into effect in both processes, and returns a summary of the changes.
@@ -161,10 +160,7 @@ impl Reloader {
 
         let mut static_network = self.static_network.lock().await;
         if new.node.role == Role::Director {
-            // Starts IPVS if this is the first configuration that needs it.
-            let lvs = self.lvs.clone();
-            let config = new.clone();
-            spawn_blocking(move || lvs.start(&config, BTreeSet::new())).await??;
+            self.start_ipvs(&new).await??;
 
             let result = self.failover.reload(new.clone()).await;
             self.lvs.configure(if result.is_ok() { &new } else { &old });
@@ -189,23 +185,39 @@ impl Reloader {
         self.config.send_replace(new.clone());
         Ok(diff::summary(&old, &new))
     }
+
+    /// Starts IPVS if `config` is the first that needs it, and loads its schedulers.
+    pub async fn start_ipvs(
+        &self,
+        config: &Arc<Config>,
+    ) -> Result<Result<(), LvsError>, JoinError> {
+        let lvs = self.lvs.clone();
+        let config = config.clone();
+        spawn_blocking(move || lvs.start(&config, BTreeSet::new())).await
+    }
 }
 
 /// Loading and validation.
 impl Reloader {
-    /// Loads the files, and checks that a reload can apply them to the running daemon.
-    ///
-    /// `cluster_text` replaces the contents of `cluster.toml`.
+    /// Loads the files. `cluster_text` replaces the contents of `cluster.toml`.
     async fn load(&self, cluster_text: Option<String>) -> Result<Transition, ReloadError> {
         let candidate = Candidate::load(cluster_text).await??;
         let old = self.config.borrow().clone();
-
-        self.validate(&old, &candidate.config).await?;
         Ok(Transition { old, candidate })
     }
 
-    /// Fails if a reload cannot change `old` into `new` without disrupting traffic or the host.
-    async fn validate(&self, old: &Arc<Config>, new: &Arc<Config>) -> Result<(), ReloadError> {
+    /// Loads the files with the `text` of a revision, and checks that this process can apply them.
+    async fn load_revision(&self, text: String) -> Result<Transition, ReloadError> {
+        let transition = self.load(Some(text)).await?;
+        self.validate(&transition).await?;
+        Ok(transition)
+    }
+
+    /// Fails if this process cannot make `transition` without disrupting traffic or the host.
+    async fn validate(&self, transition: &Transition) -> Result<(), ReloadError> {
+        let old = &transition.old;
+        let new = &transition.candidate.config;
+
         if let Some(change) = diff::disruptive_change(old, new) {
             return Err(change.into());
         }
@@ -229,7 +241,7 @@ impl Reloader {
         let running = self.config.borrow().clone();
         let text = running.cluster_text().unwrap_or_default().to_owned();
 
-        match self.load(Some(text)).await {
+        match self.load_revision(text).await {
             Ok(reread) => reread.check_complete(),
             Err(_) => Ok(()),
         }
@@ -284,7 +296,7 @@ impl Reloader {
 impl Reload for Reloader {
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>> {
         Box::pin(async move {
-            let transition = self.load(Some(text)).await?;
+            let transition = self.load_revision(text).await?;
             transition.check_complete()?;
 
             let Transition { old, mut candidate } = transition;
@@ -302,7 +314,7 @@ impl Reload for Reloader {
             let _exclusive = self.exclusive.lock().await;
 
             // The candidate of `check` is not reused, because the files may have changed since.
-            let transition = self.load(Some(text)).await?;
+            let transition = self.load_revision(text).await?;
 
             // A rollback may have to remove the only VIP, so the text itself is not checked for
             // completeness.

@@ -1,5 +1,5 @@
-//! Restart in place (`hamesh upgrade`, SIGUSR2): the node switches to the binary on disk and keeps
-//! its VIPs.
+//! Restart in place: the node switches to the binary and the files on disk, and keeps its VIPs.
+//! `hamesh upgrade` and SIGUSR2 request it, and so does a reload that needs a new process.
 //!
 //! The gate, the lease record and the addresses stay as they are, and the new process resumes them
 //! through crash recovery. This module decides whether a restart can proceed, and the supervisor
@@ -14,15 +14,18 @@ use crate::admin::api::server::{ListenError, check_tcp_listener};
 use crate::checks::bfd::BfdError;
 use crate::cluster::history::Severity;
 use crate::failover::FailoverError;
+use crate::host::lvs::LvsError;
 use crate::host::privsep::{self, FailedCheck, ReloadStep, Request};
 use hamesh_config::diff::{self, DisruptiveChange};
 use hamesh_config::{Config, ConfigErrors};
 use hamesh_director::{InstanceChange, lease_definition};
 use hamesh_mesh::transport::{bind_links, lease_address};
-use hamesh_state::command::GroupName;
-use std::net::{IpAddr, SocketAddr};
+use hamesh_state::address::MeshAddress;
+use hamesh_state::command::{GroupName, Role};
+use std::net::SocketAddr;
 use std::{env, io};
 use tokio::sync::mpsc;
+use tokio::task::JoinError;
 
 /// The environment variable that marks a restart in place.
 ///
@@ -45,8 +48,8 @@ pub enum RestartError {
     Invalid(#[from] ConfigErrors),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
-    #[error("cannot bind node.listen {0}: {1}")]
-    Bind(IpAddr, io::Error),
+    #[error("cannot bind {0} for node.listen: {1}. Free the port, or choose another address")]
+    Bind(SocketAddr, io::Error),
     #[error(transparent)]
     Listen(#[from] ListenError),
     #[error(transparent)]
@@ -55,11 +58,15 @@ pub enum RestartError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Taken(#[from] FailoverError),
+    #[error(transparent)]
+    Lvs(#[from] LvsError),
+    #[error("the daemon is stopping")]
+    Cancelled(#[from] JoinError),
     #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
     LeaseTtlChanged,
     #[error(
-        "vip.{0} has changed while this node holds it; reload first, or use \
-         `systemctl restart hamesh`"
+        "vip.{0} has changed while this node holds it; reload that change on its own first, or \
+         use `systemctl restart hamesh`"
     )]
     HeldInstanceChanged(GroupName),
     #[error("vip.{0} is waiting for an address that another group still holds; retry later")]
@@ -122,6 +129,9 @@ pub(super) async fn wait_for_request(
                 Severity::Warning,
                 format!("rejected a restart: {}", error.summary()),
             );
+            if matches!(purpose, Some(RestartPurpose::Reload)) {
+                reloader.rejected.send_replace(true);
+            }
         }
         if let Some(request) = request {
             let reply = result.as_ref().map(drop).map_err(RestartError::summary);
@@ -146,7 +156,7 @@ async fn accept_request(
             data_dir.request_recovery(excluded)?;
             Ok(Restart::Daemon)
         }
-        Some(RestartPurpose::Upgrade) | None => {
+        Some(RestartPurpose::Upgrade | RestartPurpose::Reload) | None => {
             validate(reloader).await?;
             Ok(Restart::InPlace)
         }
@@ -164,50 +174,48 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     let new = candidate.config.clone();
     let old = reloader.config.borrow().clone();
     match diff::disruptive_change(&old, &new) {
-        None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
+        None | Some(DisruptiveChange::Restart(_)) => {}
         Some(change) => return Err(change.into()),
     }
 
-    check_mesh_addresses(&old, &new)?;
+    check_mesh_addresses(&old.node.address, &new.node.address)?;
     let socket_check = candidate.perform(ReloadStep::CheckAdminSocket).await;
     socket_check.map_err(|error| ListenError::Admin(new.admin.socket.clone(), error))?;
     check_tcp_listener(&old.admin, &new.admin)?;
     reloader.bfd.prepare(&new.bfd)?;
     reloader.check_nothing_is_taken(&old, &new).await?;
 
-    check_leases_can_resume(reloader, &old, &new).await
+    check_leases_can_resume(reloader, &old, &new).await?;
+
+    // This changes the host, so it comes last. Without a scheduler, the next process would fail.
+    if new.node.role == Role::Director {
+        reloader.start_ipvs(&new).await??;
+    }
+    Ok(())
 }
 
 /// Checks that the next process could bind the mesh port and the lease port.
-fn check_mesh_addresses(old: &Config, new: &Config) -> Result<(), RestartError> {
-    let current_ports: Vec<_> = old
-        .node
-        .address
+fn check_mesh_addresses(old: &MeshAddress, new: &MeshAddress) -> Result<(), RestartError> {
+    let own: Vec<_> = old
         .listen()
-        .flat_map(|mesh| [mesh.port(), lease_address(mesh).port()])
+        .flat_map(|mesh| [mesh, lease_address(mesh)])
         .collect();
 
-    let mesh_addresses = new.node.address.listen().collect();
-    check_can_bind(mesh_addresses, &current_ports)?;
-
-    let lease_addresses = new.node.address.listen().map(lease_address).collect();
-    check_can_bind(lease_addresses, &current_ports)
+    check_can_bind(new.listen().collect(), &own)?;
+    check_can_bind(new.listen().map(lease_address).collect(), &own)
 }
 
 /// Binds `addresses` and closes them again.
 ///
-/// This process still has the `current_ports`, so with those only the IP address can be tested.
-fn check_can_bind(
-    mut addresses: Vec<SocketAddr>,
-    current_ports: &[u16],
-) -> Result<(), RestartError> {
+/// This process still has its `own` addresses, so of those only the IP address can be tested.
+fn check_can_bind(mut addresses: Vec<SocketAddr>, own: &[SocketAddr]) -> Result<(), RestartError> {
     for address in &mut addresses {
-        if current_ports.contains(&address.port()) {
+        if own.contains(address) {
             address.set_port(0);
         }
     }
 
-    bind_links(&addresses).map_err(|error| RestartError::Bind(error.address.ip(), error.source))?;
+    bind_links(&addresses).map_err(|error| RestartError::Bind(error.address, error.source))?;
     Ok(())
 }
 
@@ -263,4 +271,21 @@ async fn check_leases_can_resume(
 /// Whether this process replaces another one in a restart in place.
 pub fn is_restarted_in_place() -> bool {
     env::var_os(RESTARTED_VARIABLE).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::UdpSocket;
+
+    #[test]
+    fn port_that_is_taken_on_the_new_address_prevents_a_restart() {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let taken = socket.local_addr().unwrap();
+        let same_port = SocketAddr::from(([127, 0, 0, 2], taken.port()));
+
+        check_can_bind(vec![taken], &[taken]).unwrap();
+        let error = check_can_bind(vec![taken], &[same_port]).unwrap_err();
+        assert!(matches!(error, RestartError::Bind(address, _) if address == taken));
+    }
 }

@@ -92,7 +92,7 @@ pub(super) async fn send_command(
     let _exemption = connection.exempt();
     // In a task of its own, the command is completed and recorded even if the client disconnects.
     match tokio::spawn(execute_and_record(api, peer, command)).await {
-        Ok(Ok(output)) => Ok(Json(CommandResponse { output })),
+        Ok(Ok(response)) => Ok(Json(response)),
         Ok(Err(error)) => Err(ApiError::new(error.status(), error)),
         Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
     }
@@ -103,7 +103,7 @@ async fn execute_and_record(
     api: Api,
     peer: Peer,
     command: AdminCommand,
-) -> Result<String, AdminError> {
+) -> Result<CommandResponse, AdminError> {
     let received = Utc::now();
     let sender = spawn_blocking(move || peer.look_up_name());
 
@@ -121,7 +121,7 @@ async fn execute_and_record(
 fn describe(
     command: &AdminCommand,
     sender: &str,
-    result: &Result<String, AdminError>,
+    result: &Result<CommandResponse, AdminError>,
     config: &Config,
 ) -> NewEvent {
     let (code, severity) = match result {
@@ -134,7 +134,7 @@ fn describe(
             "created a join token".to_owned()
         }
         Ok(_) if matches!(command, AdminCommand::ExportState) => "exported the state".to_owned(),
-        Ok(output) => output.clone(),
+        Ok(response) => response.output.clone(),
         Err(error) => format!("failed: {error}"),
     };
 
