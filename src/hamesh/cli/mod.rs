@@ -38,6 +38,7 @@ mod upgrade;
 mod vip;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
+use hamesh_node::host::keepalived::STAND_IN_COMMAND;
 use hamesh_node::host::lvs::IpvsMode;
 use hamesh_node::process::{daemon, supervisor};
 use std::process::ExitCode;
@@ -77,7 +78,7 @@ enum Command {
     #[command(hide = true)]
     Daemon(IpvsOption),
     /// The commands behind keepalived.service on a migrated host.
-    #[command(subcommand, hide = true, name = supervisor::STAND_IN_COMMAND)]
+    #[command(subcommand, hide = true, name = STAND_IN_COMMAND)]
     StandIn(stand_in::StandInCommand),
     /// Print a static pod for the VIP of a Kubernetes control plane.
     StaticPod(kubernetes::StaticPodArgs),

@@ -1,7 +1,6 @@
 //! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
 
 use super::finding::{Finding, abbreviate, or_ok, quote};
-use crate::setup::keepalived::Keepalived;
 use crate::setup::stand_in;
 use crate::setup::systemd::KEEPALIVED;
 use hamesh_config::Config;
@@ -10,6 +9,7 @@ use hamesh_kernel::address::find_unassigned;
 use hamesh_node::admin::status::host_check;
 use hamesh_node::admin::status::problem_kind::{DISK_FAILED, DISK_SLOW};
 use hamesh_node::admin::status::report::Status;
+use hamesh_node::host::keepalived::Keepalived;
 use hamesh_state::command::Role;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};

@@ -6,7 +6,6 @@
 //! each direction ends with a wait for the new daemon.
 
 use super::files::{self, NODE_FILE};
-use super::keepalived::Keepalived;
 use super::readiness::election_time;
 use super::stand_in;
 use super::systemd::{HAMESH, KEEPALIVED};
@@ -16,6 +15,7 @@ use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::ipvs::Ipvs;
 use hamesh_mesh::transport::lease_address;
 use hamesh_node::failover;
+use hamesh_node::host::keepalived::Keepalived;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize};

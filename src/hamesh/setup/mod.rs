@@ -3,7 +3,6 @@
 
 pub mod files;
 pub mod host;
-pub mod keepalived;
 pub mod lan;
 pub mod migration;
 pub mod power_fencing;

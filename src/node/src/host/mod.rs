@@ -1,6 +1,7 @@
 //! Changes to this host other than addresses: the IPVS table, notifications, resources and
-//! requests to root.
+//! requests to root. Also the keepalived that hamesh replaces.
 
+pub mod keepalived;
 pub mod lvs;
 pub mod notify;
 pub(crate) mod privsep;

@@ -20,4 +20,3 @@ mod systemd;
 mod upgrade;
 
 pub use lifecycle::run;
-pub use requests::STAND_IN_COMMAND;

@@ -6,6 +6,7 @@
 use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
+use crate::host::keepalived::STAND_IN_COMMAND;
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
     Connection, HeartbeatReader, Listener, ReloadStep, ReportReader, Request, Startup,
@@ -428,9 +429,6 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
 
     join_all(runs).await.into_iter().flatten().collect()
 }
-
-/// The command of hamesh that runs under the name `keepalived`, as the main process of that unit.
-pub const STAND_IN_COMMAND: &str = "stand-in";
 
 fn is_keepalived_running() -> io::Result<bool> {
     let command_lines = process::list_command_lines_in_namespace("keepalived")?;

@@ -2,10 +2,11 @@
 
 use anyhow::{Result, bail};
 use hamesh_kernel::process::network_namespace;
-use hamesh_node::process::supervisor::STAND_IN_COMMAND;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// The command of hamesh that runs under the name `keepalived`, as the main process of that unit.
+pub const STAND_IN_COMMAND: &str = "stand-in";
 /// The default file of the distributions' packages, and that of a build from source.
 const CONFIG_FILES: [&str; 2] = [
     "/etc/keepalived/keepalived.conf",
