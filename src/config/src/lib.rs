@@ -36,6 +36,7 @@ pub use convert::{ConvertOptions, Merged, convert, convert_loaded, merge, secret
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
+pub use keepalived::keepalived_files;
 pub use load::{
     ClusterConfig, check, load, load_draft, load_for_join, load_for_migration, load_from,
     load_node_settings, load_with_script_scan, witness_copy,

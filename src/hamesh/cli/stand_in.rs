@@ -10,6 +10,8 @@ use super::upgrade;
 use crate::setup::files::{self, NODE_FILE};
 use crate::setup::systemd::{HAMESH, KEEPALIVED};
 use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::status::problem_kind::ProblemKind;
+use hamesh_node::host::keepalived::{IGNORED_EDIT_ADVICE, find_ignored_edit};
 use hamesh_node::process::daemon::data_dir::DataDir;
 use nix::sys::signal::{SigSet, Signal};
 use sd_notify::NotifyState;
@@ -20,14 +22,18 @@ use std::{env, fs, process, thread};
 const PID_FILE: &str = "/run/keepalived.pid";
 /// How often the main process checks that hamesh still runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The exit code of the main process once hamesh has stopped. Any other exit takes the node out of
-/// service.
+/// The exit code of the main process once hamesh has stopped. The node stays in service.
 const HAMESH_GONE: ErrorCode = ErrorCode::DaemonUnreachable;
+/// The exit code that reports an edit which hamesh ignores. The node stays in service, and systemd
+/// starts the unit again.
+const EDIT_IGNORED: ErrorCode = ErrorCode::Refused;
 
 #[derive(clap::Subcommand)]
 pub enum StandInCommand {
     /// The main process: loads the configuration, and puts the node into service.
     Run,
+    /// Reloads the configuration.
+    Reload,
     /// Takes the node out of service after the main process has ended.
     Stopped,
     /// Starts the unit after hamesh has started, unless the node is out of service.
@@ -39,6 +45,7 @@ impl StandInCommand {
         let node = Node::load()?;
         match self {
             Self::Run => run(&node),
+            Self::Reload => reload(&node),
             Self::Stopped => on_stopped(&node),
             Self::Resume if node.data_dir.is_in_service() => Ok(KEEPALIVED.start_later()?),
             Self::Resume => Ok(()),
@@ -83,14 +90,39 @@ fn run(node: &Node) -> Result<(), Failure> {
     signals.thread_block()?;
     rustix::thread::set_name(c"keepalived")?;
 
+    let was_in_service = node.data_dir.is_in_service();
     upgrade::reload(&node.client)?;
     node.set_in_service(true)?;
+
+    // The operator's start must fail, but systemd's next one must succeed, so that a check script
+    // can still stop the unit.
+    if !was_in_service {
+        ensure_no_ignored_edit()?;
+    }
+
     files::write(PID_FILE.as_ref(), &format!("{}\n", process::id()))?;
     sd_notify::notify(&[NotifyState::Ready])?;
 
     thread::spawn(move || handle_signals(signals));
     wait_until_hamesh_stops();
     Err(Failure::new(HAMESH_GONE, "hamesh.service has stopped"))
+}
+
+fn reload(node: &Node) -> Result<(), Failure> {
+    upgrade::reload(&node.client)?;
+    ensure_no_ignored_edit()
+}
+
+/// Fails if the operator has edited a `keepalived.conf` that this node no longer reads.
+fn ensure_no_ignored_edit() -> Result<(), Failure> {
+    let config = hamesh_config::load(NODE_FILE.as_ref())?;
+    match find_ignored_edit(NODE_FILE.as_ref(), &config) {
+        Some(file) => {
+            let failure = Failure::new(EDIT_IGNORED, ProblemKind::EditIgnored(file));
+            Err(failure.with_advice(IGNORED_EDIT_ADVICE))
+        }
+        None => Ok(()),
+    }
 }
 
 fn handle_signals(signals: SigSet) {
@@ -100,8 +132,7 @@ fn handle_signals(signals: SigSet) {
             continue;
         }
 
-        let reload = Node::load().and_then(|node| upgrade::reload(&node.client));
-        if let Err(failure) = reload {
+        if let Err(failure) = Node::load().and_then(|node| reload(&node)) {
             failure.report();
         }
     }
@@ -126,7 +157,8 @@ fn on_stopped(node: &Node) -> Result<(), Failure> {
 
     // systemd passes the exit code, or the name of a signal; see systemd.exec(5).
     let status = env::var("EXIT_STATUS").unwrap_or_default();
-    if status.parse() == Ok(HAMESH_GONE as u8) {
+    let is_status = |code: ErrorCode| status.parse() == Ok(code as u8);
+    if is_status(HAMESH_GONE) || is_status(EDIT_IGNORED) {
         return Ok(());
     }
 

@@ -5,11 +5,10 @@
 use super::files;
 use super::systemd::{self, KEEPALIVED};
 use anyhow::{Context, Result};
+use hamesh_node::host::keepalived::STAND_IN_DROP_IN;
 use std::path::Path;
 use std::{fs, io};
 
-/// The name sorts last, so that the drop-in overrides those of the site.
-const KEEPALIVED_DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/zz-hamesh.conf";
 const HAMESH_DROP_IN: &str = "/etc/systemd/system/hamesh.service.d/keepalived.conf";
 const HAMESH_SETTINGS: &str = "\
 # Starts keepalived.service again after hamesh has been stopped. See the drop-in of that unit.
@@ -19,12 +18,12 @@ ExecStartPost=-+/usr/bin/hamesh stand-in resume
 
 /// Whether `keepalived.service` controls hamesh instead of running keepalived.
 pub fn is_installed() -> bool {
-    Path::new(KEEPALIVED_DROP_IN).exists()
+    Path::new(STAND_IN_DROP_IN).exists()
 }
 
 /// Installs the drop-ins, and starts the unit. keepalived must not be running.
 pub fn install() -> Result<()> {
-    files::write(KEEPALIVED_DROP_IN.as_ref(), include_str!("stand_in.conf"))?;
+    files::write(STAND_IN_DROP_IN.as_ref(), include_str!("stand_in.conf"))?;
     files::write(HAMESH_DROP_IN.as_ref(), HAMESH_SETTINGS)?;
     systemd::reload_units()?;
 
@@ -42,7 +41,7 @@ pub fn remove() -> Result<()> {
 
     // Without the drop-in, the next boot would otherwise start keepalived itself.
     KEEPALIVED.set_enabled(false)?;
-    for path in [HAMESH_DROP_IN, KEEPALIVED_DROP_IN] {
+    for path in [HAMESH_DROP_IN, STAND_IN_DROP_IN] {
         match fs::remove_file(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => result.with_context(|| format!("cannot remove {path}"))?,

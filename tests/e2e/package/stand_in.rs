@@ -266,8 +266,26 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
     lb2.bash("hamesh config apply /root/new.toml")?;
     client.wait_reply_from("lb2")?;
 
+    report_edit_of_the_unused_file(&site)?;
+
     lb1.bash("systemd-run keepalived --dont-fork --pid /run/by-hand.pid")?;
     wait_output(lb1, "hamesh status", &["keepalived runs beside hamesh"])
+}
+
+/// lb2 holds the VIP, and uses a merged file.
+fn report_edit_of_the_unused_file(site: &Site) -> Result<()> {
+    let Site { lb2, client, .. } = site;
+    lb2.bash(&format!("echo '# edited' >>{KEEPALIVED_CONF}"))?;
+    wait_output(lb2, "hamesh status", &["reads only cluster.toml"])?;
+
+    for verb in ["reload", "restart"] {
+        ensure_exit(lb2, &format!("systemctl {verb} keepalived"), 1, &[])?;
+        wait_unit(lb2, "active enabled")?;
+        client.wait_reply_from("lb2")?;
+    }
+
+    lb2.bash("touch /etc/hamesh/cluster.toml; systemctl reload keepalived")?;
+    lb2.bash("hamesh status --wait=50s --check").map(drop)
 }
 
 /// The names, VRIDs and states of all instances and sync groups.

@@ -29,10 +29,11 @@ pub(super) use lexer::is_top_level_block;
 
 use super::diagnostic::{Diagnostic, ParseContext, Span};
 use super::raw::RawConfig;
-use super::source::SourceFile;
+use super::source::{Disk, SourceFile};
 use globals::Globals;
 use keywords::{KeywordSet, report_unexpected};
 use lexer::{Statement, with_keyword};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trackers::Trackers;
 
@@ -67,6 +68,26 @@ pub(super) fn parse(
     vrrp::remove_forward_references(&mut statements, cx);
 
     cx.recover("the line is ignored", || interpret(&statements, cx))
+}
+
+/// Returns `path`, followed by the files and patterns that this `keepalived.conf` includes. Ignores
+/// errors in the files.
+///
+/// `config_id` selects `@id` lines, and defaults to the short host name.
+pub fn keepalived_files(path: &Path, config_id: Option<&str>) -> Vec<PathBuf> {
+    let cx = ParseContext::new(Disk);
+
+    // Most files include nothing, and a large one is expensive to expand.
+    if let Some(file) = cx.open(path)
+        && file.text.contains("include")
+    {
+        let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
+        lexer::parse(&file, &config_id, &cx);
+    }
+
+    let mut files = vec![path.to_owned()];
+    files.extend(cx.included().into_keys());
+    files
 }
 
 /// Builds the configuration from the top-level statements.

@@ -1,12 +1,21 @@
-//! Finds the keepalived on this host, and the options that it runs with.
+//! Finds the keepalived on this host, the options that it runs with, and edits of its files that
+//! hamesh ignores.
 
 use anyhow::{Result, bail};
+use hamesh_config::{Config, keepalived_files};
 use hamesh_kernel::process::network_namespace;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// The command of hamesh that runs under the name `keepalived`, as the main process of that unit.
 pub const STAND_IN_COMMAND: &str = "stand-in";
+/// Makes `keepalived.service` control hamesh. The name sorts last, so that the drop-in overrides
+/// those of the site.
+pub const STAND_IN_DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/zz-hamesh.conf";
+/// The next step after [`find_ignored_edit`] has found a file.
+pub const IGNORED_EDIT_ADVICE: &str = "Make the change with `hamesh config apply`. If it is not \
+    needed, run `touch /etc/hamesh/cluster.toml` there";
 /// The default file of the distributions' packages, and that of a build from source.
 const CONFIG_FILES: [&str; 2] = [
     "/etc/keepalived/keepalived.conf",
@@ -116,6 +125,32 @@ impl Keepalived {
 
         keepalived
     }
+
+    /// Returns the configuration file, or a file that it includes, if that was written after `time`.
+    fn find_file_newer_than(&self, time: SystemTime) -> Option<PathBuf> {
+        keepalived_files(&self.config_file, self.config_id.as_deref())
+            .into_iter()
+            .find(|file| modification_time(file).is_some_and(|modified| modified > time))
+    }
+}
+
+/// Finds an edit of keepalived's files that has no effect, although `keepalived.service` controls
+/// hamesh. Blocks on the disk.
+///
+/// After `hamesh config merge`, a node reads only `node_file` and its `cluster.toml`. An edit counts
+/// while it is newer than both, so repeating the change in `cluster.toml` settles it.
+pub fn find_ignored_edit(node_file: &Path, config: &Config) -> Option<PathBuf> {
+    if config.uses_keepalived_conf || !Path::new(STAND_IN_DROP_IN).exists() {
+        return None;
+    }
+
+    let cluster_file = &config.cluster_file.as_ref()?.path;
+    let last_change = modification_time(node_file).max(modification_time(cluster_file))?;
+    Keepalived::parse(configured_options()).find_file_newer_than(last_change)
+}
+
+fn modification_time(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
 }
 
 /// One option on keepalived's command line.
@@ -240,6 +275,7 @@ fn read_keepalived_process(entry: &fs::DirEntry) -> Option<Process> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     fn parse(arguments: &str) -> Keepalived {
         Keepalived::parse(arguments.split(' ').map(str::to_owned))
@@ -269,6 +305,36 @@ mod tests {
         assert!(keepalived.vrrp_only && keepalived.keeps_vips && !keepalived.checkers_only);
         assert_eq!(keepalived.namespace.as_deref(), Some("blue"));
         assert!(parse("--check").checkers_only);
+    }
+
+    #[test]
+    fn edit_is_found_in_the_file_and_its_includes_but_not_in_scripts() {
+        let dir = tempfile::tempdir().unwrap();
+        let merged = SystemTime::UNIX_EPOCH + Duration::from_hours(1);
+        let write = |name: &str, time| {
+            let path = dir.path().join(name);
+            let text = if name == "k.conf" {
+                "include *.vrrp"
+            } else {
+                ""
+            };
+            fs::write(&path, text).unwrap();
+            fs::File::open(&path).unwrap().set_modified(time).unwrap();
+            path
+        };
+        let keepalived = Keepalived {
+            config_file: write("k.conf", merged),
+            ..Keepalived::default()
+        };
+        let later = merged + Duration::from_secs(1);
+
+        write("check.sh", later);
+        assert_eq!(keepalived.find_file_newer_than(merged), None);
+
+        for name in ["web.vrrp", "k.conf"] {
+            let edited = write(name, later);
+            assert_eq!(keepalived.find_file_newer_than(merged), Some(edited));
+        }
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub async fn run(rollout: &Rollout) {
     }
 }
 
-/// Keeps the status up to date with any configuration file that has changed since it was loaded.
+/// Keeps the status up to date with any configuration file whose last change is not in effect.
 async fn watch_files(rollout: &Rollout) {
     let mut timer = Timer::default();
     loop {

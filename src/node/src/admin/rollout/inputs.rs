@@ -7,12 +7,12 @@ use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::History;
 use crate::cluster::proposer::Proposer;
 use crate::failover::Failover;
+use crate::host::privsep::EditedFile;
 use crate::host::resources::Statuses;
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_mesh::transport::HandlerError;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -50,8 +50,8 @@ pub struct RolloutInputs {
 /// How this node's configuration differs from the intended one.
 #[derive(Clone, Debug, Default)]
 pub struct LocalStatus {
-    /// A configuration file that has changed since it was loaded.
-    pub edited_file: Option<PathBuf>,
+    /// A configuration file whose last change is not in effect.
+    pub edited_file: Option<EditedFile>,
     /// Why the node is behind the current revision: the error of the step that it keeps retrying.
     pub behind: Option<String>,
 }

@@ -29,7 +29,7 @@ use crate::cluster::history::{History, Problem, Severity};
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::failover::{Failover, FailoverStatus, GateStatus};
 use crate::host::lvs::Lvs;
-use crate::host::privsep;
+use crate::host::privsep::{self, EditedFile};
 use crate::host::resources::Statuses;
 use chrono::{DateTime, Utc};
 use hamesh_config::{Config, InstanceConfig, VipMode};
@@ -286,7 +286,10 @@ impl StatusCollector {
         if *self.reload_rejected.borrow() {
             problems.add(ProblemKind::ReloadRejected);
         } else if let Some(file) = edited_file {
-            problems.add(ProblemKind::NotReloaded(file));
+            problems.add(match file {
+                EditedFile::NotReloaded(path) => ProblemKind::NotReloaded(path),
+                EditedFile::Ignored(path) => ProblemKind::EditIgnored(path),
+            });
         }
         problems.extend(behind.map(ProblemKind::RevisionBehind));
 

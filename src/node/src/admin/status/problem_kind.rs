@@ -6,6 +6,7 @@
 use super::host_check::HostFinding;
 use crate::checks::track::{TrackState, TrackStatus};
 use crate::cluster::history::{Problem, Severity, summarize_names};
+use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceFailure;
 use hamesh_config::{Config, Diagnostic};
 use hamesh_director::{ClaimError, DirectorProblem};
@@ -255,6 +256,8 @@ pub enum ProblemKind {
     ReloadRejected,
     #[error("{0} was edited but not reloaded")]
     NotReloaded(PathBuf),
+    #[error("{0} was edited, but this node reads only cluster.toml")]
+    EditIgnored(PathBuf),
     #[error("its supervisor does not respond, so no script can start")]
     SupervisorUnresponsive,
     #[error("{0}")]
@@ -448,7 +451,7 @@ impl ProblemKind {
             Self::UpgradeNotFinalized { .. } => ("upgrade_not_finalized", Info),
             Self::FormatUnsupported { .. } => ("format_unsupported", Warning),
             Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
-            Self::NotReloaded(_) => ("config_not_reloaded", Warning),
+            Self::NotReloaded(_) | Self::EditIgnored(_) => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
             Self::NoHolder
             | Self::FailoverBlocked { .. }
@@ -605,6 +608,7 @@ impl ProblemKind {
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
             Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
             Self::NotReloaded(_) => "Run `hamesh reload` there, or undo the edit",
+            Self::EditIgnored(_) => IGNORED_EDIT_ADVICE,
             Self::RevisionBehind(_) => "It retries until the cause is corrected",
             Self::HolderUnreachable {
                 standby,

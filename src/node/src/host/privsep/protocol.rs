@@ -41,8 +41,7 @@ pub enum Request {
         /// Replaces the contents of `cluster.toml`.
         cluster_text: Option<String>,
     },
-    /// Returns a file of the configuration in effect that has changed since it was read, as
-    /// `Option<PathBuf>`.
+    /// Returns a configuration file whose last change is not in effect, as `Option<EditedFile>`.
     FindEditedFile,
     /// Fails unless `cluster.toml` may be replaced.
     CheckClusterFile,
@@ -118,6 +117,15 @@ pub struct Startup {
     pub config: ConfigSnapshot,
     /// Whether the previous daemon of this supervisor ended without its shutdown sequence.
     pub follows_crash: bool,
+}
+
+/// The reply to [`Request::FindEditedFile`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum EditedFile {
+    /// A file of the configuration in effect has changed since it was read.
+    NotReloaded(PathBuf),
+    /// A file of keepalived has changed, but the node no longer reads it.
+    Ignored(PathBuf),
 }
 
 /// The reply to [`Request::CheckUpgrade`] if `hamesh config check` has failed.

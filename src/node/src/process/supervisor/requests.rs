@@ -6,10 +6,10 @@
 use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
-use crate::host::keepalived::STAND_IN_COMMAND;
+use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
-    Connection, HeartbeatReader, Listener, ReloadStep, ReportReader, Request, Startup,
+    Connection, EditedFile, HeartbeatReader, Listener, ReloadStep, ReportReader, Request, Startup,
 };
 use futures_util::future::join_all;
 use hamesh_config::{Config, ConfigSnapshot};
@@ -192,14 +192,18 @@ impl Server {
         connection.reply_with_descriptor(Ok(daemon_end)).await
     }
 
-    /// Replies with a configuration file that has changed since it was loaded, if there is one.
+    /// Replies with a configuration file whose last change is not in effect, if there is one.
     async fn serve_edited_file(&self, connection: Connection) -> io::Result<()> {
         let snapshot = self.state.loaded().snapshot.clone();
         let config = self.state.config();
+        let node_file = self.state.node_file.clone();
 
         let find = move || {
             let cluster_file = config.cluster_file.as_ref().map(|file| &*file.path);
-            Ok(snapshot.find_edited_file(cluster_file))
+            Ok(match snapshot.find_edited_file(cluster_file) {
+                Some(file) => Some(EditedFile::NotReloaded(file)),
+                None => find_ignored_edit(&node_file, &config).map(EditedFile::Ignored),
+            })
         };
         reply_blocking(connection, find).await
     }
