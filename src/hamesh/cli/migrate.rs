@@ -8,6 +8,7 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::pair::{self, CHOICES, Choice};
 use super::provision::{self, LeasePort, TokenOption};
+use super::revisions::print_forecast;
 use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
 use crate::setup::migration::{self, Departure, Record};
@@ -20,6 +21,7 @@ use hamesh_kernel::netns;
 use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::pki::identity::ensure_not_member;
 use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::rollout::Plan;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
 use hamesh_node::failover::{MemberAddresses, choose_tie_breaker};
 use hamesh_node::host::keepalived::Keepalived;
@@ -51,6 +53,9 @@ pub struct MigrateArgs {
     /// Leave the cluster and return this host to keepalived.
     #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "pair", "Overrides"])]
     rollback: bool,
+    /// Roll back even if keepalived.conf would drop or interrupt an address of cluster.toml.
+    #[arg(long, requires = "rollback")]
+    force: bool,
     /// Stop keepalived.service from controlling hamesh, and mask it. keepalived can then be
     /// uninstalled.
     #[arg(long, exclusive = true)]
@@ -73,7 +78,7 @@ impl MigrateArgs {
         }
 
         if self.rollback {
-            roll_back()
+            roll_back(self.force)
         } else if self.finish {
             retire_keepalived()
         } else {
@@ -241,17 +246,7 @@ impl MigrateArgs {
         token: Option<&JoinToken>,
     ) -> anyhow::Result<NodeFile> {
         // The detection needs the VIPs, so the configuration is first loaded with placeholders.
-        let source = VipSource::Keepalived {
-            path: &keepalived.config_file,
-            id: keepalived.config_id.as_deref(),
-        };
-        let placeholder = Detected {
-            name: "node".into(),
-            listen: PLACEHOLDER_ADDRESS,
-            second_link: None,
-            interface: String::new(),
-        };
-        let config = NodeFile::draft(&placeholder, source)?.config;
+        let config = load_keepalived_conf(keepalived)?;
         netns::enter(config.net_namespace.as_deref())?;
 
         // The node's own address must not be a VIP or a static address, because these disappear
@@ -278,8 +273,26 @@ impl MigrateArgs {
 
         let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
         let detected = host.detect_links(&overrides, &transient, token)?;
-        NodeFile::draft(&detected, source)
+        NodeFile::draft(&detected, vip_source(keepalived))
     }
+}
+
+fn vip_source(keepalived: &Keepalived) -> VipSource<'_> {
+    VipSource::Keepalived {
+        path: &keepalived.config_file,
+        id: keepalived.config_id.as_deref(),
+    }
+}
+
+/// Loads keepalived's file for a node with placeholder settings.
+fn load_keepalived_conf(keepalived: &Keepalived) -> anyhow::Result<Config> {
+    let placeholder = Detected {
+        name: "node".into(),
+        listen: PLACEHOLDER_ADDRESS,
+        second_link: None,
+        interface: String::new(),
+    };
+    Ok(NodeFile::draft(&placeholder, vip_source(keepalived))?.config)
 }
 
 /// Checks that `address`, or else the gateway, can serve as the tie-breaker.
@@ -482,7 +495,7 @@ fn retire_keepalived() -> Result<(), Failure> {
 }
 
 /// Hands over the VIPs if possible, leaves the cluster, and starts keepalived again.
-fn roll_back() -> Result<(), Failure> {
+fn roll_back(force: bool) -> Result<(), Failure> {
     let path = Path::new(NODE_FILE);
     // An interrupted command can leave a record without the file.
     let (node, admin) = if path.exists() {
@@ -498,14 +511,15 @@ fn roll_back() -> Result<(), Failure> {
         println!("this host is not a member of a cluster; there is nothing to roll back");
         return Ok(());
     };
-    ensure_keepalived_installed()?;
+    let keepalived = Keepalived::find()?;
+    ensure_keepalived_installed(&keepalived)?;
 
     let client = Client::new(admin.socket);
     let status = client.summary().ok();
 
     // keepalived probably fails on a file that hamesh rejects, so a working daemon is not
     // stopped for it.
-    let config = match hamesh_config::load(path) {
+    let config = match load_keepalived_conf(&keepalived) {
         Ok(config) => Some(config),
         Err(errors) if status.is_some() => {
             let message = format!(
@@ -517,6 +531,13 @@ fn roll_back() -> Result<(), Failure> {
         }
         Err(_) => None,
     };
+    if let Some(config) = &config
+        && let Ok(current) = hamesh_config::load(path)
+        && current.cluster_file.is_some()
+    {
+        check_return(&current, config, force)?;
+    }
+
     let namespace = config
         .as_ref()
         .and_then(|config| config.net_namespace.as_deref());
@@ -538,6 +559,29 @@ fn roll_back() -> Result<(), Failure> {
     thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
     print_departure(&node, &departure, status.as_ref());
     Ok(())
+}
+
+/// Prints what a node that uses a `cluster.toml` loses by returning to the file of `keepalived`.
+/// Fails on a risk, unless `force` is set.
+fn check_return(current: &Config, keepalived: &Config, force: bool) -> Result<(), Failure> {
+    // The settings of hamesh.toml have no counterpart, and are no part of the comparison.
+    let next = Config {
+        admin: current.admin.clone(),
+        power_fencing: current.power_fencing.clone(),
+        ..keepalived.clone()
+    };
+    let plan = Plan::for_replacement(current, &next);
+
+    println!("keepalived does not read cluster.toml. With its own file:");
+    print_forecast(&plan)?;
+    if plan.is_acceptable(force) {
+        return Ok(());
+    }
+
+    Err(Failure::new(
+        ErrorCode::Refused,
+        "nothing was changed. Update keepalived.conf, or accept the risks with --force",
+    ))
 }
 
 /// Returns the record of the migration to undo, or `None` if the host is not in a cluster.
@@ -562,8 +606,8 @@ fn find_record(path: &Path, node: &NodeConfig) -> Result<Option<Record>, Failure
     Err("this node did not replace a keepalived. See \"Removing a node\" in the manual".into())
 }
 
-fn ensure_keepalived_installed() -> Result<(), Failure> {
-    let keepalived_file = Keepalived::find()?.config_file;
+fn ensure_keepalived_installed(keepalived: &Keepalived) -> Result<(), Failure> {
+    let keepalived_file = &keepalived.config_file;
     if !KEEPALIVED.is_installed() || !keepalived_file.exists() {
         let file = keepalived_file.display();
         return Err(format!(

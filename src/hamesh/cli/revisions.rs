@@ -197,6 +197,11 @@ fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
         print(&paint(style, line))?;
     }
 
+    print_forecast(plan)
+}
+
+/// Prints the effects and problems of `plan`.
+pub fn print_forecast(plan: &Plan) -> Result<(), Failure> {
     print_lines(PLAIN, "", &plan.effects)?;
     print_lines(WARNING, "warning: ", &plan.warnings)?;
     print_lines(BAD, "risk: ", &plan.risks)?;

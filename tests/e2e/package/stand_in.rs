@@ -262,11 +262,23 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
         "the files differ"
     );
 
-    lb2.write("/root/new.toml", merged.replace("lb2 = 100", "lb2 = 200"))?;
+    let changed = merged.replace("lb2 = 100", "lb2 = 200").replace(
+        "\"10.77.0.100/24\"",
+        "\"10.77.0.100/24\", \"10.77.0.101/24\"",
+    );
+    lb2.write("/root/new.toml", changed)?;
     lb2.bash("hamesh config apply /root/new.toml")?;
     client.wait_reply_from("lb2")?;
 
     report_edit_of_the_unused_file(&site)?;
+    ensure_exit(
+        lb2,
+        "hamesh migrate --rollback",
+        7,
+        &["risk: 10.77.0.101 would no longer be served", "--force"],
+    )?;
+    lb2.bash("hamesh migrate --rollback --force")?;
+    ensure_unit(lb2, "keepalived", "active enabled")?;
 
     lb1.bash("systemd-run keepalived --dont-fork --pid /run/by-hand.pid")?;
     wait_output(lb1, "hamesh status", &["keepalived runs beside hamesh"])

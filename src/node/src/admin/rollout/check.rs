@@ -45,10 +45,7 @@ pub async fn check_node(
         .filter(|(_, instance)| instance.gate_open)
         .filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?)))
         .collect();
-    let served_addresses: BTreeSet<_> = served
-        .values()
-        .flat_map(|instance| instance.definition().addresses)
-        .collect();
+    let served_addresses = addresses_of(&served);
 
     let failing_services = service_errors.into_iter().map(|(name, reason)| {
         let is_served = is_service_served(old, &served, &name);
@@ -69,9 +66,6 @@ pub async fn check_node(
 
     NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
-        changes: diff::summary(old, new),
-        dropped: served_addresses.difference(&new.vips()).copied().collect(),
-        interrupted: find_interruptions(old, &served, new),
         in_use,
         failing_services: failing_services.collect(),
         overridden_services: find_overridden_services(old, new, state),
@@ -79,7 +73,32 @@ pub async fn check_node(
         takeover_time: takeover_time(old, new),
         detection_time: detection_time(old, new),
         vips,
+        ..check_outages(old, &served, new)
     }
+}
+
+/// Fills in only the changes, and the `served` addresses that `new` drops or interrupts.
+pub fn check_outages(
+    old: &Config,
+    served: &BTreeMap<&str, &InstanceConfig>,
+    new: &Config,
+) -> NodeCheck {
+    NodeCheck {
+        changes: diff::summary(old, new),
+        dropped: addresses_of(served)
+            .difference(&new.vips())
+            .copied()
+            .collect(),
+        interrupted: find_interruptions(old, served, new),
+        ..NodeCheck::default()
+    }
+}
+
+fn addresses_of(instances: &BTreeMap<&str, &InstanceConfig>) -> BTreeSet<IpAddr> {
+    instances
+        .values()
+        .flat_map(|instance| instance.definition().addresses)
+        .collect()
 }
 
 /// See [`NodeCheck::overridden_services`]. A new service inherits the pool of a former namesake.

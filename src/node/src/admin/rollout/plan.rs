@@ -1,5 +1,7 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
+use super::check::check_outages;
+use hamesh_config::Config;
 use hamesh_director::rollout::message::{NodeCheck, VipCheck};
 use hamesh_fencing::placement::{self, Director, LanFailover, LanReachability, Reason};
 use hamesh_model::text::list_first;
@@ -74,7 +76,8 @@ impl Plan {
         }
 
         plan.forecast_conflicts(checks);
-        plan.forecast_outages(checks, has_run_before);
+        let successful: Vec<_> = successful_checks(checks).map(|(_, check)| check).collect();
+        plan.forecast_outages(&successful, has_run_before);
         plan.forecast_services(state, checks);
 
         let vips = group_by_vip(checks);
@@ -93,6 +96,22 @@ impl Plan {
 
         plan.check_priority_names(state, priority_names, &vips);
         plan.forecast_sync_groups(checks);
+        plan
+    }
+
+    /// Forecasts the outages if one director replaces `old` with `new`. This needs no cluster, and
+    /// assumes that the director serves every VIP that it can hold.
+    pub fn for_replacement(old: &Config, new: &Config) -> Self {
+        let served = old
+            .instances
+            .keys()
+            .filter_map(|name| Some((name.as_str(), old.local_instance(name)?)));
+        let check = check_outages(old, &served.collect(), new);
+
+        let mut plan = Self::default();
+        plan.effects
+            .push(format!("{}: {}", old.node.name, check.changes));
+        plan.forecast_outages(&[&check], false);
         plan
     }
 
@@ -116,11 +135,9 @@ impl Plan {
 
     /// A return to an earlier text needs no `--force` for these, because the operator may be ending
     /// an incident.
-    fn forecast_outages(&mut self, checks: &Checks, has_run_before: bool) {
+    fn forecast_outages(&mut self, checks: &[&NodeCheck], has_run_before: bool) {
         let mut outages = Vec::new();
-        let dropped: BTreeSet<_> = successful_checks(checks)
-            .flat_map(|(_, check)| &check.dropped)
-            .collect();
+        let dropped: BTreeSet<_> = checks.iter().flat_map(|check| &check.dropped).collect();
         if !dropped.is_empty() {
             outages.push(format!(
                 "{} would no longer be served",
@@ -129,8 +146,7 @@ impl Plan {
         }
 
         let mut by_seconds = BTreeMap::<u64, BTreeSet<&IpAddr>>::new();
-        for (address, delay) in successful_checks(checks).flat_map(|(_, check)| &check.interrupted)
-        {
+        for (address, delay) in checks.iter().flat_map(|check| &check.interrupted) {
             by_seconds
                 .entry(delay.as_secs())
                 .or_default()
@@ -377,6 +393,7 @@ fn successful_checks(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeChec
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::resolve_config;
 
     /// Plans for the VIP `web`, which the first director serves.
     fn plan(directors: [VipCheck; 2], named: &str) -> Plan {
@@ -473,6 +490,24 @@ mod tests {
         assert_eq!(risks[0], "10.0.0.100 would no longer be served");
         assert!(risks[1].starts_with("10.0.0.101 would be down for about 3 s"));
         assert_eq!((plan(true).warnings, plan(true).risks), (risks, Vec::new()));
+    }
+
+    #[test]
+    fn replacement_risks_the_addresses_that_it_drops_or_interrupts() {
+        let config = |vrid, addresses| {
+            resolve_config(&format!(
+                "[vip.web]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = [{addresses}]"
+            ))
+        };
+        let both = config(1, "'10.7.0.1/24', '10.7.0.2/24'");
+        let risks = |new: &Config| Plan::for_replacement(&both, new).risks;
+
+        assert_eq!(risks(&both), Vec::<String>::new());
+        assert_eq!(
+            risks(&config(1, "'10.7.0.1/24'")),
+            ["10.7.0.2 would no longer be served"]
+        );
+        assert!(risks(&config(2, "'10.7.0.1/24'"))[1].starts_with("10.7.0.1 would be down"));
     }
 
     #[test]
