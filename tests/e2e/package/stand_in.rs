@@ -256,7 +256,7 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
     ensure!(token(lb1)? == before, "the VIP has moved");
 
     let merged = lb1.read("/etc/hamesh/cluster.toml")?;
-    ensure_contains(&merged, &["lb1 = 150, lb2 = 100", "VI_1.pass"])?;
+    ensure_contains(&merged, &["lb1 = 150, lb2 = 100", "merged-VI_1.pass"])?;
     ensure!(
         lb2.read("/etc/hamesh/cluster.toml")? == merged,
         "the files differ"
@@ -279,6 +279,8 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
     )?;
     lb2.bash("hamesh migrate --rollback --force")?;
     ensure_unit(lb2, "keepalived", "active enabled")?;
+    let left = lb2.bash("touch /etc/hamesh/own.pass; dpkg --purge hamesh >&2; ls /etc/hamesh")?;
+    ensure!(left == "own.pass\n", "left after the purge:\n{left}");
 
     lb1.bash("systemd-run keepalived --dont-fork --pid /run/by-hand.pid")?;
     wait_output(lb1, "hamesh status", &["keepalived runs beside hamesh"])

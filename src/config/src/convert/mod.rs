@@ -36,6 +36,10 @@ const INSTRUCTIONS: &str = "\
 # - remove host-specific values: the `source` of checks, and the `name` and `helo` of mail.
 ";
 
+/// Starts the names of the [`secret_files`]. It distinguishes them from the files of the operator,
+/// so that a purge of the package can delete them.
+const MERGED_SECRET_PREFIX: &str = "merged-";
+
 /// The options of [`convert`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConvertOptions<'a> {
@@ -106,7 +110,7 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
     };
 
     cx.finish(|warnings| {
-        let body = render_body(&parts, &node);
+        let body = render_body(&parts, &node, "");
 
         let mut output = render_header(path, &warnings, namespace.as_deref());
         output += INSTRUCTIONS;
@@ -130,21 +134,22 @@ pub fn convert_loaded(config: &Config) -> String {
         statics: &config.statics,
         ipvs: &config.ipvs,
     };
-    render_body(&parts, &config.node.name)
+    render_body(&parts, &config.node.name, MERGED_SECRET_PREFIX)
 }
 
 /// Returns the contents of the password and key files that the conversion of `config` names.
 pub fn secret_files(config: &Config) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     for (name, instance) in &config.instances {
+        let stem = format!("{MERGED_SECRET_PREFIX}{name}");
         if let Auth::Pass(password) | Auth::Ah(password) = &instance.auth {
             let unpadded = password.bytes().iter().take_while(|byte| **byte != 0);
-            files.insert(vrrp::password_file(name), unpadded.copied().collect());
+            files.insert(vrrp::password_file(&stem), unpadded.copied().collect());
         }
 
         for (id, key) in instance.hmac.iter().flat_map(|hmac| &hmac.keys) {
             let digits = to_hex(&key.0);
-            files.insert(vrrp::key_file(name, *id), format!("hex:{digits}").into());
+            files.insert(vrrp::key_file(&stem, *id), format!("hex:{digits}").into());
         }
     }
 
@@ -171,12 +176,14 @@ fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) 
     header
 }
 
-/// Returns all sections of the `cluster.toml`. Per-node values are written for `node`.
-fn render_body(parts: &Parts<'_>, node: &str) -> String {
+/// Returns all sections of the `cluster.toml`. Per-node values are written for `node`, and the names
+/// of password and key files start with `secret_prefix`.
+fn render_body(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> String {
     let mut body = notify::global(parts.notify).section(&["notify"]);
 
     for (name, instance) in parts.instances {
-        body += &vrrp::instance(name, instance, node).section(&["vip", name]);
+        let secret_stem = format!("{secret_prefix}{name}");
+        body += &vrrp::instance(instance, node, &secret_stem).section(&["vip", name]);
     }
     for (name, group) in parts.sync_groups {
         body += &vrrp::sync_group(group).section(&["sync", name]);

@@ -15,8 +15,9 @@ use hamesh_vrrp::{Auth, LegacyPeers};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// A `[vip.NAME]` section. Per-node values are written for `node`.
-pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table {
+/// A `[vip.NAME]` section. Per-node values are written for `node`, and the names of password and
+/// key files start with `secret_stem`.
+pub(super) fn instance(config: &InstanceConfig, node: &str, secret_stem: &str) -> Table {
     let address = |address: &IpNet| format_vip(*address, config);
     let legacy_peers = if let LegacyPeers::Only(peers) = &config.legacy_peers {
         Some(peers)
@@ -48,7 +49,7 @@ pub(super) fn instance(name: &str, config: &InstanceConfig, node: &str) -> Table
         .set("garp_group", &config.garp_group)
         .append(routing(&config.routing))
         .optional("track", array(&config.track, track))
-        .append(authentication(name, config))
+        .append(authentication(secret_stem, config))
 }
 
 /// Formats an address of `instance` together with its options.
@@ -100,15 +101,15 @@ fn format_options(options: &AddressOptions) -> String {
     format!("{device}{parent}{attributes}{no_track}")
 }
 
-/// The `authentication` key of the instance `name`, after a comment for the operator.
+/// The `authentication` key, after a comment for the operator.
 ///
 /// Secrets are replaced by the names of files to create, so that the output contains none.
-fn authentication(name: &str, config: &InstanceConfig) -> Table {
+fn authentication(stem: &str, config: &InstanceConfig) -> Table {
     let (secret, value) = match (&config.hmac, &config.auth) {
         (Some(hmac), _) => {
             let mut files = Table::default();
             for id in hmac.keys.keys() {
-                files = files.set(&id.to_string(), key_file(name, *id));
+                files = files.set(&id.to_string(), key_file(stem, *id));
             }
 
             let value = Table::with("hmac_files", files)
@@ -117,8 +118,8 @@ fn authentication(name: &str, config: &InstanceConfig) -> Table {
                 .set("window", hmac.window.unwrap_or_default());
             ("each key", value)
         }
-        (None, Auth::Pass(_)) => ("auth_pass", Table::with("pass_file", password_file(name))),
-        (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", password_file(name))),
+        (None, Auth::Pass(_)) => ("auth_pass", Table::with("pass_file", password_file(stem))),
+        (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", password_file(stem))),
         (None, Auth::None) => return Table::default(),
     };
 
@@ -128,12 +129,12 @@ fn authentication(name: &str, config: &InstanceConfig) -> Table {
         .set("authentication", value)
 }
 
-pub(super) fn password_file(instance: &str) -> String {
-    format!("{instance}.pass")
+pub(super) fn password_file(stem: &str) -> String {
+    format!("{stem}.pass")
 }
 
-pub(super) fn key_file(instance: &str, id: u8) -> String {
-    format!("{instance}.{id}.key")
+pub(super) fn key_file(stem: &str, id: u8) -> String {
+    format!("{stem}.{id}.key")
 }
 
 fn unicast(config: &Unicast) -> Table {
