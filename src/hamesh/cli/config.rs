@@ -9,6 +9,7 @@ use hamesh_config::{Config, ConvertOptions, Probe, ServiceConfig};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::admin::status::problem_kind::forwarding_problem;
+use hamesh_node::host::resources::check_installed;
 use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
@@ -163,7 +164,7 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
     warnings
 }
 
-/// Describes each resource of this node that has a command which cannot run.
+/// Describes each resource of this node that is not installed.
 fn resource_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     for name in config.instances.keys() {
@@ -172,8 +173,7 @@ fn resource_warnings(config: &Config) -> Vec<String> {
         };
 
         for resource in &instance.resources {
-            let mut commands = resource.agent.commands().into_iter();
-            if let Err(error) = commands.try_for_each(check_runnable) {
+            if let Err(error) = check_installed(&resource.agent) {
                 let resource = &resource.name;
                 warnings.push(format!(
                     "resource {resource} of vip.{name} will fail: {error}"

@@ -1,6 +1,7 @@
 //! Resources that are systemd units and OCF agents.
 
 use super::fixture::{Fixture, case, configure, init_cluster, join_cluster};
+use super::setup::ensure_exit;
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
 use hamesh_lab::container::Container;
@@ -38,6 +39,15 @@ fn follow_the_vip(lab: &Fixture) -> Result<()> {
     wait_for("lb2 to stop the agent", || {
         lb2.bash("test ! -L /run/current")
     })?;
+
+    let misspelt = lb1.read("/etc/hamesh/cluster.toml")?.replace("app.", "ap.");
+    lb1.write("/root/new.toml", misspelt)?;
+    ensure_exit(
+        &lb1,
+        "hamesh config apply /root/new.toml --dry-run",
+        7,
+        &["the unit ap.service does not exist", "without a holder"],
+    )?;
 
     lb1.bash("systemctl stop app; rm /run/current")?;
     wait_running(&lb1)?;

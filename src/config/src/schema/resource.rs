@@ -36,8 +36,8 @@ pub struct Agent {
 /// The three ways to configure a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentKind {
-    /// A systemd unit.
-    Unit,
+    /// The systemd unit with this name.
+    Unit(String),
     /// Three commands of the operator.
     Commands,
     /// An agent that follows the OCF Resource Agent API 1.1.
@@ -67,7 +67,7 @@ impl Agent {
     pub fn unit(name: &str) -> Self {
         let systemctl = |verb| ScriptCommand::new(["systemctl", verb, "--", name]);
         Self {
-            kind: AgentKind::Unit,
+            kind: AgentKind::Unit(name.to_owned()),
             start: systemctl("start"),
             check: systemctl("is-active"),
             stop: systemctl("stop"),

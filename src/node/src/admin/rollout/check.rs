@@ -33,7 +33,7 @@ pub async fn check_node(
 ) -> NodeCheck {
     let new = &*checked.config;
     let (outcomes, service_errors, in_use) = tokio::join!(
-        test_trackers(old, new, &checked.scripts),
+        test_trackers(old, new, &checked.tests.scripts),
         test_services(old, new, state),
         find_address_users(old, new, state)
     );
@@ -52,7 +52,7 @@ pub async fn check_node(
         (name, ServiceFailure { is_served, reason })
     });
 
-    let mut vips = check_vips(old, new, trackers, &outcomes);
+    let mut vips = check_vips(old, checked, trackers, &outcomes);
     for (name, vip) in &mut vips {
         let mut addresses = new.instances[name].all_addresses();
         vip.is_served = served.contains_key(name.as_str())
@@ -134,12 +134,17 @@ fn is_service_served(old: &Config, served: &BTreeMap<&str, &InstanceConfig>, nam
 /// Predicts the priority or FAULT of each instance.
 fn check_vips(
     old: &Config,
-    new: &Config,
+    checked: &Checked,
     trackers: &TrackHandle,
     outcomes: &[TestedTracker],
 ) -> BTreeMap<String, VipCheck> {
+    let new = &*checked.config;
+
     // A fault of one instance affects its whole sync group.
     let mut faults = BTreeMap::new();
+    for (name, reason) in &checked.tests.resource_faults {
+        faults.insert(new.group_of(name), reason.clone());
+    }
     for (name, interface) in missing_interfaces(new) {
         faults.insert(
             new.group_of(name),

@@ -1,24 +1,22 @@
 //! What a rollout needs from the rest of the daemon, and the status that it reports back.
 
-use super::rehearsal::Outcome;
 use crate::checks::health::HealthChecker;
 use crate::checks::track::TrackHandle;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::History;
 use crate::cluster::proposer::Proposer;
 use crate::failover::Failover;
-use crate::host::privsep::EditedFile;
+use crate::host::privsep::{EditedFile, PrivilegedTests};
 use crate::host::resources::Statuses;
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_mesh::transport::HandlerError;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Loads this node's configuration with `text` in place of its `cluster.toml`, and changes no file.
 pub trait Reload: Send + Sync {
-    /// Validates the configuration as a reload would, and runs its new tracking scripts once.
+    /// Validates the configuration as a reload would, and tests its new scripts and resources.
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>>;
     /// Puts the configuration into effect, and returns a summary of the changes.
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;
@@ -27,8 +25,8 @@ pub trait Reload: Send + Sync {
 /// A valid configuration that is not in effect.
 pub struct Checked {
     pub config: Arc<Config>,
-    /// The outcomes of the tracking scripts that it adds or changes, by name.
-    pub scripts: BTreeMap<String, Outcome>,
+    /// The results for the tracking scripts and resources that it adds or changes.
+    pub tests: PrivilegedTests,
 }
 
 /// The connections of a rollout to the rest of the daemon.

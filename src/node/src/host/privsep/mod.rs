@@ -22,5 +22,5 @@ pub use client::{
 pub use confinement::{Confinement, confine, reachable_path, restore_paths};
 pub use connection::{Connection, Listener, send_with_descriptor};
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
-pub use protocol::{EditedFile, FailedCheck, ReloadStep, Request, Startup};
+pub use protocol::{EditedFile, FailedCheck, PrivilegedTests, ReloadStep, Request, Startup};
 pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

@@ -10,7 +10,7 @@ use hamesh_kernel::process::Job;
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Role;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -95,9 +95,9 @@ pub enum Request {
 pub enum ReloadStep {
     /// Fails unless the new `admin.socket` can be bound.
     CheckAdminSocket,
-    /// Runs these tracking scripts once. The reply has the outcome of each that has finished in
-    /// time, by name.
-    RunTrackScripts(BTreeSet<String>),
+    /// Runs these tracking scripts once, and checks that the new resources are installed. Returns
+    /// a [`PrivilegedTests`].
+    Rehearse(BTreeSet<String>),
     /// Opens the FIFOs of the new configuration. This is the last step that can fail.
     Prepare,
     /// Puts the new configuration into effect.
@@ -117,6 +117,15 @@ pub struct Startup {
     pub config: ConfigSnapshot,
     /// Whether the previous daemon of this supervisor ended without its shutdown sequence.
     pub follows_crash: bool,
+}
+
+/// The reply to [`ReloadStep::Rehearse`]. A test that takes too long has no entry.
+#[derive(Default, Serialize, Deserialize)]
+pub struct PrivilegedTests {
+    /// The outcome of each tracking script, by name.
+    pub scripts: BTreeMap<String, Result<(), String>>,
+    /// Why a new resource could not start, by the name of its instance.
+    pub resource_faults: BTreeMap<String, String>,
 }
 
 /// The reply to [`Request::FindEditedFile`].

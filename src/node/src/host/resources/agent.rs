@@ -1,10 +1,12 @@
-//! Runs one command of a resource, with the environment and the exit codes of its kind.
+//! Runs one command of a resource, with the environment and the exit codes of its kind. Also tests
+//! whether a resource is installed.
 
 use super::group::{Invocation, Operation, Outcome};
-use hamesh_config::{AgentKind, OCF_ROOT, OcfAgent};
+use hamesh_config::{Agent, AgentKind, OCF_ROOT, OcfAgent};
 use hamesh_kernel::process::{self, Completion, Job, Output};
 use std::io;
 use std::path::Path;
+use std::process::Command;
 use tokio::fs;
 
 /// Contains a file `INSTANCE.env` for each instance with a unit, because a unit inherits no
@@ -17,6 +19,35 @@ const OCF_DEGRADED: i32 = 190;
 /// The exit code with which a `check` command reports that it has no answer; see sysexits.h(3head).
 const EX_TEMPFAIL: i32 = 75;
 
+/// Fails if a program of `agent` cannot run, or if systemd cannot load its unit. Starts no
+/// resource, but blocks.
+pub fn check_installed(agent: &Agent) -> Result<(), String> {
+    for command in agent.commands() {
+        process::check_runnable(command).map_err(|error| error.to_string())?;
+    }
+
+    let AgentKind::Unit(unit) = &agent.kind else {
+        return Ok(());
+    };
+    match query_load_state(unit).as_deref() {
+        None | Some("loaded") => Ok(()),
+        Some("not-found") => Err(format!("the unit {unit} does not exist")),
+        Some(state) => Err(format!("the unit {unit} cannot be loaded ({state})")),
+    }
+}
+
+/// Returns the `LoadState` of `unit`, or `None` if systemd does not answer.
+fn query_load_state(unit: &str) -> Option<String> {
+    let output = Command::new("systemctl")
+        .args(["show", "--value", "--property=LoadState", "--", unit])
+        .env_remove("NOTIFY_SOCKET")
+        .output()
+        .ok()?;
+
+    let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    (output.status.success() && !state.is_empty()).then_some(state)
+}
+
 /// Runs a command for a resource of `instance`. Dropping the future kills it.
 pub(super) async fn run(instance: &str, invocation: &Invocation) -> Outcome {
     let Invocation {
@@ -26,7 +57,7 @@ pub(super) async fn run(instance: &str, invocation: &Invocation) -> Outcome {
     } = invocation;
     let agent = &resource.agent;
 
-    if agent.kind == AgentKind::Unit
+    if matches!(agent.kind, AgentKind::Unit(_))
         && *operation == Operation::Start
         && let Err(error) = write_token_file(instance, token.unwrap_or_default()).await
     {
@@ -109,6 +140,6 @@ fn interpret(kind: &AgentKind, operation: Operation, completion: &Completion) ->
         (AgentKind::Ocf(_), OCF_NOT_RUNNING) => Outcome::NotRunning(description),
         (AgentKind::Ocf(_), _) => Outcome::Failure(description),
         (AgentKind::Commands, EX_TEMPFAIL) => Outcome::Inconclusive(description),
-        (AgentKind::Commands | AgentKind::Unit, _) => Outcome::NotRunning(description),
+        (AgentKind::Commands | AgentKind::Unit(_), _) => Outcome::NotRunning(description),
     }
 }

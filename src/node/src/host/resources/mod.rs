@@ -22,6 +22,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 
+pub use agent::check_installed;
 pub use client::{follow_resources, stop_changed_resources, stop_resources};
 pub use group::FAILURES_BEFORE_YIELD;
 pub use status::{GroupStatus, ResourceFailure, ResourceState, ResourceStatus, Statuses};

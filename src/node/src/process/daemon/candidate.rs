@@ -3,11 +3,10 @@
 //! The daemon may lack the permission to read the files. The supervisor therefore reads them, and
 //! sends a snapshot that the daemon parses again.
 
-use crate::admin::rollout::Outcome;
-use crate::host::privsep::{self, Connection, ReloadStep, Request};
+use crate::host::privsep::{self, Connection, PrivilegedTests, ReloadStep, Request};
 use hamesh_config::{Config, ConfigErrors, ConfigSnapshot};
 use hamesh_kernel::main_thread;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -38,16 +37,9 @@ impl Candidate {
         self.connection.call(&step).await
     }
 
-    /// Makes the supervisor run these tracking scripts once, and returns their outcomes by name.
-    ///
-    /// A script that takes too long is missing from the result.
-    pub async fn run_track_scripts(
-        &mut self,
-        names: BTreeSet<String>,
-    ) -> io::Result<BTreeMap<String, Outcome>> {
-        self.connection
-            .call(&ReloadStep::RunTrackScripts(names))
-            .await
+    /// Makes the supervisor run the tracking `scripts` once, and check the new resources.
+    pub async fn rehearse(&mut self, scripts: BTreeSet<String>) -> io::Result<PrivilegedTests> {
+        self.connection.call(&ReloadStep::Rehearse(scripts)).await
     }
 }
 

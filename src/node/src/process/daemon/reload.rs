@@ -301,10 +301,10 @@ impl Reload for Reloader {
 
             let Transition { old, mut candidate } = transition;
             let names = new_scripts(&old, &candidate.config);
-            let scripts = candidate.run_track_scripts(names).await?;
+            let tests = candidate.rehearse(names).await?;
             Ok(Checked {
                 config: candidate.config,
-                scripts,
+                tests,
             })
         })
     }

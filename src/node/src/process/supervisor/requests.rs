@@ -9,8 +9,10 @@ use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
-    Connection, EditedFile, HeartbeatReader, Listener, ReloadStep, ReportReader, Request, Startup,
+    Connection, EditedFile, HeartbeatReader, Listener, PrivilegedTests, ReloadStep, ReportReader,
+    Request, Startup,
 };
+use crate::host::resources::check_installed;
 use futures_util::future::join_all;
 use hamesh_config::{Config, ConfigSnapshot};
 use hamesh_kernel::files::open_regular;
@@ -367,9 +369,9 @@ impl Server {
                 ReloadStep::CheckAdminSocket => {
                     blocking(move || files::bind_admin_socket(&config.admin.socket).map(drop)).await
                 }
-                ReloadStep::RunTrackScripts(names) => {
-                    let outcomes = run_track_scripts(&config, &names).await;
-                    connection.reply(Ok(outcomes)).await?;
+                ReloadStep::Rehearse(scripts) => {
+                    let tests = rehearse(running.clone(), config, &scripts).await;
+                    connection.reply(Ok(tests)).await?;
                     continue;
                 }
                 ReloadStep::Prepare => {
@@ -411,15 +413,61 @@ async fn authorize_cluster_text(running: Arc<Config>, text: Option<&str>) -> io:
     blocking(move || files::find_writable_cluster_file(&running).map(drop)).await
 }
 
+/// Performs the tests of the configuration `new` that need root. A witness has none.
+async fn rehearse(
+    running: Arc<Config>,
+    new: Arc<Config>,
+    scripts: &BTreeSet<String>,
+) -> PrivilegedTests {
+    if new.node.role != Role::Director {
+        return PrivilegedTests::default();
+    }
+
+    let resources = spawn_blocking({
+        let new = new.clone();
+        move || find_resource_faults(&running, &new)
+    });
+    let (scripts, resources) = tokio::join!(
+        run_track_scripts(&new, scripts),
+        timeout(REHEARSAL_TIMEOUT, resources)
+    );
+
+    let resource_faults = match resources {
+        Ok(Ok(faults)) => faults,
+        Ok(Err(_)) | Err(_) => BTreeMap::new(),
+    };
+    PrivilegedTests {
+        scripts,
+        resource_faults,
+    }
+}
+
+/// Describes the resources that `new` adds on this node and that are not installed, by instance.
+fn find_resource_faults(running: &Config, new: &Config) -> BTreeMap<String, String> {
+    let mut faults = BTreeMap::new();
+    for name in new.instances.keys() {
+        let Some(instance) = new.local_instance(name) else {
+            continue;
+        };
+
+        let old = running.local_instance(name);
+        for resource in &instance.resources {
+            let is_new = old.is_none_or(|old| !old.resources.contains(resource));
+            if is_new && let Err(error) = check_installed(&resource.agent) {
+                let fault = format!("resource {} cannot start: {error}", resource.name);
+                faults.insert(name.clone(), fault);
+            }
+        }
+    }
+
+    faults
+}
+
 /// Runs the named tracking scripts of `config` once, and returns the outcomes that arrive in time.
 ///
 /// The policy is not consulted. The daemon could also commit `config`, which would permit
 /// the same scripts.
 async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
-    if config.node.role != Role::Director {
-        return BTreeMap::new();
-    }
-
     let mut runs = Vec::new();
     for (name, script) in &config.scripts {
         if names.contains(name) {
@@ -485,6 +533,7 @@ async fn blocking<T: Send + 'static>(
 mod tests {
     use super::*;
     use crate::process::supervisor::monitor::Monitor;
+    use crate::testing::resolve_config;
     use hamesh_config::ScriptCommand;
     use hamesh_gate::lease_now;
     use hamesh_kernel::process::Completion;
@@ -498,6 +547,17 @@ mod tests {
         let (own, other) = UnixStream::pair()?;
         tokio::spawn(server.clone().serve(Connection::new(other)?));
         Connection::new(own)?.call(&request).await
+    }
+
+    #[test]
+    fn missing_agent_is_a_fault_only_if_the_resource_is_new() {
+        let vip = "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.7.0.1/24']\n";
+        let old = resolve_config(vip);
+        let new = resolve_config(&format!("{vip}resources = [{{ ocf = 'none:missing' }}]"));
+
+        let faults = find_resource_faults(&old, &new);
+        assert!(faults["web"].starts_with("resource missing cannot start"));
+        assert_eq!(find_resource_faults(&new, &new), BTreeMap::new());
     }
 
     #[test]
