@@ -122,7 +122,7 @@ fn unite_peers(variants: &Variants<'_>) -> Value {
 
     let mut peers = BTreeMap::new();
     for peer in lists.flatten() {
-        let address = peer.get("address").and_then(Value::as_str);
+        let address = peer.get("address").unwrap_or(peer).as_str();
         peers.entry(address).or_insert(peer.clone());
     }
 
@@ -194,13 +194,13 @@ mod tests {
              unicast = { peers = [{ address = '10.0.0.2' }], ttl = 255 }\n\
              [static.lb1]\nroutes = ['a']\n[notify]\nmail = { name = 'lb1', to = 'root' }",
             "[vip.web]\nvrid = 1\npriority = { lb2 = 100 }\n\
-             unicast = { peers = [{ address = '10.0.0.1' }], ttl = 255 }\n\
+             unicast = { peers = ['10.0.0.1', '10.0.0.3'], ttl = 255 }\n\
              [vip.db]\npriority = { lb2 = 50 }\n[notify]\nmail = { name = 'lb2', to = 'root' }",
         );
 
         let expected = "[vip.web]\nvrid = 1\npriority = { lb1 = 150, lb2 = 100 }\n\
             source = { lb1 = '10.0.0.1' }\n\
-            unicast = { peers = [{ address = '10.0.0.1' }, { address = '10.0.0.2' }], ttl = 255 }\n\
+            unicast = { peers = ['10.0.0.1', { address = '10.0.0.2' }, '10.0.0.3'], ttl = 255 }\n\
             [vip.db]\npriority = { lb2 = 50 }\n\
             [static.lb1]\nroutes = ['a']\n[notify]\nmail = { to = 'root' }";
         assert_eq!(merged, expected.parse().unwrap());

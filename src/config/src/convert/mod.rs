@@ -1,6 +1,8 @@
 //! Converts a `keepalived.conf` into an equivalent `cluster.toml`.
 //!
-//! The file is parsed and validated as usual, and the validated configuration is then written out.
+//! The file is parsed and validated as usual, and the validated configuration is then written out,
+//! without the keys that have their default value.
+//!
 //! [`table`] is the TOML builder. [`vrrp`], [`service`] and [`notify`] use it to build one table
 //! for each part of the configuration, and [`render_body`] joins these tables. `merge` combines the
 //! results of several hosts.
@@ -201,7 +203,8 @@ fn render_body(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> String {
     }
 
     for (name, delays) in parts.interface_delays {
-        let table = Table::with("down_delay", delays.down).set("up_delay", delays.up);
+        let table =
+            Table::with("down_delay", delays.down).set_unless("up_delay", delays.up, delays.down);
         body += &table.section(&["interface", name]);
     }
     body += &vrrp::statics(parts.statics).section(&["static", node]);

@@ -2,7 +2,8 @@
 
 use super::table::{Table, array, name_of};
 use crate::schema::{
-    FifoConfig, InstanceNotify, LifecycleScript, MailConfig, NotifyConfig, ScriptCommand,
+    FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig,
+    NotifyConfig, ScriptCommand,
 };
 use crate::syntax::{FIFO_TOPICS, NOTIFY_TRIGGERS};
 
@@ -25,8 +26,9 @@ pub(super) fn script_notice(body: &str) -> &'static str {
 
 /// The `[notify]` section.
 pub(super) fn global(config: &NotifyConfig) -> Table {
-    let lifecycle =
-        |script: &LifecycleScript| command(&script.command).set("timeout", script.timeout);
+    let lifecycle = |script: &LifecycleScript| {
+        command(&script.command).set_unless("timeout", script.timeout, LIFECYCLE_SCRIPT_TIMEOUT)
+    };
 
     Table::default()
         .set_unless("timeout", config.timeout, NotifyConfig::default().timeout)
@@ -79,11 +81,13 @@ fn fifo(config: &FifoConfig) -> Table {
 
 /// The value of `notify.mail`.
 fn mail(mail: &MailConfig) -> Table {
+    let default = MailConfig::new(Vec::new());
+
     Table::with("to", &mail.to)
-        .set("server", &mail.server)
+        .set_unless("server", &mail.server, &default.server)
         .set("name", &mail.name)
         .set("helo", &mail.helo)
         .set("from", &mail.from)
-        .set("timeout", mail.timeout)
-        .set("faults", mail.faults)
+        .set_unless("timeout", mail.timeout, default.timeout)
+        .set_unless("faults", mail.faults, default.faults)
 }

@@ -5,16 +5,20 @@
 use super::notify::command;
 use super::table::{Table, ToToml, array, name_of};
 use crate::schema::{
-    Check, HttpProbe, IpvsConfig, Probe, RealServerConfig, ServiceConfig, UdpReply,
+    Check, DnsRecordType, HttpProbe, HttpVersion, IpvsConfig, MAX_REPLY_LENGTH, Probe,
+    RealServerConfig, ServiceConfig, UdpReply,
 };
 use crate::syntax::{
     DNS_RECORD_TYPES, FAMILIES, FORWARDING_METHODS, HTTP_VERSIONS, TUNNEL_CHECKSUMS,
 };
-use hamesh_model::ipvs::{Forwarding, Granularity, ServiceKey, Tunnel};
+use crate::toml::defaults;
+use hamesh_model::ipvs::{Checksum, Forwarding, Granularity, ServiceKey, Tunnel};
 use hamesh_state::command::to_hex;
+use std::ops::RangeInclusive;
 
 /// A `[service.NAME]` section.
 pub(super) fn service(config: &ServiceConfig) -> Table {
+    let protocol = config.protocol.to_string().to_lowercase();
     let flags = scheduler_flag_names(config);
     let granularity = config.granularity.map(|granularity| match granularity {
         Granularity::Netmask(mask) => mask.to_string(),
@@ -31,8 +35,8 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
 
     Table::with("vip", &config.vip)
         .append(listen(&config.listen))
-        .set("protocol", config.protocol.to_string().to_lowercase())
-        .set("scheduler", config.scheduler)
+        .set_unless("protocol", protocol.as_str(), "tcp")
+        .set_unless("scheduler", config.scheduler, defaults::SCHEDULER)
         .set("forwarding", forwarding)
         .set("persistence", config.persistence)
         .optional("scheduler_flags", flags)
@@ -120,7 +124,7 @@ fn real_server(
     };
 
     Table::with("address", server.address)
-        .set("weight", server.weight)
+        .set_unless("weight", server.weight, RealServerConfig::default().weight)
         .set_unless("forwarding", server.forwarding, forwarding)
         .one_or_many("check", own_checks)
         .optional("inhibit_on_failure", server.inhibit_on_failure)
@@ -142,8 +146,12 @@ impl ToToml for Forwarding {
             }
         };
 
-        let options =
-            Table::with("port", port).set("checksum", name_of(&TUNNEL_CHECKSUMS, checksum));
+        let options = Table::with("port", port).choice(
+            "checksum",
+            &TUNNEL_CHECKSUMS,
+            checksum,
+            Checksum::None,
+        );
         Table::with(kind, options).to_toml()
     }
 }
@@ -159,12 +167,12 @@ fn check(check: &Check) -> Table {
         .set("interface", &connect.interface)
         .set("mark", connect.mark)
         .set("connect_timeout", connect.timeout)
-        .set("interval", check.interval)
-        .set("retry_interval", check.retry_interval)
-        .set("timeout", check.timeout)
-        .set("warmup", check.warmup)
-        .set("fall", check.fall)
-        .set("rise", check.rise)
+        .set_unless("interval", check.interval, defaults::CHECK_INTERVAL)
+        .set_unless("retry_interval", check.retry_interval, check.interval)
+        .set_unless("timeout", check.timeout, defaults::CHECK_TIMEOUT)
+        .set_unless("warmup", check.warmup, check.interval)
+        .set_unless("fall", check.fall, defaults::fall(Some(&check.probe)))
+        .set_unless("rise", check.rise, defaults::rise(Some(&check.probe)))
 }
 
 /// A table whose only key names the type of the probe, such as `{ http = { path = "/" } }`.
@@ -175,15 +183,20 @@ fn probe(probe: &Probe) -> Table {
         Probe::Udp { payload, reply } => ("udp", udp_probe(payload.as_deref(), reply.as_ref())),
         Probe::Dns { name, record } => (
             "dns",
-            Table::with("name", name).set("type", name_of(&DNS_RECORD_TYPES, *record)),
+            Table::default()
+                .set_unless("name", name.as_str(), ".")
+                .choice("type", &DNS_RECORD_TYPES, *record, DnsRecordType::Soa),
         ),
-        Probe::Smtp { helo } => ("smtp", Table::with("helo", helo)),
+        Probe::Smtp { helo } => (
+            "smtp",
+            Table::default().set_unless("helo", helo.as_str(), defaults::SMTP_HELO),
+        ),
         Probe::Http(http) if http.tls.is_some() => ("https", http_probe(http)),
         Probe::Http(http) => ("http", http_probe(http)),
         Probe::Script {
             command: script,
             dynamic,
-        } => ("script", command(script).set("dynamic", dynamic)),
+        } => ("script", command(script).optional("dynamic", *dynamic)),
         Probe::File {
             path,
             weight,
@@ -191,7 +204,7 @@ fn probe(probe: &Probe) -> Table {
         } => (
             "file",
             Table::with("path", path)
-                .set("weight", weight)
+                .optional("weight", *weight)
                 .optional("reverse", *reverse),
         ),
         Probe::Process(name) => ("process", Table::with("name", name)),
@@ -202,7 +215,7 @@ fn probe(probe: &Probe) -> Table {
 }
 
 fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
-    let table = Table::with(
+    let table = Table::default().optional(
         "payload",
         payload.map_or_else(|| "random".to_owned(), to_hex),
     );
@@ -217,8 +230,8 @@ fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
         table.set("reply", prefix)
     };
     table
-        .set("min_reply_length", length.start())
-        .set("max_reply_length", length.end())
+        .optional("min_reply_length", *length.start())
+        .set_unless("max_reply_length", *length.end(), MAX_REPLY_LENGTH)
 }
 
 fn http_probe(probe: &HttpProbe) -> Table {
@@ -233,11 +246,11 @@ fn http_probe(probe: &HttpProbe) -> Table {
         tls,
     } = probe;
 
-    let status = array(status, |range| format!("{}-{}", range.start(), range.end()));
+    let default_status = format_status(&[defaults::HTTP_STATUS]);
     let table = Table::with("path", path)
-        .set("status", status.join(", "))
+        .set_unless("status", format_status(status), default_status)
         .set("host", host)
-        .set("version", name_of(&HTTP_VERSIONS, *version))
+        .choice("version", &HTTP_VERSIONS, *version, HttpVersion::Http11)
         .set("digest", digest.map(|digest| to_hex(&digest)))
         .set("regex", regex.as_ref().map(|regex| regex.as_str()))
         .set("no_regex", no_regex.as_ref().map(|regex| regex.as_str()));
@@ -246,10 +259,16 @@ fn http_probe(probe: &HttpProbe) -> Table {
     let (certificate, key) = tls.files.client.clone().unzip();
 
     // An empty name disables SNI.
+    let name = tls.server_name.as_deref().unwrap_or_default();
+    let default_name = defaults::server_name(host.as_deref().unwrap_or_default());
     table
-        .set("sni", tls.server_name.as_deref().unwrap_or_default())
+        .set_unless("sni", name, default_name)
         .set("certificate", certificate)
         .set("key", key)
+}
+
+fn format_status(ranges: &[RangeInclusive<u16>]) -> String {
+    array(ranges, |range| format!("{}-{}", range.start(), range.end())).join(", ")
 }
 
 /// The `[ipvs]` section.
@@ -262,7 +281,7 @@ pub(super) fn ipvs(config: &IpvsConfig) -> Table {
 
     let sync = sync.as_ref().map(|sync| {
         Table::with("interface", &sync.interface)
-            .set("id", sync.id)
+            .optional("id", sync.id)
             .set("vip", &sync.vip)
             .set("maxlen", sync.maxlen)
             .set("group", sync.group)

@@ -45,6 +45,17 @@ impl Table {
         self.set_unless(key, value, T::default())
     }
 
+    /// Adds the name under which `choices` lists `value`, unless `value` equals `default`.
+    pub fn choice<T: PartialEq>(
+        self,
+        key: &str,
+        choices: &[(&'static str, T)],
+        value: T,
+        default: T,
+    ) -> Self {
+        self.set_unless(key, name_of(choices, value), name_of(choices, default))
+    }
+
     /// Adds a single value, an array of several values, or nothing if there are none.
     pub fn one_or_many<T: ToToml>(self, key: &str, values: Vec<T>) -> Self {
         if values.len() > 1 {

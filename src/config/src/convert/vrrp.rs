@@ -1,17 +1,18 @@
 //! Builds the TOML tables for instances, sync groups, tracked objects and static entries.
 
 use super::notify;
-use super::table::{Table, array, name_of};
+use super::table::{Table, ToToml, array};
 use crate::schema::{
-    AddressOptions, BfdConfig, InstanceConfig, StaticConfig, SyncGroup, Track, TrackScript,
-    TrackTarget,
+    AddressOptions, BFD_IDLE_TX, BFD_TTL, BfdConfig, DEFAULT_ADVERT_INTERVAL, InstanceConfig,
+    StaticConfig, SyncGroup, Track, TrackProcess, TrackScript, TrackTarget,
 };
-use crate::syntax::{ARGUMENT_MATCHES, HMAC_MODES};
+use crate::syntax::{ARGUMENT_MATCHES, HMAC_MODES, default_hmac_window};
+use crate::toml::defaults;
 use hamesh_model::route::Routing;
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::timing::{Garp, Timing};
 use hamesh_vrrp::unicast::{Peer, Unicast};
-use hamesh_vrrp::{Auth, LegacyPeers};
+use hamesh_vrrp::{Auth, LegacyPeers, Version, hmac::Mode};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
@@ -28,8 +29,12 @@ pub(super) fn instance(config: &InstanceConfig, node: &str, secret_stem: &str) -
 
     Table::with("interface", &config.interface)
         .set("vrid", config.vrid)
-        .set("version", config.version.number())
-        .set("advertisement_interval", config.interval)
+        .set_unless("version", config.version.number(), Version::V3.number())
+        .set_unless(
+            "advertisement_interval",
+            config.interval,
+            DEFAULT_ADVERT_INTERVAL,
+        )
         .set("addresses", array(&config.addresses, address))
         .optional("excluded_addresses", array(&config.excluded, address))
         .optional("priority", Table::with(node, config.priority))
@@ -114,8 +119,12 @@ fn authentication(stem: &str, config: &InstanceConfig) -> Table {
 
             let value = Table::with("hmac_files", files)
                 .set("active_key", hmac.active)
-                .set("mode", name_of(&HMAC_MODES, hmac.mode))
-                .set("window", hmac.window.unwrap_or_default());
+                .choice("mode", &HMAC_MODES, hmac.mode, Mode::Enforce)
+                .set_unless(
+                    "window",
+                    hmac.window.unwrap_or_default(),
+                    default_hmac_window(config.interval),
+                );
             ("each key", value)
         }
         (None, Auth::Pass(_)) => ("auth_pass", Table::with("pass_file", password_file(stem))),
@@ -143,16 +152,26 @@ fn unicast(config: &Unicast) -> Table {
         check_source,
         ttl,
     } = config;
+    let default = Unicast::new([]);
 
-    let peer = |peer: &Peer| {
-        Table::with("address", peer.address)
-            .set("min_ttl", peer.min_ttl)
-            .set("max_ttl", peer.max_ttl)
-    };
+    Table::with("peers", peers)
+        .set_unless("check_source", check_source, &default.check_source)
+        .set_unless("ttl", ttl, &default.ttl)
+}
 
-    Table::with("peers", array(peers, peer))
-        .set("check_source", check_source)
-        .set("ttl", ttl)
+/// A peer without limits on the TTL is written as its address.
+impl ToToml for Peer {
+    fn to_toml(&self) -> Option<String> {
+        let default = Self::from(self.address);
+        if *self == default {
+            return self.address.to_toml();
+        }
+
+        Table::with("address", self.address)
+            .set_unless("min_ttl", self.min_ttl, default.min_ttl)
+            .set_unless("max_ttl", self.max_ttl, default.max_ttl)
+            .to_toml()
+    }
 }
 
 /// The timer keys of an instance that differ from their defaults.
@@ -169,18 +188,24 @@ fn timing(timing: &Timing) -> Table {
         .optional("preempt_delay", timing.preempt_delay)
         .optional("higher_prio_send_advert", timing.higher_prio_send_advert)
         .optional("lower_prio_no_advert", timing.lower_prio_no_advert)
-        .set_unless("garp", garp(timing.garp), garp(default.garp))
+        .optional("garp", garp(timing.garp))
 }
 
 /// The value of `garp`, which controls gratuitous ARP.
 fn garp(garp: Garp) -> Table {
-    Table::with("repeat", garp.repeat)
-        .set("delay", garp.delay)
-        .set("refresh", garp.refresh)
-        .set("refresh_repeat", garp.refresh_repeat)
-        .set("lower_prio_repeat", garp.lower_prio_repeat)
-        .set("lower_prio_delay", garp.lower_prio_delay)
-        .set("interval", garp.interval)
+    let default = Garp::default();
+    Table::default()
+        .set_unless("repeat", garp.repeat, default.repeat)
+        .set_unless("delay", garp.delay, default.delay)
+        .set_unless("refresh", garp.refresh, default.refresh)
+        .set_unless(
+            "refresh_repeat",
+            garp.refresh_repeat,
+            default.refresh_repeat,
+        )
+        .set_unless("lower_prio_repeat", garp.lower_prio_repeat, garp.repeat)
+        .set_unless("lower_prio_delay", garp.lower_prio_delay, garp.delay)
+        .set_unless("interval", garp.interval, default.interval)
 }
 
 fn routing(Routing { routes, rules }: &Routing) -> Table {
@@ -204,15 +229,35 @@ fn track(entry: &Track) -> Table {
         TrackTarget::File(path) => Table::with("file", path),
         TrackTarget::Bfd(name) => Table::with("bfd", name),
         TrackTarget::Check(_) => unreachable!("keepalived.conf has no tracked checks"),
-        TrackTarget::Process(process) => Table::with("process", &process.command)
-            .set("arguments", name_of(&ARGUMENT_MATCHES, process.arguments))
-            .set("min_count", process.min_count)
-            .set("max_count", process.max_count)
-            .set("down_delay", process.delays.down)
-            .set("up_delay", process.delays.up),
+        TrackTarget::Process(process) => tracked_process(process),
+    };
+    let default_weight = if matches!(entry.target, TrackTarget::File(_)) {
+        defaults::FILE_WEIGHT
+    } else {
+        0
     };
 
-    target.set("weight", weight).set("reverse", reverse)
+    target
+        .set_unless("weight", *weight, default_weight)
+        .optional("reverse", *reverse)
+}
+
+fn tracked_process(process: &TrackProcess) -> Table {
+    let default_match = defaults::argument_match(&process.command);
+    // A maximum of 0 implies the minimum.
+    let default_min_count = if process.max_count == Some(0) { 0 } else { 1 };
+
+    Table::with("process", &process.command)
+        .choice(
+            "arguments",
+            &ARGUMENT_MATCHES,
+            process.arguments,
+            default_match,
+        )
+        .set_unless("min_count", process.min_count, default_min_count)
+        .set("max_count", process.max_count)
+        .optional("down_delay", process.delays.down)
+        .optional("up_delay", process.delays.up)
 }
 
 /// A `[sync.NAME]` section.
@@ -225,11 +270,11 @@ pub(super) fn sync_group(group: &SyncGroup) -> Table {
 /// A `[track_script.NAME]` section.
 pub(super) fn track_script(script: &TrackScript) -> Table {
     notify::command(&script.command)
-        .set("interval", script.interval)
-        .set("timeout", script.timeout)
-        .set("rise", script.rise)
-        .set("fall", script.fall)
-        .set("init_fail", script.init_fail)
+        .set_unless("interval", script.interval, defaults::SCRIPT_INTERVAL)
+        .set_unless("timeout", script.timeout, script.interval)
+        .set_unless("rise", script.rise, 1)
+        .set_unless("fall", script.fall, 1)
+        .optional("init_fail", script.init_fail)
 }
 
 /// A `[bfd.NAME]` section.
@@ -239,17 +284,18 @@ pub(super) fn bfd(session: &BfdConfig, node: &str) -> Table {
         .as_ref()
         .map(|interface| format!("%{interface}"))
         .unwrap_or_default();
+    let default_max_hops = defaults::bfd_max_hops(session.multihop);
 
     Table::with("neighbour", format!("{}{zone}", session.neighbour))
         .optional("source", Table::with(node, session.source))
-        .set("min_tx", session.min_tx)
-        .set("min_rx", session.min_rx)
-        .set("idle_tx", session.idle_tx)
-        .set("multiplier", session.multiplier)
-        .set("passive", session.passive)
-        .set("ttl", session.ttl)
-        .set("max_hops", session.max_hops)
-        .set("multihop", session.multihop)
+        .set_unless("min_tx", session.min_tx, defaults::BFD_INTERVAL)
+        .set_unless("min_rx", session.min_rx, defaults::BFD_INTERVAL)
+        .set_unless("idle_tx", session.idle_tx, BFD_IDLE_TX)
+        .set_unless("multiplier", session.multiplier, defaults::BFD_MULTIPLIER)
+        .optional("passive", session.passive)
+        .set_unless("ttl", session.ttl, BFD_TTL)
+        .set_unless("max_hops", session.max_hops, default_max_hops)
+        .optional("multihop", session.multihop)
 }
 
 /// A `[static.NODE]` section.
@@ -265,8 +311,8 @@ pub(super) fn statics(config: &StaticConfig) -> Table {
 
     let files = array(&config.files, |(path, init)| {
         Table::with("path", path)
-            .set("initial_value", init.initial_value)
-            .set("overwrite", init.overwrite)
+            .optional("initial_value", init.initial_value)
+            .optional("overwrite", init.overwrite)
     });
 
     Table::default()

@@ -145,30 +145,110 @@ fn with_native_rules(value: &impl std::fmt::Debug) -> String {
         .fold(format!("{value:?}"), replace)
 }
 
-#[test]
-fn converted_file_loads_to_the_same_configuration() {
-    for text in EXAMPLES {
+/// An example and its conversion, in a directory with the secrets and a node file for each.
+struct Conversion {
+    dir: tempfile::TempDir,
+    text: String,
+}
+
+impl Conversion {
+    fn new(example: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
-        write("k.conf", text);
+        write("k.conf", example);
         write("old.one.pass", "secret\n");
         write(
             "six.3.key",
             "hex:000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n",
         );
+
         let head = "[node]\nname = \"lb1\"\nlisten = \"10.9.9.9:7112\"\n";
         write(
             "old.toml",
             &format!("{head}keepalived_config = \"k.conf\"\n"),
         );
         write("new.toml", &format!("{head}cluster = \"c.toml\"\n"));
-        let converted = convert_for_lb1(&dir.path().join("k.conf"));
-        write("c.toml", &converted);
-        let load = |name: &str| {
-            load(&dir.path().join(name)).unwrap_or_else(|e| panic!("{e}\n{converted}"))
+
+        let text = convert_for_lb1(&dir.path().join("k.conf"));
+        Self { dir, text }
+    }
+
+    fn load_example(&self) -> Config {
+        load(&self.dir.path().join("old.toml")).unwrap()
+    }
+
+    /// Loads `text` in place of the conversion. The result does not refer to the text.
+    fn load_cluster_file(&self, text: &str) -> Result<Config, ConfigErrors> {
+        std::fs::write(self.dir.path().join("c.toml"), text).unwrap();
+        Ok(Config {
+            cluster_file: None,
+            warnings: Vec::new(),
+            ..load(&self.dir.path().join("new.toml"))?
+        })
+    }
+}
+
+/// Returns each key in `value` at any depth, together with a copy of `value` that lacks it.
+fn without_each_key(value: &::toml::Value) -> Vec<(String, ::toml::Value)> {
+    let mut variants = Vec::new();
+    for (key, inner) in value.as_table().into_iter().flatten() {
+        let mut table = value.as_table().unwrap().clone();
+        table.remove(key);
+        variants.push((key.clone(), table.into()));
+
+        for (removed, variant) in without_each_key(inner) {
+            let mut copy = value.clone();
+            copy[key] = variant;
+            variants.push((removed, copy));
+        }
+    }
+
+    for (index, inner) in value.as_array().into_iter().flatten().enumerate() {
+        for (removed, variant) in without_each_key(inner) {
+            let mut copy = value.clone();
+            copy[index] = variant;
+            variants.push((removed, copy));
+        }
+    }
+
+    variants
+}
+
+#[test]
+fn converted_file_has_no_key_with_its_default_value() {
+    // The table of priorities also selects the directors. A service's VIP group and a tracked
+    // interface are written for the reader, even if an address implies them.
+    const ALWAYS_WRITTEN: [&str; 3] = ["priority", "vip", "track"];
+
+    let mut needless = Vec::new();
+    for example in EXAMPLES {
+        let conversion = Conversion::new(example);
+        let load = |file: &::toml::Value| {
+            conversion.load_cluster_file(&file.as_table().unwrap().to_string())
         };
-        let old = load("old.toml");
-        let mut new = load("new.toml");
+        let file = ::toml::Value::Table(conversion.text.parse().unwrap());
+        let complete = load(&file).unwrap();
+
+        for (key, variant) in without_each_key(&file) {
+            let is_unchanged = load(&variant).is_ok_and(|config| config == complete);
+            if is_unchanged && !ALWAYS_WRITTEN.contains(&key.as_str()) {
+                needless.push(key);
+            }
+        }
+    }
+
+    assert_eq!(needless, Vec::<String>::new());
+}
+
+#[test]
+fn converted_file_loads_to_the_same_configuration() {
+    for example in EXAMPLES {
+        let conversion = Conversion::new(example);
+        let converted = &conversion.text;
+        let old = conversion.load_example();
+        let mut new = conversion
+            .load_cluster_file(converted)
+            .unwrap_or_else(|errors| panic!("{errors}\n{converted}"));
 
         // Only a service in TOML accepts further servers at run time.
         for service in new.services.values_mut() {

@@ -1,5 +1,6 @@
 //! Reads the `check` key of services and real servers.
 
+use super::defaults;
 use super::notify::read_command;
 use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
@@ -11,18 +12,9 @@ use crate::schema::{
 use crate::syntax::{self, DNS_RECORD_TYPES, HTTP_VERSIONS};
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
-const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The default number of consecutive failures that mark a server down.
-const DEFAULT_FALL: u8 = 3;
-/// The default number of consecutive successes that mark a server up.
-const DEFAULT_RISE: u8 = 2;
 /// The range of the keys that count probes: `fall`, `rise`, and those of `loss`.
 const PROBE_COUNTS: RangeInclusive<u8> = 1..=100;
-/// The HTTP status codes that are accepted by default.
-const DEFAULT_STATUS: RangeInclusive<u16> = 200..=299;
 
 /// A function that reads the table of one probe type, such as `http = { path = "/" }`.
 type ReadProbe = fn(&Section<'_>) -> Option<Probe>;
@@ -60,8 +52,12 @@ pub fn read_checks(parent: &Section<'_>, sessions: &[RawBfd]) -> Option<Vec<Chec
 
 /// Reads the table of one check.
 pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
-    let interval = section.duration("interval").unwrap_or(DEFAULT_INTERVAL);
-    let timeout = section.duration("timeout").unwrap_or(DEFAULT_TIMEOUT);
+    let interval = section
+        .duration("interval")
+        .unwrap_or(defaults::CHECK_INTERVAL);
+    let timeout = section
+        .duration("timeout")
+        .unwrap_or(defaults::CHECK_TIMEOUT);
     if interval.is_zero() || timeout.is_zero() {
         section.error("a check's `interval` and `timeout` must be above 0");
     }
@@ -80,18 +76,12 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
         section.error("a check's `connect_timeout` must be above 0 and not above its `timeout`");
     }
 
-    // BFD already tolerates lost packets through its multiplier.
-    let (default_fall, default_rise) = if matches!(probe, Some(Probe::Bfd(_))) {
-        (1, 1)
-    } else {
-        (DEFAULT_FALL, DEFAULT_RISE)
-    };
     let fall = section
         .integer("fall", PROBE_COUNTS)
-        .unwrap_or(default_fall);
+        .unwrap_or(defaults::fall(probe.as_ref()));
     let rise = section
         .integer("rise", PROBE_COUNTS)
-        .unwrap_or(default_rise);
+        .unwrap_or(defaults::rise(probe.as_ref()));
 
     let warmup = section.duration("warmup").unwrap_or(interval);
     let slow = section.get("slow").and_then(read_slow);
@@ -204,7 +194,7 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
     let version = section
         .choice("version", &HTTP_VERSIONS)
         .unwrap_or(HttpVersion::Http11);
-    let status = read_status_ranges(section).unwrap_or_else(|| vec![DEFAULT_STATUS]);
+    let status = read_status_ranges(section).unwrap_or_else(|| vec![defaults::HTTP_STATUS]);
     let digest = section
         .get("digest")
         .and_then(|value| syntax::parse_digest(&value.string()?, cx));
@@ -246,13 +236,13 @@ fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>>
 
 /// Reads the TLS keys of an `https` probe, and loads the files that they name.
 fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
-    // SNI defaults to `host` without its port. An empty string disables it.
+    // An empty string disables SNI.
     let server_name = match section.string("sni") {
         Some(name) if name.is_empty() => None,
         Some(name) => Some(name),
         None => section
             .string("host")
-            .map(|host| host.split(':').next().unwrap_or_default().to_owned()),
+            .map(|host| defaults::server_name(&host).to_owned()),
     };
 
     let certificate = section.path("certificate");
@@ -327,7 +317,7 @@ fn read_smtp(section: &Section<'_>) -> Option<Probe> {
         .get("helo")
         .and_then(|helo| syntax::parse_helo_name(helo.string()?, section.cx));
     Some(Probe::Smtp {
-        helo: helo.unwrap_or_else(|| "hamesh.invalid".into()),
+        helo: helo.unwrap_or_else(|| defaults::SMTP_HELO.into()),
     })
 }
 

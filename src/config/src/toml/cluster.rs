@@ -1,6 +1,7 @@
 //! Reads the top level of `cluster.toml`, and the sections `[lease]`, `[bfd.NAME]`
 //! and `[static.NODE]`.
 
+use super::defaults;
 use super::instance::{read_instance, read_source, read_sync_group};
 use super::notify::read_global_notify;
 use super::reader::{Section, Value, read_document};
@@ -9,19 +10,14 @@ use super::track::{read_interface_delays, read_track_script};
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{RawBfd, RawConfig};
 use crate::schema::{
-    ANY_HOPS, BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, LEASE_PROFILES, LeaseProfile,
-    MAX_LEASE_TTL, StaticConfig,
+    BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, LEASE_PROFILES, LeaseProfile, MAX_LEASE_TTL,
+    StaticConfig,
 };
 use crate::source::SourceFile;
 use crate::syntax::{self, BfdNeighbour, MAX_DELAY};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The default of a BFD session's `min_tx` and `min_rx`, as on many hardware routers.
-const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(300);
-/// The default number of lost packets after which a BFD session is down.
-const DEFAULT_BFD_MULTIPLIER: u8 = 3;
 
 /// Parses `cluster.toml`. Returns an empty configuration if the file has syntax errors.
 pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
@@ -132,21 +128,20 @@ fn read_bfd(name: Spanned<String>, section: &Section<'_>) -> Option<RawBfd> {
         .and_then(|value| value.parse::<BfdNeighbour>("an address", "10.0.0.254"));
     let source = read_source(section);
     let multihop = section.flag("multihop");
-    let default_max_hops = if multihop { ANY_HOPS } else { 0 };
 
     let config = BfdConfig {
         source: source.shared.map(|source| source.value),
-        min_tx: interval("min_tx").unwrap_or(DEFAULT_BFD_INTERVAL),
-        min_rx: interval("min_rx").unwrap_or(DEFAULT_BFD_INTERVAL),
+        min_tx: interval("min_tx").unwrap_or(defaults::BFD_INTERVAL),
+        min_rx: interval("min_rx").unwrap_or(defaults::BFD_INTERVAL),
         idle_tx: interval("idle_tx").unwrap_or(BFD_IDLE_TX),
         multiplier: section
             .integer("multiplier", 1..=255)
-            .unwrap_or(DEFAULT_BFD_MULTIPLIER),
+            .unwrap_or(defaults::BFD_MULTIPLIER),
         passive: section.flag("passive"),
         ttl: section.integer("ttl", 1..=255).unwrap_or(BFD_TTL),
         max_hops: section
             .integer("max_hops", 0..=255)
-            .unwrap_or(default_max_hops),
+            .unwrap_or(defaults::bfd_max_hops(multihop)),
         multihop,
         // Last, because an early return would leave the other keys unread, and so unknown.
         neighbour: neighbour.as_ref()?.value.address,

@@ -9,6 +9,7 @@
 mod admin;
 mod check;
 mod cluster;
+pub mod defaults;
 mod instance;
 mod node;
 mod notify;

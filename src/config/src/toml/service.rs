@@ -1,6 +1,7 @@
 //! Reads `[service.NAME]`, `[health]` and `[ipvs]`.
 
 use super::check::read_checks;
+use super::defaults;
 use super::notify::read_command;
 use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
@@ -26,8 +27,6 @@ const MAX_COUNT: u32 = 1_000_000_000;
 const MAX_MIN_UP: usize = 65_535;
 /// The maximum of `observers` and `min_agreement`.
 const MAX_OBSERVERS: usize = 16;
-/// Weighted least connections.
-const DEFAULT_SCHEDULER: &str = "wlc";
 /// The largest UDP payload over IPv4, which limits the messages of IPVS connection sync.
 const MAX_SYNC_MESSAGE_LEN: u16 = 65_507;
 const PROTOCOLS: [(&str, Protocol); 3] = [
@@ -112,7 +111,7 @@ fn read_service_options(
             .unwrap_or(Protocol::Tcp),
         scheduler: section
             .choice("scheduler", &SCHEDULERS.map(|name| (name, name)))
-            .unwrap_or(DEFAULT_SCHEDULER),
+            .unwrap_or(defaults::SCHEDULER),
         flags,
         one_packet: section.flag("one_packet"),
         persistence: read_persistence(section),

@@ -1,25 +1,22 @@
 //! Reads `track` lists, `[track_script.NAME]` and `[interface.NAME]`.
 
 use super::check::{read_bfd_reference, read_check};
+use super::defaults;
 use super::notify::{read_command, read_script_duration};
 use super::reader::{Section, Value};
 use crate::diagnostic::Diagnostic;
 use crate::raw::RawConfig;
 use crate::schema::{
-    ArgumentMatch, MAX_INTERFACE_DELAY, Probe, Track, TrackCheck, TrackProcess, TrackScript,
-    TrackTarget, UpDownDelays,
+    MAX_INTERFACE_DELAY, Probe, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget,
+    UpDownDelays,
 };
 use crate::syntax::ARGUMENT_MATCHES;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
 /// The largest absolute weight of a `track` entry, as in keepalived.
 const MAX_WEIGHT: i16 = 253;
 /// The largest absolute weight of a tracked file. With -254, the value 1 in the file causes FAULT.
 const MAX_FILE_WEIGHT: i16 = 254;
-/// The default weight of a tracked file, which adds the number in the file to the priority.
-const DEFAULT_FILE_WEIGHT: i16 = 1;
-const DEFAULT_SCRIPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads `[interface.NAME]`. `down_delay` is required, and is the default of `up_delay`.
 pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
@@ -36,7 +33,7 @@ pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
 
 /// Reads `[track_script.NAME]`.
 pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
-    let interval = read_script_duration(section, "interval").unwrap_or(DEFAULT_SCRIPT_INTERVAL);
+    let interval = read_script_duration(section, "interval").unwrap_or(defaults::SCRIPT_INTERVAL);
     let timeout = read_script_duration(section, "timeout").unwrap_or(interval);
     let rise = section.integer("rise", 1..=u32::MAX).unwrap_or(1);
     let fall = section.integer("fall", 1..=u32::MAX).unwrap_or(1);
@@ -74,7 +71,7 @@ pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> 
 fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
     let file = section.path("file");
     let weight = if file.is_some() {
-        read_weight(section, MAX_FILE_WEIGHT).unwrap_or(DEFAULT_FILE_WEIGHT)
+        read_weight(section, MAX_FILE_WEIGHT).unwrap_or(defaults::FILE_WEIGHT)
     } else {
         read_weight(section, MAX_WEIGHT).unwrap_or(0)
     };
@@ -173,11 +170,7 @@ fn read_process(section: &Section<'_>) -> Option<TrackProcess> {
     }
     let max_count = max_count.map(|count| count.value);
 
-    let default_match = if command.len() > 1 {
-        ArgumentMatch::Exact
-    } else {
-        ArgumentMatch::Any
-    };
+    let default_match = defaults::argument_match(&command);
 
     let down = section.duration("down_delay").unwrap_or_default();
     let up = section.duration("up_delay").unwrap_or_default();

@@ -1,0 +1,56 @@
+//! Default values of `cluster.toml`. The parser applies them, and a conversion omits them.
+
+use crate::schema::{ANY_HOPS, ArgumentMatch, Probe};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The HTTP status codes that a check accepts.
+pub const HTTP_STATUS: RangeInclusive<u16> = 200..=299;
+pub const SMTP_HELO: &str = "hamesh.invalid";
+
+/// Weighted least connections.
+pub const SCHEDULER: &str = "wlc";
+
+/// The weight of a tracked file, which adds the number in the file to the priority.
+pub const FILE_WEIGHT: i16 = 1;
+pub const SCRIPT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A BFD session's `min_tx` and `min_rx`, as on many hardware routers.
+pub const BFD_INTERVAL: Duration = Duration::from_millis(300);
+/// The number of lost packets after which a BFD session is down.
+pub const BFD_MULTIPLIER: u8 = 3;
+
+/// The number of consecutive failures of `probe` that mark a server down.
+pub fn fall(probe: Option<&Probe>) -> u8 {
+    if is_bfd(probe) { 1 } else { 3 }
+}
+
+/// The number of consecutive successes of `probe` that mark a server up.
+pub fn rise(probe: Option<&Probe>) -> u8 {
+    if is_bfd(probe) { 1 } else { 2 }
+}
+
+/// BFD already tolerates lost packets through its multiplier.
+fn is_bfd(probe: Option<&Probe>) -> bool {
+    matches!(probe, Some(Probe::Bfd(_)))
+}
+
+/// The TLS server name for the HTTP `host`, which is that host without its port.
+pub fn server_name(host: &str) -> &str {
+    host.split(':').next().unwrap_or_default()
+}
+
+/// How the arguments of the tracked process `command` are compared.
+pub fn argument_match(command: &[String]) -> ArgumentMatch {
+    if command.len() > 1 {
+        ArgumentMatch::Exact
+    } else {
+        ArgumentMatch::Any
+    }
+}
+
+pub fn bfd_max_hops(multihop: bool) -> u8 {
+    if multihop { ANY_HOPS } else { 0 }
+}
