@@ -5,14 +5,15 @@ use super::exit::{ErrorCode, Failure};
 use crate::setup::migration::{self, Record};
 use crate::setup::readiness::{self, Faults};
 use crate::setup::systemd::Unit;
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_mesh::wall_now;
+use hamesh_model::digest::sha256;
 use hamesh_node::admin::api::command::AdminCommand;
-use hamesh_node::admin::status::report::Status;
+use hamesh_node::admin::status::report::{Status, VipState, VipStatus};
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
 use std::fmt::Display;
@@ -220,6 +221,18 @@ pub fn join_cluster(
     {
         println!("copied the cluster's configuration to {}", path.display());
     }
+    if let Some(file) = &config.cluster_file
+        && let Some(text) = &file.text
+        && token
+            .config_hash
+            .is_some_and(|hash| hash != sha256(text.as_bytes()))
+    {
+        println!(
+            "warning: {} differs from the cluster's file. Run `hamesh config apply` with the \
+             intended one",
+            file.path.display()
+        );
+    }
     if joined.has_tie_breaker && joined.members.len() > 2 {
         println!(
             "warning: the tie-breaker has no effect with more than two members, even if one of \
@@ -333,30 +346,85 @@ fn explain_not_ready(
 
 /// Prints the location of each VIP, and the reasons why this node cannot hold one.
 pub fn print_ready(status: &Status) {
-    println!(
-        "{} is ready; nodes in the cluster: {}",
-        status.node,
-        status.nodes.len()
-    );
+    println!("{}", describe_start(status).join("\n"));
+}
+
+/// The lines of [`print_ready`]. The node is called ready only if every VIP is served.
+fn describe_start(status: &Status) -> Vec<String> {
+    let local = &status.node;
+    let is_director = status
+        .nodes
+        .iter()
+        .any(|node| node.name == *local && node.role == Role::Director);
+
+    let state = if status.vips.iter().all(|vip| locate(vip).is_some()) {
+        "is ready"
+    } else {
+        "has started, but a VIP is down"
+    };
+    let node_count = status.nodes.len();
+    let mut lines = vec![format!(
+        "{local} {state}; nodes in the cluster: {node_count}"
+    )];
 
     for vip in &status.vips {
-        let holders = vip.holders().join(", ");
-        let location = if !holders.is_empty() {
-            holders
-        } else if let Some(address) = vip.external_master {
-            format!("the VRRP router at {address}")
-        } else {
-            "no node".to_owned()
-        };
-        println!("vip.{} is on {location}", vip.name);
+        let name = &vip.name;
+        let location = locate(vip).unwrap_or_else(|| "no node".to_owned());
+        lines.push(format!("vip.{name} is on {location}"));
 
+        if is_director && matches!(vip.state, VipState::NotConfigured) {
+            lines.push(format!(
+                "warning: this node cannot hold vip.{name}, because {local} has no `priority` for it"
+            ));
+        }
         for track in vip.track.iter().filter(|track| track.fault) {
-            println!(
-                "warning: this node cannot hold vip.{} while {} is {}",
-                vip.name, track.object, track.state
-            );
+            lines.push(format!(
+                "warning: this node cannot hold vip.{name} while {} is {}",
+                track.object, track.state
+            ));
         }
     }
+
+    lines
+}
+
+/// Names the nodes or the external router that serve `vip`.
+fn locate(vip: &VipStatus) -> Option<String> {
+    let holders = vip.holders();
+    if !holders.is_empty() {
+        return Some(holders.join(", "));
+    }
+
+    Some(format!("the VRRP router at {}", vip.external_master?))
+}
+
+/// Fails if `config` has VIPs, but leaves this director nothing to serve.
+///
+/// That usually means that an example file still has the names of other hosts.
+pub fn ensure_node_can_serve(config: &Config) -> anyhow::Result<()> {
+    let Some(file) = &config.cluster_file else {
+        return Ok(());
+    };
+    if config.node.role == Role::Witness || config.instances.is_empty() {
+        return Ok(());
+    }
+
+    let has_priority = config
+        .instances
+        .values()
+        .any(|instance| instance.priority.is_some());
+    let has_own_service = config
+        .services
+        .values()
+        .any(|service| service.vip.is_none());
+    ensure!(
+        has_priority || has_own_service,
+        "no `priority` table in {} names {}, so this node could hold no VIP. Add the name, or \
+         choose another with --node-name. Nothing was changed",
+        file.path.display(),
+        config.node.name
+    );
+    Ok(())
 }
 
 /// Creates a token that admits one node within an hour.
@@ -366,4 +434,42 @@ pub fn create_token(client: &Client, role: Role) -> Result<String, Failure> {
         ttl: TOKEN_TTL,
         count: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_config::ClusterConfig;
+    use hamesh_testing::status::healthy_trio;
+
+    #[test]
+    fn node_is_not_called_ready_while_no_node_serves() {
+        let mut status: Status = healthy_trio();
+        assert!(describe_start(&status)[0].contains("is ready"));
+
+        status.vips[0].holder = None;
+        status.vips[0].state = VipState::NotConfigured;
+        let lines = describe_start(&status);
+        assert!(lines[0].contains("a VIP is down"), "{lines:?}");
+        assert!(lines[2].contains("has no `priority`"), "{lines:?}");
+    }
+
+    #[test]
+    fn director_that_no_priority_table_names_is_refused() {
+        let text = "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.100/24']\n\
+                    priority = { lb1 = 200 }";
+        let check = |name, role| {
+            let node = NodeConfig {
+                role,
+                ..NodeConfig::new(name, "10.0.0.11:7112".parse().unwrap())
+            };
+            let cluster = ClusterConfig::from_toml(text).unwrap();
+            ensure_node_can_serve(&cluster.resolve(&node).unwrap())
+        };
+
+        check("lb1", Role::Director).unwrap();
+        check("third", Role::Witness).unwrap();
+        let error = check("proxy1", Role::Director).unwrap_err();
+        assert!(error.to_string().contains("names proxy1"), "{error}");
+    }
 }

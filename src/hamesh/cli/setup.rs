@@ -148,6 +148,10 @@ impl InitArgs {
         provision::print_node(&file.config.node);
 
         let is_member = check_membership(&file.config.node, None, name)?;
+        if !is_member {
+            provision::ensure_node_can_serve(&file.config)?;
+        }
+
         if let Some((path, text)) = cluster_file {
             files::write(path, &text)?;
         }
@@ -298,6 +302,7 @@ fn join_with_detection(
     let mut file = load()?;
     if !check_membership(&file.config.node, Some(token), None)? {
         check_cluster_file_available(&file.config, token)?;
+        provision::ensure_node_can_serve(&file.config)?;
         println!(
             "joining as {} with the address {}",
             file.config.node.name, file.config.node.address

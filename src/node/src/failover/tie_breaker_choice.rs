@@ -15,8 +15,8 @@ use tokio::task::spawn_blocking;
 #[derive(Debug, thiserror::Error)]
 pub enum TieBreakerError {
     #[error(
-        "a tie-breaker needs a director with a VIP in the mode `vrrp`. Use a witness or power \
-         fencing instead"
+        "a tie-breaker needs a VIP in the mode `vrrp` that this node can hold. Add this node to \
+         its `priority`, or use a witness or power fencing"
     )]
     NoLan,
     #[error(
